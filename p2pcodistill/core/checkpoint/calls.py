@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import msgpack
@@ -21,6 +21,7 @@ from p2pcodistill import errors
 
 T = TypeVar("T")
 
+_MIN_ATTACHED_BYTES = 1 << 16
 _MARKED: dict[str, Any] = {}
 _NAMES: dict[object, str] = {}
 _COLLECTIONS: dict[str, Callable[[Any], object]] = {"list": list, "tuple": tuple, "frozenset": frozenset}
@@ -45,20 +46,27 @@ def is_marked(function: object) -> bool:
     return function in _NAMES
 
 
-def encode(message: object, keys: Mapping[int, int]) -> bytes:
-    """`keys` name the objects that have counterparts, by their ids. Raises TypeError for what no message can hold."""
+def encode(message: object, keys: Mapping[int, int]) -> list[bytes]:
+    """The parts of a message: its structure, and then its long bytes, such as frames, which are not copied. `keys` name
+    the objects that have counterparts, by their ids. Raises TypeError for what no message can hold."""
+    attached: list[bytes] = []
 
     def plain(value: Any) -> object:
         if (key := keys.get(id(value))) is not None:
             return ["counterpart", key]
         if type(value) is int:
             return value if value.bit_length() < 64 else ["int", str(value)]
+        if type(value) is bytes and len(value) >= _MIN_ATTACHED_BYTES:
+            attached.append(value)
+            return ["attached", len(attached)]
         if value is None or type(value) in (bool, float, str, bytes):
             return value
         kind, *parts = _taken_apart(value)
         return [kind, *map(plain, parts)]
 
-    return bytes(msgpack.packb(plain(message)))
+    encoded = [msgpack.packb(plain(message)), *attached]
+    attached.clear()  # `plain` refers to itself, and so lives until the next collection
+    return encoded
 
 
 def _taken_apart(value: Any) -> tuple[Any, ...]:
@@ -96,16 +104,23 @@ def _taken_apart(value: Any) -> tuple[Any, ...]:
     return "object", kind, vars(value)
 
 
-def decode(data: bytes | memoryview, counterparts: Mapping[int, object]) -> Any:
+def decode(encoded: Sequence[bytes], counterparts: Mapping[int, object]) -> Any:
     """The inverse of `encode`, with this rank's `counterparts` by their keys. Raises TypeError, ValueError or KeyError."""
 
-    def rich(value: Any) -> Any:
-        if type(value) is not list:
-            return value
-        kind, *parts = value
-        return counterparts[parts[0]] if kind == "counterpart" else _put_together(kind, [*map(rich, parts)])
+    return _rich(
+        msgpack.unpackb(encoded[0]), {"counterpart": counterparts, "attached": dict(enumerate(encoded))}
+    )
 
-    return rich(msgpack.unpackb(data))
+
+def _rich(value: Any, named: Mapping[str, Mapping[int, object]]) -> Any:
+    if type(value) is not list:
+        return value
+    kind, *parts = value
+    return (
+        named[kind][parts[0]]
+        if kind in named
+        else _put_together(kind, [_rich(part, named) for part in parts])
+    )
 
 
 def _put_together(kind: str, parts: list[Any]) -> object:

@@ -12,14 +12,16 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import io
 import itertools
 import math
+import struct
 import sys
 import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, ParamSpec, TypeVar
 
@@ -35,8 +37,10 @@ MAX_IDLE_S = 60.0
 """`close` returns once rank 0 has not called for this long: rank 0 may be waiting for what the script does next."""
 MAX_IDLE_AT_EXIT_S = 900.0
 """The same for a script that ends without `close`. It may have failed, and rank 0 would then wait for it for ever."""
-_HEAD_BYTES, _SIZE_BYTES = 1024, 8
-"""A message begins with a head, which has its size, and all of it if it is short, as most are."""
+_HEAD, _HEAD_BYTES = struct.Struct("<Q?"), 1024
+"""Each part of a message begins with a head: its size, whether another follows, and all of it if it is short."""
+_PIECE_BYTES = 1 << 20
+"""A longer part travels in pieces, so that no rank holds a frame twice."""
 _NEVER = timedelta(days=365)
 
 P = ParamSpec("P")
@@ -98,7 +102,7 @@ class RankRpc:
             with self._lock, contextlib.suppress(RuntimeError):  # the other ranks may have ended
                 is_in_step, self._is_in_step = self._is_in_step, False
                 for rank in range(1, self.num_ranks) if is_in_step else ():
-                    self._send(b"", rank)
+                    self._send([b""], rank)
             return
         if not threading.main_thread().is_alive():
             self._await_rank_zero(MAX_IDLE_AT_EXIT_S)
@@ -165,14 +169,14 @@ class RankRpc:
         self._counterparts.clear()
 
     def _answer_next(self) -> bool:
-        if not (message := self._receive(0)):
+        if (message := self._receive(0)) == [b""]:
             return False
         self._called_s = math.inf
         answer, error = _outcome(functools.partial(self._carry_out, message))
         self._send(answer or encode((None, error), {}), 0)
         return True
 
-    def _carry_out(self, message: memoryview) -> bytes:
+    def _carry_out(self, message: Sequence[bytes]) -> list[bytes]:
         call, key, dropped = decode(message, self._counterparts)
         for each in dropped:
             self._counterparts.pop(each, None)
@@ -183,18 +187,32 @@ class RankRpc:
 
     # --- messages ----------------------------------------------------------------------------------------------------
 
-    def _send(self, message: bytes, rank: int) -> None:
+    def _send(self, message: Sequence[bytes], rank: int) -> None:
+        for index, part in enumerate(message):
+            fits = len(part) <= _HEAD_BYTES - _HEAD.size
+            head = _HEAD.pack(len(part), index + 1 < len(message)) + (part if fits else b"")
+            self._send_bytes(bytearray(head.ljust(_HEAD_BYTES)), rank)
+            for start in () if fits else range(0, len(part), _PIECE_BYTES):
+                self._send_bytes(bytearray(memoryview(part)[start : start + _PIECE_BYTES]), rank)
+
+    def _receive(self, rank: int) -> list[bytes]:
+        message, has_more = [], True
+        while has_more:
+            head = self._receive_bytes(_HEAD_BYTES, rank)
+            (size, has_more), rest = _HEAD.unpack_from(head), head[_HEAD.size :]
+            message.append(bytes(rest[:size]) if size <= len(rest) else self._receive_pieces(size, rank))
+        return message
+
+    def _receive_pieces(self, size: int, rank: int) -> bytes:
+        part = io.BytesIO(bytes(size))  # written in place, and given away without a copy
+        for start in range(0, size, _PIECE_BYTES):
+            part.write(self._receive_bytes(min(_PIECE_BYTES, size - start), rank))
+        return part.getvalue()
+
+    def _send_bytes(self, data: bytearray, rank: int) -> None:
         # Not `dist.send`, which refuses the group once a script has called `destroy_process_group`.
         assert self._group is not None
-        fits = len(message) <= _HEAD_BYTES - _SIZE_BYTES
-        head = (len(message).to_bytes(_SIZE_BYTES) + (message if fits else b"")).ljust(_HEAD_BYTES)
-        for data in [head] if fits else [head, message]:
-            self._group.send([torch.frombuffer(bytearray(data), dtype=torch.uint8)], rank, 0).wait()
-
-    def _receive(self, rank: int) -> memoryview:
-        head = self._receive_bytes(_HEAD_BYTES, rank)
-        size, rest = int.from_bytes(head[:_SIZE_BYTES]), head[_SIZE_BYTES:]
-        return rest[:size] if size <= len(rest) else self._receive_bytes(size, rank)
+        self._group.send([torch.frombuffer(data, dtype=torch.uint8)], rank, 0).wait()
 
     def _receive_bytes(self, size: int, rank: int) -> memoryview:
         assert self._group is not None

@@ -23,7 +23,7 @@ from p2pcodistill.core.checkpoint.rpc import RankRpc
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector
 
-_BATCH = 1 << 21
+_BATCH = 1 << 19
 """So many numbers of a vector go from one rank to another at a time."""
 
 

@@ -32,7 +32,13 @@ def rank_main(rank: int, folder: Path) -> None:
         threading._register_atexit(store.set, "ended", "")
         return
     store.wait(["ended"])
-    for size in [0, *range(900, 1100), 100_000]:  # around the size of a head
+    for size in [
+        0,
+        *range(900, 1100),
+        100_000,
+        2 << 20,
+        2_500_000,
+    ]:  # around the sizes of a head and of pieces
         data = random.Random(size).randbytes(size)
         assert calls.each(reverse, data) == [data[::-1]] * 2
     calls.close()

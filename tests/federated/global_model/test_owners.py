@@ -71,4 +71,4 @@ def test_a_call_arrives_with_the_ranks_own_counterpart_in_place_of_a_vector() ->
 )
 def test_a_message_can_name_nothing_that_is_not_marked(message: list[Any]) -> None:
     with pytest.raises((TypeError, KeyError)):
-        calls.decode(msgpack.packb(message), {1: Amounts()})
+        calls.decode([msgpack.packb(message)], {1: Amounts()})
