@@ -35,6 +35,7 @@ def make_frame(
     incarnation: int = 1,
     base: int | None = None,
     num_bytes: int = FRAME_BYTES,
+    codec: str = "fp16+blosc2",
 ) -> tuple[SignedManifest, bytes]:
     """A frame with unique content; by default a keyframe with four chunks, the last one short."""
     content = random.Random(f"{origin} {incarnation} {step} {base}").randbytes(num_bytes)
@@ -43,7 +44,7 @@ def make_frame(
         origin=origin,
         version=Version(incarnation, step),
         base=None if base is None else Version(incarnation, base),
-        codec="fp16+blosc2",
+        codec=codec,
         schema_hash=bytes(32),
         num_fp16_bytes=FRAME_BYTES,
         num_bytes=num_bytes,

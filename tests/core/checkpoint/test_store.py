@@ -482,3 +482,10 @@ def test_a_frame_begins_unless_its_space_cannot_be_reserved(
         with nullcontext() if does_begin else pytest.raises(OSError, match="No space left"):
             store.begin(signed)
         assert len(list((folder / "frames").glob("*.part"))) == does_begin
+
+
+def test_a_sites_own_first_series_may_be_larger_than_the_cap(folder: Path, tmp_path: Path) -> None:
+    with closing(FrameStore(folder, site="berlin", keys=KEYS, max_bytes=2 * FRAME_BYTES)) as store:
+        for step, part in enumerate(("fragment", "fragment", "fragment", "record")):
+            adopt(store, step, tmp_path / "new", base=step - 1 if step else None, codec=f"x {part}")
+        assert len(store.chain("berlin")) == 4

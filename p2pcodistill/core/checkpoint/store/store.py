@@ -388,7 +388,9 @@ class Store(Generic[F_co, Source]):
         return removed
 
     def _room_for_series(self) -> int:
-        manifests = [stored.signed.manifest for stored in self._chain(self._site)]
+        # The first series is no chain before its record.
+        own = self._chain(self._site) or self._frames(self._site)
+        manifests = [stored.signed.manifest for stored in own]
         fragments = itertools.takewhile(lambda manifest: manifest.part is Part.FRAGMENT, manifests)
         num_fp16_bytes = sum(manifest.num_fp16_bytes for manifest in fragments)
         return _SERIES_ROOM * num_fp16_bytes * len(self._of_origin)
