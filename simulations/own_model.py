@@ -13,6 +13,7 @@ The figures go to simulations/own_models/NAME.json, from which `make docs` write
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import shlex
 import tempfile
@@ -35,6 +36,7 @@ from p2pcodistill.federated.own_model.own_training import Measured
 from p2pcodistill.federated.sums.config import is_exact, is_of_use
 from p2pcodistill.simulation.comparison.units import Columns, read_units, write_rows
 from p2pcodistill.simulation.copies import Copies, Student
+from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.virtual.exact_student import ExactStudent
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.training.config.table_format import TableFormat
@@ -85,7 +87,9 @@ class Site:
         return False
 
 
-def train(table: dict[str, Any], folder: Path, names: Sequence[str], seed: int) -> dict[str, GroupSpec]:
+def train(
+    table: dict[str, Any], folder: Path, names: Sequence[str], seed: int, link: LinkShape
+) -> dict[str, GroupSpec]:
     """Train with the rows in `folder`, unless that is done. Returns what each site was told."""
     specs = {}
     for name in names:
@@ -114,6 +118,7 @@ def train(table: dict[str, Any], folder: Path, names: Sequence[str], seed: int) 
             codistillation=config.codistillation,
             global_model=config.global_model,
             sums=config.sums,
+            shapes=dict.fromkeys(itertools.combinations(names, 2), (link, link)),
         )
         copies.run()
     return specs
@@ -245,6 +250,7 @@ def main() -> None:
     parser.add_argument("--site-column", default="site")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
     parser.add_argument("--on-all", action="store_true", help="also test each model on the rows of all sites")
+    parser.add_argument("--latency-ms", type=int, default=0, help="of each link; a step takes 100 ms")
     parser.add_argument(
         "--runs", type=Path, help="keep the run folders here, and take finished ones from here"
     )
@@ -260,12 +266,15 @@ def main() -> None:
         folder.mkdir(parents=True, exist_ok=True)
         names = split(options.data, options.site_column, folder)
         for seed in options.seeds:
-            for result in results_of(train(table, folder, names, seed), folder, on_all=options.on_all):
+            specs = train(table, folder, names, seed, LinkShape(latency_ms=options.latency_ms))
+            for result in results_of(specs, folder, on_all=options.on_all):
                 results.append(json.dumps(rounded(result | {"seed": seed})))
                 print(results[-1], flush=True)
     command = ["python", "-m", "simulations.own_model", options.name, options.data.name]
     command += ["--site-column", options.site_column] * (options.site_column != "site")
     command += ["--seeds", *map(str, options.seeds)] * (options.seeds != [0]) + ["--on-all"] * options.on_all
+    if options.latency_ms:
+        command += ["--latency-ms", str(options.latency_ms)]
     options.out.mkdir(exist_ok=True)
     lines = ",\n".join(results)
     (options.out / f"{options.name}.json").write_text(
