@@ -74,7 +74,7 @@ class Codistiller(CoreCodistiller):
 
     @property
     def logit_shift(self) -> Tensor | None:
-        """What `correct` adds to the logits of each class; None if it adds nothing."""
+        """What `correct` adds to the logits of each class, if it corrects them; None if there is nothing to add."""
         shift_K = None if self._global is None else self._global.logit_shift
         return shift_K if shift_K is None or self.own_logit_shift is None else shift_K + self.own_logit_shift
 
@@ -93,7 +93,7 @@ class Codistiller(CoreCodistiller):
             ConfigError: They have another number of classes than `class_counts`.
         """
         shift_K = self.logit_shift
-        if shift_K is None:
+        if shift_K is None or self._global is None or not self._global.corrects_labels:
             return logits
         axis = self._gate.outputs.class_axis
         if logits.shape[axis] != len(shift_K):

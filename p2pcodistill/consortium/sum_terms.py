@@ -41,7 +41,7 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
         yield f"{by_steps}its number of validation rows, and their loss at five points of the run, with its variance"
         if (
             config.global_model is not None
-            and config.global_model.corrects_label_shift
+            and config.global_model.may_correct_label_shift
             and config.task.may_count_classes
             and not has_head(config)
         ):

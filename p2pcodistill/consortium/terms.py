@@ -139,6 +139,6 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
             yield "roughly how large its gradient for each weight is"
             if global_model.tells_batch_size:
                 yield "the size of its batches, to a power of two, unless it sets global_model.tells_batch_size = false"
-        if global_model.corrects_label_shift and (not config.uses_task or config.task.may_count_classes):
+        if global_model.may_correct_label_shift and (not config.uses_task or config.task.may_count_classes):
             only = " if it is not in their sum below" if config.sums is not None and config.uses_task else ""
             yield f"roughly how frequent each class is{only}, unless it sets global_model.corrects_label_shift = false"

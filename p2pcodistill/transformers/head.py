@@ -46,7 +46,7 @@ class TrainerHead:
                 validation = self._rows_of(self._trainer.eval_dataset)
         head = codistiller.sums.wait(fit_head(codistiller.sums, self._layer, rows, validation))
         if codistiller.exchanging is not None:
-            codistiller.exchanging.take_start()
+            codistiller.exchanging.take_start(head.fitted_to)
         codistiller.report(TaskDescribed([head.in_words]))
         if codistiller.sums.ranks.place[0] == 0:
             _logger.log(logging.INFO if head.members else logging.WARNING, "%s", head.in_words)

@@ -168,7 +168,7 @@ def test_the_task_decides_on_the_correction_for_label_shift_alike_at_sites_and_i
             source="test",
         )
         for found in (config.global_model, scenario.of_arm(scenario.arms[0]).global_model):
-            assert found is not None and found.corrects_label_shift == expected
+            assert found is not None and found.may_correct_label_shift == expected
 
 
 @pytest.mark.parametrize(

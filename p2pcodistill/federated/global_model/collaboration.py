@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
@@ -28,8 +28,13 @@ class GlobalCollaboration(CollaboratingStrategy):
 
     @property
     def logit_shift(self) -> Tensor | None:
-        """What is to be added to the logits of each class in the loss on labels; None: nothing."""
+        """What turns the logits for all members' class frequencies into those for the site's; None: nothing."""
         return None
+
+    @property
+    def corrects_labels(self) -> bool:
+        """Whether the loss on labels has the `logit_shift` in the next update."""
+        return False
 
     @property
     def wants_class_counts(self) -> bool:
@@ -56,9 +61,10 @@ class GlobalCollaboration(CollaboratingStrategy):
         """Before the first `poll`: a `digest` of the site's training data, by which it notices when they change. It stays at
         the site."""
 
-    def take_start(self) -> None:
+    def take_start(self, fitted_to: Collection[str] = ()) -> None:
         """Before the first `poll`, on every rank: the model's weights as they are now are the start, in place of those with
         which it joined. All members need the same. A start that a training checkpoint holds is kept.
 
         Such a start is taken to come from the members' data, so training begins again whenever one is revoked.
+        `fitted_to` names the members to whose rows its head has been fitted.
         """

@@ -49,10 +49,11 @@ class GlobalModelConfig(StrictModel):
     max_share: Annotated[float, Field(gt=0, le=0.5)] | None = None
     """No member counts for more than this share, whatever size it claims, and every site shortens a contribution that is
     longer than this share of all. It has to be the same at all sites, and most members have to train. none: no cap."""
-    corrects_label_shift: bool = True
+    corrects_label_shift: bool | None = None
     """Whether a classifier trains for the class frequencies of all members instead of this site's. To this end, the site
-    tells the others roughly how frequent each class is in its data. The tasks `table` and `token-classification` have
-    `false` as their default."""
+    tells the others roughly how frequent each class is in its data. none: it does, except while all members train
+    together from a head that sums have fitted to their rows. The tasks `table` and `token-classification` have `false` as
+    their default."""
     uses_importance: bool = True
     """Whether a site's share in each weight also depends on how large its gradients for that weight are. Otherwise, shares
     go by `weight` alone, as in FedAvg."""
@@ -84,6 +85,11 @@ class GlobalModelConfig(StrictModel):
     def has_outer_optimizer(self) -> bool:
         """Whether sites take a step on their progress."""
         return self.outer_optimizer != "none"
+
+    @property
+    def may_correct_label_shift(self) -> bool:
+        """Whether the site tells its class frequencies, so that it can correct for them."""
+        return self.corrects_label_shift is not False
 
     @property
     def distils(self) -> bool:

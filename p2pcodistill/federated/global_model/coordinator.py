@@ -33,6 +33,8 @@ class Orders:
     teaching_share: float = 0.0
     progress: float = 0.0
     """The share of the run's budget that is spent."""
+    omits_shift: bool = False
+    """Whether the loss on labels does without the correction for label shift."""
     is_busy: bool = False
     """Whether the member is at work in the background."""
     resets_optimizer: bool = False
@@ -93,6 +95,8 @@ class Coordinator:
         """None at a site that tells nothing of its first updates."""
         self.has_batches = True
         """Whether the training loop shows its batches, on which a teacher could run."""
+        self.head_members: frozenset[str] = frozenset()
+        """The members to whose rows the head of the start has been fitted."""
         self._changed: set[str] = set()
         self._standing_in: frozenset[int] = (
             frozenset()
@@ -193,6 +197,7 @@ class Coordinator:
                 changed.intersection(self._teaching) or self._teaching.keys() - before.keys()
             )
         orders.teaching_share = sum(self._teaching.values())
+        orders.omits_shift = self._omits_shift()
         orders.replaces = correction.replaces
         # An exchange in the background needs the vector, and a teacher's weights pass through it.
         corrected = orders.due if self._background is not None else orders.due & member.news
@@ -214,6 +219,16 @@ class Coordinator:
                 told = [replace(metadata, weight=weights[name]) for name, metadata in metadata_of.items()]
                 self.shift_K = label_shift(self._class_counts, told)
         return orders
+
+    def _omits_shift(self) -> bool:
+        """The correction for label shift keeps a site from teaching the head its own class frequencies, but it also hides
+        from the loss the classes that the site lacks. After a head that fits all members' rows, most errors are between
+        those classes and the site's own. While all members train along, their plain gradients add up to the pooled one."""
+        member = self.member
+        fits_all = self.head_members >= {member.roster.site, *member.roster.others}
+        return (
+            member.config.corrects_label_shift is None and fits_all and not (member.absent or self._far_ahead)
+        )
 
     def _holds_back(self, turn: int, interval: Interval) -> bool:
         """Whether the correction of a `turn` waits: for the late frames for which the site's own progress stands in, or, if

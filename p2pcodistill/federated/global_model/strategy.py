@@ -80,6 +80,8 @@ class GlobalModel(GlobalCollaboration):
         self._ending: Ending | None = None
         self._shift_K: Tensor | None = None
         self._is_start_pooled = False
+        self._head_members: list[str] = []
+        """The members to whose rows the head of the start has been fitted."""
         self._gone: list[str] = []
         """Members that had finished far ahead when the training checkpoint was written."""
         self._has_polled = self._has_begun = self._has_published_last = False
@@ -94,7 +96,7 @@ class GlobalModel(GlobalCollaboration):
 
     @property
     def wants_class_counts(self) -> bool:
-        return self._config.corrects_label_shift
+        return self._config.may_correct_label_shift
 
     def describe_site(self, **known: Any) -> None:
         self._local = local = replace(self._local, **known)
@@ -153,9 +155,9 @@ class GlobalModel(GlobalCollaboration):
             self._context.report(WorkerWarned(warning))
         return owners
 
-    def take_start(self) -> None:
+    def take_start(self, fitted_to: Collection[str] = ()) -> None:
         assert not self._has_polled, "nothing has been built on the start yet"
-        self._is_start_pooled = True
+        self._is_start_pooled, self._head_members = True, [*fitted_to]
         self._read_start()
 
     def _read_start(self) -> None:
@@ -211,6 +213,10 @@ class GlobalModel(GlobalCollaboration):
     @property
     def logit_shift(self) -> Tensor | None:
         return self._shift_K
+
+    @property
+    def corrects_labels(self) -> bool:
+        return not self._orders.omits_shift
 
     def running(self, step: int) -> Collection[str]:
         return (self.name,) if self._teacher.runs(is_wanted=self._orders.teaching_share > 0) else ()
@@ -358,6 +364,7 @@ class GlobalModel(GlobalCollaboration):
         coordinator = Coordinator(
             member, Correction(member.known, vector), self._background, context, counts, self._gone
         )
+        coordinator.head_members = frozenset(self._head_members)
         if self._tells_first_updates:
             coordinator.mismatches = Mismatches(member, output_layer_of(self._part, layout))
         return coordinator
@@ -474,7 +481,7 @@ class GlobalModel(GlobalCollaboration):
             if self._due:
                 self._background.is_wanted.set()
             lasting = before.stop_requested, before.is_held, before.step, before.teaching_share
-            return Orders(*lasting, before.progress, is_busy=True), None
+            return Orders(*lasting, before.progress, before.omits_shift, is_busy=True), None
         coordinator.collect()
         job = coordinator.listen(is_beside=self._background is not None and self._has_begun)
         if not self._has_begun:
@@ -591,6 +598,7 @@ class GlobalModel(GlobalCollaboration):
             "own": self._saved,
             "gone": self._gone,
             "is_start_pooled": self._is_start_pooled,
+            "head_members": self._head_members,
             "data_digest": self._trained_digest,
         }
         if coordinator is not None and (member := coordinator.member).has_greeted:
@@ -657,6 +665,7 @@ class GlobalModel(GlobalCollaboration):
             self._saved = state["own"]
             self._gone, self._has_saved_start = state.get("gone", []), True
             self._is_start_pooled = state.get("is_start_pooled", False)
+            self._head_members = state.get("head_members", [])
             self._trained_digest = state.get("data_digest", "")
             self._samples.load_state_dict(state["samples"])
 

@@ -79,6 +79,11 @@ class Head:
     num_left_out: int = 0
     """This site's rows that a threshold keeps out of the sums."""
 
+    @property
+    def fitted_to(self) -> tuple[str, ...]:
+        """The members to whose rows the layer has been fitted. The means of the classes are too rough to count as a fit."""
+        return () if self.method is Method.MEANS else self.members
+
     def why_lacking(self, member: str) -> str:
         """Why the head has no rows of `member`, which is present or absent; empty if it has some."""
         if member in self.members:
