@@ -169,7 +169,7 @@ class StepsJudged(Event):
                 f"the steps have not improved the model, so it is saved without them: {figures}. Next time, "
                 "training.num_steps = 0 spares their cost, or a lower training.learning_rate may help"
             )
-        return f"the steps have improved the model: {figures}"
+        return f"the steps are kept, since they have lowered the validation loss: {figures}"
 
 
 def sum_in_words(event: SumAwaited | SumTaken, *, is_exact: bool = False) -> str | None:

@@ -24,6 +24,7 @@ from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
+from p2pcodistill.federated.global_model.strategy import GlobalModel
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.discriminant import Moments, OneOfClasses, SeveralLabels
 from p2pcodistill.federated.sums.events import RowsLacking, StepsJudged, SumTaken
@@ -356,6 +357,57 @@ def test_all_sites_save_the_head_alone_unless_the_steps_lower_the_validation_los
             json.loads((folder / "global-model.json").read_text()).get("steps_discarded", False) == keeps_head
         )
     assert len({(tmp_path / name / "model" / "head.safetensors").read_bytes() for name in specs}) == 1
+
+
+@pytest.mark.parametrize(
+    ("keys", "trouble", "corrects"),
+    [
+        ({}, "restart", [False, False]),
+        ({}, "older checkpoint", [False, True]),
+        ({}, "partner dies", [False, True]),
+        ({}, "few rows", [True, True]),
+        ({"corrects_label_shift": True}, None, [True, True]),
+    ],
+)
+def test_labels_are_not_corrected_while_all_train_from_a_head_that_fits_their_rows(
+    tmp_path, monkeypatch, keys, trouble, corrects
+):
+    table = GlobalModelConfig(wait_s=5, own_model_share=0, **keys)
+    encoder, sums = save_encoder(tmp_path / "encoder"), SumsConfig()
+    if trouble == "few rows":
+        sums = SumsConfig(min_rows_per_feature=1000)
+    specs = {
+        name: spec_with_sums(
+            text_task(tmp_path, name, labels, encoder), tmp_path / name, 10, global_model=table, site=name
+        )
+        for name, labels in {"a": "xy", "b": "yz"}.items()
+    }
+    is_corrected, correct, load = [], Codistiller.correct, GlobalModel.load_state_dict
+
+    def watch(codistiller, logits):
+        corrected = correct(codistiller, logits)
+        if codistiller.logit_shift[0] > 0:  # only the site a has that class
+            is_corrected.append(not torch.equal(corrected, logits))
+        return corrected
+
+    def load_older(strategy, state):
+        load(strategy, {key: value for key, value in state.items() if key != "head_members"})
+
+    monkeypatch.setattr(Codistiller, "correct", watch)
+    if trouble == "older checkpoint":
+        monkeypatch.setattr(GlobalModel, "load_state_dict", load_older)
+    restart = [("kill", "a"), ("restart", "a")]
+    faults = {"restart": restart, "older checkpoint": restart, "partner dies": [("kill", "b")]}
+    Copies(
+        build_topology("full", list(specs)),
+        lambda name, join: ReferenceStudent(specs[name], join, clock=lambda: 0.0),
+        codistillation=CodistillationConfig(exchange_interval_steps=2),
+        global_model=table,
+        sums=sums,
+        step_time_s=1.0,
+        faults=[FaultConfig(kind=kind, sites=(site,), at_step=3) for kind, site in faults.get(trouble, ())],
+    ).run()
+    assert [is_corrected[0], is_corrected[-1]] == corrects
 
 
 def test_a_lone_site_keeps_its_head_if_the_steps_do_harm(tmp_path):
