@@ -64,7 +64,7 @@ class Ending:
             if (
                 self._path.is_file() and folder_of(self._path) != self._path.parent
             ):  # the model is saved as both
-                describe_global_model(self._path.parent, finished)
+                describe_global_model(self._path.parent, finished, has_steps=has_steps)
 
     def save_head(self, model: nn.Module, head: Head) -> None:
         """Write the `model` of a run without steps; of a global model, also who stands behind its `head`."""
