@@ -61,7 +61,7 @@ from simulations.baselines import embeddings
 ROOT = Path(__file__).parent.parent
 FLOWER = Path(os.environ.get("FLOWER_FOLDER", ROOT / ".venv-peers" / "flower"))
 SITES = tuple(f"site{index}" for index in range(4))
-_OURS = {"sums": {}, "global_model": {"own_model_share": 0}}
+_OURS: dict[str, Any] = {"sums": {}, "global_model": {"own_model_share": 0}}
 SETTINGS: dict[str, dict[str, Any]] = {
     # As many steps as the defaults make here. A random head needs a higher rate than one from sums.
     "flower": {
@@ -74,6 +74,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "defaults": _OURS,
     # A frame then takes over ten seconds to reach all members, so it comes some steps late.
     "slow_links": _OURS | {"max_upload_mbit": 0.3},
+    "corrected": _OURS | {"global_model": _OURS["global_model"] | {"corrects_label_shift": True}},
     "scikit_learn": {},
 }
 _ON = "banking77 at four sites, Dirichlet 0.1; Flower 1.42 with long-lived clients"

@@ -82,6 +82,7 @@ def _flower_runs(summaries: Summaries) -> Iterator[list[str]]:
         "no_step": "the head from sums alone",
         "defaults": "the defaults: that head and 300 steps",
         "slow_links": "the defaults on slow links: that head and 300 steps",
+        "corrected": "that head and 300 steps with `corrects_label_shift = true`",
         "scikit_learn": "scikit-learn on the pooled embeddings",
     }
     runs = runs_against_flower(summaries)

@@ -40,7 +40,12 @@ def test_the_page_begins_with_five_results() -> None:
 def test_the_readme_s_picture_has_the_accuracies_of_the_runs_against_flower() -> None:
     result, runs = results.stored()["banking77_minilm"], page.runs_against_flower(page.stored())
     (seed,), drawn = result.seeds, result.values[results.ALL_SITES]
-    arms = {"flower": "flower", "flower-head": "flower_head", "no-step": "no_step", results.OURS: "defaults"}
+    arms = {
+        "flower": "flower",
+        "flower-head": "flower_head",
+        "no-step": "no_step",
+        results.OURS: "slow_links",
+    }
     baseline = runs["scikit_learn", seed]
     assert drawn == {"alone": [baseline["alone"]]} | {
         arm: [runs[run, seed]["value"]] for arm, run in arms.items()
