@@ -87,8 +87,10 @@ def run_case(case: str, folder: Path, rank: int = 0, *, is_sharded: bool = False
         dist.barrier()
         if rank:
             return seen
-        with pytest.raises(RuntimeError):
-            dist.barrier()  # the others have ended
+        # Until gloo has noticed their end: a message that it sends in that very moment is never done.
+        for other in range(1, NUM_RANKS):
+            with pytest.raises(RuntimeError):
+                exchange._receiver.teacher_fragments.rpc._receive(other)
     if is_sharded or not rank:
         walk(model, NUM_STEPS)
         codistiller.publish(has_changed=True)
