@@ -7,6 +7,8 @@ which no delta frame has rounded. These are the largest frames of any run.
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import gc
 import os
 import tempfile
@@ -34,8 +36,10 @@ from p2pcodistill.federated.global_model.config import GlobalModelConfig
 _WIDTH, _NUM_BLOCKS = 1024, 12
 """25 million weights on CPUs, too: with fewer, other memory would hide theirs."""
 _INTERVAL_STEPS, _SAVED_STEP = 2, 5
-_MAX_HOST_RATIO, _MAX_DEVICE_RATIO = 1.5, 1.05
-"""The heap makes the host's figure vary. A checkpoint that is loaded whole would add as much as training takes."""
+_MAX_HOST_RATIO, _MAX_DEVICE_RATIO = 1.3, 1.05
+"""The heap makes the host's figure vary."""
+_LOADING_SLACK_BYTES = 1.5
+"""For each weight: the messages between the ranks, and their uneven shares."""
 _SAMPLE_S = 0.01
 
 
@@ -53,6 +57,8 @@ class _Peaks:
 
     def __enter__(self) -> _Peaks:
         gc.collect()
+        with contextlib.suppress(AttributeError):  # holes in glibc's heap would hide new memory
+            ctypes.CDLL(None).malloc_trim(0)
         self._before_bytes = anonymous_bytes(os.getpid())
         if self._job.is_gpu:
             torch.cuda.reset_peak_memory_stats(self._job.device)
@@ -87,9 +93,11 @@ def _launch(
     optimizer: torch.optim.Optimizer,
     spec: ExchangeSpec,
     folder: Path,
-    chain: Sequence[ChainFile] | None,
+    chain: Sequence[ChainFile] | None = None,
+    loading: _Peaks | None = None,
 ) -> list[ChainFile]:
-    """Train up to the checkpoint, or go on from it and the site's `chain` of frames. Returns the first frames."""
+    """Train up to the checkpoint, or go on from it and the site's `chain` of frames. Returns the first frames.
+    `loading` measures how the checkpoint is read."""
     exchange, saved = EchoExchange(folder, dist.get_rank(), chain or []), folder / "codistiller.pt"
     codistiller = make_codistiller(
         model,
@@ -104,7 +112,8 @@ def _launch(
         num_steps=10 * _SAVED_STEP,
     )
     if chain is not None:
-        codistiller.load_state_dict(torch.load(saved, mmap=True, weights_only=True))
+        with loading or contextlib.nullcontext():
+            codistiller.load_state_dict(torch.load(saved, mmap=True, weights_only=True))
     codistiller.wait()
     first_frames = exchange.chain
     for _ in range(_SAVED_STEP if chain is None else 1):
@@ -129,9 +138,9 @@ def _findings(job: Job, way: str, table: GlobalModelConfig) -> Iterator[Finding]
     optimizer = _optimizer_with_gradients(model)
     with tempfile.TemporaryDirectory() as name:
         with _Peaks(job) as training:
-            chain = _launch(model, optimizer, spec, Path(name), None)
+            chain = _launch(model, optimizer, spec, Path(name))
         with _Peaks(job) as resuming:
-            _launch(model, optimizer, spec, Path(name), chain)
+            _launch(model, optimizer, spec, Path(name), chain, loading := _Peaks(job))
         frame_bytes = max((path.stat().st_size for path in Path(name).glob("*.frame")), default=0)
 
     share = at_any_rank(frame_bytes, job) / largest_frame_bytes(ModelPart.of(model).read(), spec)
@@ -141,6 +150,11 @@ def _findings(job: Job, way: str, table: GlobalModelConfig) -> Iterator[Finding]
     ratio = at_any_rank(resuming.host_bytes / max(1, training.host_bytes), job)
     what = "memory of a rank that resumes, against that in training"
     yield Finding(f"{way}: the host {what}", ratio, f"at most {_MAX_HOST_RATIO}", ratio <= _MAX_HOST_RATIO)
+    # A rank reads its own part of one vector in float32 at a time. No rank may read a whole one.
+    per_weight = at_any_rank(loading.host_bytes, job) / sum(map(torch.numel, model.parameters()))
+    most = 4 / dist.get_world_size() + _LOADING_SLACK_BYTES
+    name = f"{way}: the bytes for each weight that a rank holds while it loads a checkpoint"
+    yield Finding(name, per_weight, f"at most {most:.2f}", per_weight <= most)
     if job.is_gpu:
         ratio = at_any_rank(resuming.device_bytes / training.device_bytes, job)
         yield Finding(
