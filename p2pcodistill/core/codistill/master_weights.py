@@ -70,10 +70,19 @@ class MasterWeights:
     def _stand_for(self, foreign: Collection[Tensor], left_out: Collection[Tensor]) -> bool:
         """Whether the `foreign` tensors of the optimizers take the place of the weights that these have `left_out`."""
         if self._named is None:  # they may train another model, such as a discriminator
-            sought = own_part(max(left_out, key=torch.numel)).detach().reshape(-1)[:_NUM_SOUGHT]
-            return bool((sought != sought[:1]).any()) and any(_contains(each, sought) for each in foreign)
+            weight = max(left_out, key=torch.numel)
+            sought = own_part(weight).detach().reshape(-1)[:_NUM_SOUGHT]
+            return bool((sought != sought[:1]).any()) and any(
+                _contains(each, sought) for each in foreign if not _is_of_second_model(each, weight)
+            )
         # ZeRO gives each rank a share of the copies. A loss with a few parameters of its own has far fewer.
         return sum(map(torch.numel, left_out)) <= 2 * sum(map(torch.numel, foreign)) * self._num_ranks
+
+
+def _is_of_second_model(tensor: Tensor, weight: Tensor) -> bool:
+    """Whether `tensor` may be this `weight` in a copy of the model. A master copy is wider, flat or on another device."""
+    is_alike = (tensor.shape, tensor.dtype, tensor.device) == (weight.shape, weight.dtype, weight.device)
+    return is_alike and isinstance(tensor, torch.nn.Parameter)
 
 
 def _contains(tensor: Tensor, sought: Tensor) -> bool:
@@ -100,4 +109,5 @@ def _is_wider_copy(value: object, weight: Tensor) -> bool:
     if type(wide) is not Tensor or wide.device != own.device:
         return False
     rounded = wide.to(own.dtype)
-    return torch.equal(rounded, own) and not torch.equal(rounded.to(wide.dtype), wide)
+    # Small moments also round to a weight that is still zero.
+    return torch.equal(rounded, own) and bool(own.any()) and not torch.equal(rounded.to(wide.dtype), wide)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import os
 from pathlib import Path
 from typing import Any
@@ -91,6 +92,27 @@ def test_an_optimizer_that_join_was_not_given_is_judged_at_its_first_step(kind: 
     optimizer.step()
     with pytest.raises(ConfigError, match="master copies") if "cop" in kind else contextlib.nullcontext():
         codistiller.step()
+
+
+def test_small_moments_of_a_weight_that_is_still_zero_are_no_master_copy() -> None:
+    model = nn.Linear(3, 4).half()
+    nn.init.zeros_(model.bias)
+    optimizer = torch.optim.SGD(model.parameters())
+    codistiller = join(model, optimizer=optimizer)
+    optimizer.state[model.bias]["exp_avg_sq"] = torch.full((4,), 1e-9)
+    codistiller.step()
+    assert codistiller.num_steps == 1
+
+
+def test_a_second_model_with_the_same_start_and_an_optimizer_of_its_own_is_no_master_copy() -> None:
+    model = nn.Linear(8, 8)
+    optimizers = torch.optim.SGD([model.bias]), torch.optim.SGD(copy.deepcopy(model).parameters())
+    codistiller = join(model)
+    codistiller.wait()
+    for optimizer in optimizers:
+        optimizer.step()
+    codistiller.step()
+    assert codistiller.num_steps == 1
 
 
 def rank_main(rank: int, folder: Path) -> None:
