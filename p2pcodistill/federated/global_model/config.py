@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from p2pcodistill.core.config.strict import NonNegativeFloat, StrictModel
 from p2pcodistill.errors import ConfigError
@@ -49,10 +49,11 @@ class GlobalModelConfig(StrictModel):
     max_share: Annotated[float, Field(gt=0, le=0.5)] | None = None
     """No member counts for more than this share, whatever size it claims, and every site shortens a contribution that is
     longer than this share of all. It has to be the same at all sites, and most members have to train. none: no cap."""
-    corrects_label_shift: bool = True
+    corrects_label_shift: bool | None = None
     """Whether a classifier trains for the class frequencies of all members instead of this site's. To this end, the site
-    tells the others roughly how frequent each class is in its data. The tasks `table` and `token-classification` have
-    `false` as their default."""
+    tells the others roughly how frequent each class is in its data. none: it does, except while all members train
+    together from a head that sums have fitted to their rows. The tasks `table` and `token-classification` have `false` as
+    their default."""
     uses_importance: bool = True
     """Whether a site's share in each weight also depends on how large its gradients for that weight are. Otherwise, shares
     go by `weight` alone, as in FedAvg."""
@@ -80,10 +81,23 @@ class GlobalModelConfig(StrictModel):
                 )
         return self
 
+    @model_serializer(mode="wrap")
+    def _without_undecided(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Earlier jobs, which a node tells its settings, only take true or false for `corrects_label_shift`."""
+        table: dict[str, Any] = serialize(self)
+        if self.corrects_label_shift is None:
+            table.pop("corrects_label_shift", None)
+        return table
+
     @property
     def has_outer_optimizer(self) -> bool:
         """Whether sites take a step on their progress."""
         return self.outer_optimizer != "none"
+
+    @property
+    def may_correct_label_shift(self) -> bool:
+        """Whether the site tells its class frequencies, so that it can correct for them."""
+        return self.corrects_label_shift is not False
 
     @property
     def distils(self) -> bool:
