@@ -150,7 +150,7 @@ def store_summary(name: str, folder: Path) -> None:
     scenario, versions = load_scenario_table(FOLDER / f"{name}.toml"), read_run_record(folder)
     comparison = json.loads((folder / SUMMARY_FILE).read_text(encoding="utf-8"))["comparison"]
     processors = ", then ".join(dict.fromkeys(origin["processor"] for origin in origins))
-    cores = "1 core" if versions["cores"] == 1 else f"{versions['cores']} cores"
+    cores = "1 core" if versions["cores"] == "1" else f"{versions['cores']} cores"
     summary = {
         "command": f"make reproduce ARGS={name}",
         "commit": ", then ".join(dict.fromkeys(origin["commit"] for origin in origins)),
