@@ -36,7 +36,7 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
             if isinstance(config.task, ReadsTables) and config.task.group_column:
                 yield "for each coefficient, the squared influence of its people, which clustered standard errors need"
     if config.uses_task and config.training.num_steps:
-        by_steps = "if it trains by steps, " * is_regression(config.task)
+        by_steps = "if it trains by steps, " if is_regression(config.task) else ""
         yield f"{by_steps}its number of training rows, and how many a step reads"
         yield f"{by_steps}its number of validation rows, and their loss at five points of the run, with its variance"
         if (
@@ -97,8 +97,9 @@ def how_long(config: NodeConfig) -> str | None:
         return f"length: {budget:,} tokens of all members together, and nobody waits for a slow or absent site{unused}"
     if not config.uses_task or not training.num_passes:
         return None
+    passes = "pass" if training.num_passes == 1 else "passes"
     return (
-        f"length: {training.num_passes:g} pass{'es' * (training.num_passes != 1)} over the training rows of all members, "
+        f"length: {training.num_passes:g} {passes} over the training rows of all members, "
         f"which are summed at the start, and at least {training.num_steps} steps; training.num_steps sets another"
     )
 
