@@ -14,6 +14,10 @@ import p2pcodistill
 rank, num_ranks = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 run_folder = Path(os.environ.get("P2PCODISTILL_RUN_FOLDER", "."))  # set by the node; each run has its own
 folder = run_folder / f"checkpoints-of-{num_ranks}-ranks"
+if not folder.exists() and {*run_folder.glob("checkpoints-of-*-ranks")} - {folder}:
+    raise SystemExit(
+        f"{run_folder} has no checkpoints of {num_ranks} ranks: keep the earlier number of ranks"
+    )
 
 
 def checkpoints(rank):

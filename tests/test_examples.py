@@ -147,3 +147,13 @@ def test_every_example_is_tested() -> None:
     )
     tested = {*LOADED, *elsewhere, *included, "branches", "docstrings", "fedprox", "nanogpt", "segmentation"}
     assert {path.stem for path in EXAMPLES.glob("*.py")} == tested
+
+
+def test_the_example_of_restarts_does_not_begin_anew_with_another_number_of_ranks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "checkpoints-of-2-ranks").mkdir()
+    monkeypatch.setenv("P2PCODISTILL_RUN_FOLDER", str(tmp_path))
+    with pytest.raises(SystemExit, match="number of ranks"):
+        runpy.run_path(str(EXAMPLES / "restarts.py"))
+    assert not (tmp_path / "checkpoints-of-1-ranks").exists()
