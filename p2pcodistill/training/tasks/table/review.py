@@ -30,7 +30,7 @@ _CODES = (
 _MIN_BINARY_ROWS, _MIN_OTHER_SHARE = 30, 0.2
 """If so many rows of a site have only 0 and 1, while that share of another site's rows has other values, it is no chance."""
 _MAX_COMPARED_CATEGORIES = 12
-_FIX = "The result mixes them: `p2pcodistill node FILE --check` shows each site its own values"
+_FIX = "`p2pcodistill node FILE --check` shows each site its own values"
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,10 +86,15 @@ def review(own: Columns, rows: ExactRows, cohort: Cohort) -> Summing[Review]:
     ):
         column = f"the column {rows.name_of(name)!r}"
         if mixed := _mixed_codes(codes_S):
-            cautions.append(f"{column} has {mixed}. {_FIX}, and task.format.values maps them")
+            cautions.append(
+                f"{column} has {mixed}. The result mixes them: {_FIX}, and task.format.values maps them"
+            )
         elif num_doubts or num_halves == cohort.num_sites:
             what = "units or codes" if name in own.numbers else "categories or spellings"
-            cautions.append(f"{column} seems to have other {what} at some sites than at the others. {_FIX}")
+            cautions.append(
+                f"{column} seems to have other {what} at some sites than at the others. Unless the sites' rows really "
+                f"differ that much, the result mixes them: {_FIX}"
+            )
     return Review(gaps.in_words(counts_2, cohort.min_rows), tuple(cautions))
 
 
