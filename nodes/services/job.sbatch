@@ -16,7 +16,7 @@
 #SBATCH --ntasks-per-node=1
 #SBATCH --gpus-per-node=8
 #SBATCH --cpus-per-task=32
-# All memory of the machines: rank 0 needs far more than the others, and than most clusters grant by default.
+# All memory of the machines: the ranks need more for their exchanges than most clusters grant by default.
 #SBATCH --mem=0
 #SBATCH --time=24:00:00
 #SBATCH --signal=B:USR1@300
