@@ -118,7 +118,7 @@ def test_a_transposed_head_is_refused() -> None:
 
 def test_less_than_half_a_copy_of_the_logits_is_ever_held() -> None:
     assert copies_of_logits(num_words=4000) < 0.5 < 2 < copies_of_logits(num_words=4000, is_fused=False)
-    assert copies_of_logits(num_words=4000, trains_head=True) < 0.5 + 0.5, (
+    assert copies_of_logits(num_words=4000, trains_head=True) < 0.5 + 0.25, (
         "the head's gradient comes on top, once"
     )
 
