@@ -1,7 +1,7 @@
 """The memory that distillation takes at 128,000 words, in copies of the logits in bf16.
 
-The figure is the peak of PyTorch's allocator in a step with distillation, less the peak in the same step with PyTorch's fused
-cross-entropy alone. A step is the forward and the backward pass, with the teachers' passes and the gate.
+The figure is the peak of PyTorch's allocator in a step with distillation, less the peak in the same step with PyTorch's
+fused cross-entropy alone. A step is the forward and the backward pass, with the teachers' passes and the gate.
 
 The model is an embedding and a head. A trained head is half as large as the logits, like that of Llama 3 8B at 8192 tokens.
 A frozen head is narrow, which only saves time.
