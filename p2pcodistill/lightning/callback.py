@@ -17,8 +17,10 @@ from p2pcodistill.assembly.joining import check_options, join
 from p2pcodistill.assembly.updates import Updates, describe_site
 from p2pcodistill.core.teachers.part import Published
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.errors import ConfigError, GroupError
+from p2pcodistill.lightning.budget import Budget
 from p2pcodistill.lightning.ending import (
+    end_training,
     idle_codistiller,
     last_checkpoint,
     save_results,
@@ -33,7 +35,10 @@ class Codistillation(Callback):  # type: ignore[misc]
     If the site's file has the table `[global_model]`, the module is the global model when `fit` returns, and so is
     `last.ckpt`. To correct for label shift, pass `class_counts`, and compute the loss from `codistiller.correct(logits)`.
     The site's own model is then codistilled from it, and saved as `own-model.ckpt`, beside a `recommendation.json`.
-    A moving average of the weights does not replace the global model. A budget of tokens is refused.
+    A moving average of the weights does not replace the global model.
+
+    With a budget of tokens (`global_model.num_tokens`, or `num_tokens=`), the trainer trains until that is spent. Its
+    `max_steps` or `max_epochs` then only give the schedule its shape. Calls of `codistiller.loss` count the tokens.
 
     Asked to stop, the trainer writes `last.ckpt` and ends, from which `fit(ckpt_path="last")` resumes. The trial steps of
     Lightning's `Tuner` have no teachers.
@@ -63,6 +68,7 @@ class Codistillation(Callback):  # type: ignore[misc]
         self._updates: Updates | None = None
         self._saved: Mapping[str, Any] = {}
         self._bracket: Bracket | None = None
+        self._budget: Budget | None = None
         self._step = 0
         self._hidden = _hide_single_rank()
 
@@ -75,12 +81,15 @@ class Codistillation(Callback):  # type: ignore[misc]
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         if stage == "fit":
             vars(pl_module).pop("codistiller", None)
-            self._remove_bracket()
+            self._release_trainer()
 
-    def _remove_bracket(self) -> None:
+    def _release_trainer(self) -> None:
+        """Leave the trainer with the callbacks and limits that it had."""
         if self._bracket is not None:
             self._bracket.remove()
-        self._bracket = None
+        if self._budget is not None:
+            self._budget.release()
+        self._bracket = self._budget = None
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         del pl_module.codistiller  # teachers are copies of the module
@@ -88,16 +97,21 @@ class Codistillation(Callback):  # type: ignore[misc]
             "weight": 1.0,
             **self._options,
         }  # the real one follows when training begins
-        pl_module.codistiller = self._codistiller = join(pl_module, **options)
+        try:
+            pl_module.codistiller = self._codistiller = join(pl_module, **options)
+        except GroupError:
+            _require_all_ranks(trainer)
+            raise
         self._codistiller.sums.num_rows = self._options.get("weight")
         if self._codistiller.has_budget:
-            raise ConfigError(
-                "Lightning's loop cannot follow a budget of tokens: remove num_tokens at all sites and give each trainer "
-                "max_steps, or train with a loop of your own or the Trainer of transformers"
-            )
+            self._budget = Budget(trainer, self._codistiller)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if self._budget is not None:
+            self._budget.take_schedulers()
         self._begin(trainer, pl_module.codistiller)
+        if self._budget is not None:
+            self._budget.follow()
 
     def _begin(self, trainer: Trainer, codistiller: Codistiller) -> None:
         self._step, num_steps = trainer.global_step, None
@@ -120,12 +134,13 @@ class Codistillation(Callback):  # type: ignore[misc]
             return  # gradients are still being accumulated
         self._step = trainer.global_step
         codistiller = pl_module.codistiller
-        self._updates.step(is_last=_is_last_step(trainer))
+        self._updates.step(is_last=self._budget is None and _is_last_step(trainer))
+        if self._budget is not None:
+            self._budget.follow()
         if self._step % max(1, trainer.log_every_n_steps) == 0:
             self._log(trainer, pl_module)
         if codistiller.stop_requested:
-            trainer.should_stop = True
-            trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None
+            end_training(trainer)
             trainer.save_checkpoint(last_checkpoint(trainer))
 
     def _log(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -187,7 +202,7 @@ class Codistillation(Callback):  # type: ignore[misc]
             self._codistiller.report(WorkerWarned(why))
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
-        self._remove_bracket()
+        self._release_trainer()
         if self._codistiller is not None:
             self._end(pl_module)
 
@@ -213,6 +228,18 @@ def _hide_single_rank() -> dict[str, str]:
     if GROUP_SPEC_VARIABLE not in os.environ or os.environ.get("WORLD_SIZE") != "1":
         return {}
     return {name: os.environ.pop(name) for name in ("LOCAL_RANK", "RANK") if name in os.environ}
+
+
+def _require_all_ranks(trainer: Trainer) -> None:
+    """Raise ConfigError if several ranks were launched, of which the trainer knows only one."""
+    num_ranks = int(os.environ.get("WORLD_SIZE", "1"))
+    if trainer.world_size == 1 < num_ranks:
+        num_devices = int(os.environ.get("LOCAL_WORLD_SIZE", num_ranks))
+        machines = f", num_nodes={num_ranks // num_devices}" if num_devices < num_ranks else ""
+        raise ConfigError(
+            f"there are {num_ranks} ranks, but Lightning trains on one device, as it does on a CPU by default: pass "
+            f"devices={num_devices}{machines} to its Trainer"
+        ) from None
 
 
 def _site_of(trainer: Trainer) -> dict[str, Any]:

@@ -35,6 +35,12 @@ from p2pcodistill.training.metrics.choice import GLOBAL, OWN
 OWN_MODEL_NAME = "own-model"
 
 
+def end_training(trainer: Trainer) -> None:
+    """On every rank: let no further update follow, whatever minimum the trainer has."""
+    trainer.should_stop = True
+    trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None
+
+
 def save_results(trainer: Trainer, pl_module: LightningModule) -> None:
     """On every rank: save a global model as the last checkpoint, and the site's own beside it."""
     codistiller, path = pl_module.codistiller, last_checkpoint(trainer)

@@ -19,8 +19,10 @@ from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.group import joining
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.training_events import Evaluated, FinalMeanTried, StepMeasured, TrainingEnded
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.lightning import callback as integration
 from p2pcodistill.simulation.board import MemoryBoard
 
@@ -187,3 +189,20 @@ def test_lightning_starts_its_own_ranks_unless_the_node_has(
     assert trainer.strategy.cluster_environment.creates_processes_externally != starts_ranks
     fit(ScriptedExchange(), tmp_path, monkeypatch, callback, max_steps=1)
     assert os.environ["LOCAL_RANK"] == "0", "a script with one rank finds it again"
+
+
+@pytest.mark.parametrize(("num_ranks", "advice"), [("2", "devices=2 "), ("4", "devices=2, num_nodes=2 ")])
+def test_a_trainer_that_would_use_one_of_several_ranks_is_told_what_to_pass(
+    num_ranks: str, advice: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "environ", os.environ | {"WORLD_SIZE": num_ranks, "LOCAL_WORLD_SIZE": "2"})
+    monkeypatch.setattr(joining, "is_in_job", lambda: True)
+    trainer = lightning.Trainer(
+        default_root_dir=tmp_path,
+        callbacks=[integration.Codistillation()],
+        accelerator="cpu",
+        max_steps=1,
+        logger=False,
+    )
+    with pytest.raises(ConfigError, match=advice):
+        trainer.fit(Classifier(), DataLoader(torch.eye(3)), DataLoader(torch.eye(3)))

@@ -177,9 +177,3 @@ def test_no_moving_average_takes_the_place_of_the_global_model_in_lightning(
             are_equal(expected, found) for found in fit(tmp_path / str(index), *callbacks, module=module)
         )
         assert caplog.text.count("moving average") == index + 1
-
-
-def test_lightning_refuses_a_budget(members: Members, tmp_path: Path) -> None:
-    members.start("berlin", **budget(8))
-    with pytest.raises(ConfigError, match="num_tokens"):
-        fit(tmp_path, Codistillation())

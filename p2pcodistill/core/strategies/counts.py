@@ -10,7 +10,7 @@ from p2pcodistill.errors import ConfigError
 
 UNCOUNTED_TOKENS = (
     "a budget of tokens needs those of each update: call codistiller.step(num_tokens=...) with the tokens of all ranks of "
-    "this site"
+    "this site, or, as under Lightning, call codistiller.loss(None, inputs, targets) for each batch"
 )
 _MAX_STEPS = 1 << 48
 _MAX_TOKENS = 10**17
