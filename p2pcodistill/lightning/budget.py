@@ -82,7 +82,7 @@ class Budget:
                 f"a budget of tokens spreads the schedule of the learning rate over the run: give the trainer the {limit} "
                 f"that {type(config.scheduler).__name__} was made for"
             )
-        return math.ceil(length / config.frequency)
+        return math.ceil(float(length / config.frequency))
 
 
 def _at_least(count: int, limit: int) -> int:
