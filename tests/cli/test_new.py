@@ -1,12 +1,16 @@
 """`p2pcodistill new`: files that are right once they are filled in, and say what to fill in before."""
 
 from pathlib import Path
+from typing import Any
 
 import pytest
+from ports import free_ports
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.cli.checking.batch_sizes import hides_unlike_batches
 from p2pcodistill.cli.commands import main
 from p2pcodistill.cli.consortium.new import KINDS, write_sites
+from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.topology.build import build_topology
@@ -33,6 +37,7 @@ def test_each_site_gets_a_file_that_is_right_once_it_is_filled_in(tmp_path: Path
         config = parse_model(NodeConfig, table, source=str(file))
         assert (config.name, config.run) == (name, "trial")
         assert (config.global_model is None) == (kind == "script")
+        assert not hides_unlike_batches(config)
         members = [config.name, *(peer.name for peer in config.peers)]
         assert sorted(members) == names and build_topology(config.topology, sorted(members))
 
@@ -56,3 +61,40 @@ def test_no_file_is_replaced(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"south.toml exists already"):
         write_sites(tmp_path, ["north", "south"], "script")
     assert [file.name for file in tmp_path.iterdir()] == ["south.toml"]
+
+
+@pytest.mark.parametrize(
+    ("assignment", "tells"),
+    [
+        ("wait_s=60", True),
+        ("tells_batch_size=false", False),
+        ("uses_importance=false", None),
+        ("outer_optimizer=nesterov", None),
+    ],
+)
+def test_a_run_tells_the_size_of_its_batches_where_importance_decides_the_shares(
+    assignment: str, tells: bool | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    script = ["--script", "train.py"]
+    assert main(["new", "trial", "--lead", "north", *script, "--set", f"global_model.{assignment}"]) == 0
+    assert (
+        RunFile.read(Path("trial/trial.run.toml")).settings["global_model"].get("tells_batch_size") is tells
+    )
+    capsys.readouterr()
+    assert main(["accept", "trial/trial.run.toml", "--name", "south", *script]) == 0
+    assert ("size of its batches" in " ".join(capsys.readouterr().err.split())) == bool(tells)
+
+
+@pytest.mark.parametrize(("keys", "advises"), [("", True), ("tells_batch_size = false", False)])
+def test_the_check_says_if_unlike_batches_would_go_unnoticed(
+    keys: str, advises: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    peer = f'[[peers]]\nname = "south"\npublic_identity = "{Identity.generate().public}"'
+    head = f'name = "north"\nlisten = "tcp://127.0.0.1:{free_ports(1)[0]}"'
+    Path("north.toml").write_text(f'{head}\n{peer}\n[group]\nscript = "train.py"\n[global_model]\n{keys}')
+    assert main(["keygen", "north"]) == 0 == main(["node", "north.toml", "--check"])
+    assert ("tells_batch_size" in "".join(capsys.readouterr())) == advises

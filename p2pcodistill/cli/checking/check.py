@@ -15,6 +15,7 @@ from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig, PeerConfig, identity_file_of, run_folder_of
 from p2pcodistill.assembly.plan import SitePlan
+from p2pcodistill.cli.checking import batch_sizes
 from p2pcodistill.cli.checking.memory import ModelSize, needed_bytes
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.membership import MembershipState, among_members
@@ -212,6 +213,8 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         yield f"dials through the proxy {plan.proxy}"
     if not is_known and (advice := _outer_optimizer_advice(config)):
         yield f"advice: {advice}"
+    if not is_known and batch_sizes.hides_unlike_batches(config):
+        yield f"advice: {batch_sizes.ADVICE}"
     if plan.burn_in_warning is not None:
         yield f"warning: {plan.burn_in_warning}"
     if unknown := [peer.name for peer in config.peers if peer.identity is None]:

@@ -13,6 +13,7 @@ from typing import Any
 import tomli_w
 
 from p2pcodistill.assembly.config import NodeConfig, identity_file_of
+from p2pcodistill.cli.checking.batch_sizes import hides_unlike_batches
 from p2pcodistill.cli.consortium.accept import (
     OWN_FLAGS,
     agreement_with,
@@ -66,6 +67,7 @@ label_column = "label"
 classes = ["negative", "positive"]  # as in the table, in quotes (["0", "1"]); in the same order at all sites
 
 [global_model]                      # all sites end with the same model; remove it at all sites to keep one each
+tells_batch_size = true             # consent to tell it roughly, so that sites with unlike batches are warned
 
 [sums]                              # consent to masked sums, which give the classifier a good start, and the run its length
 """,
@@ -75,6 +77,7 @@ pretrained = "distilbert/distilgpt2"   # the same at all sites; or a folder with
 data = ["letters/"]                 # stays at this site: text files, or tables with a text_column
 
 [global_model]                      # all sites end with the same model; remove it at all sites to keep one each
+tells_batch_size = true             # consent to tell it roughly, so that sites with unlike batches are warned
 
 [sums]                              # consent to masked sums, which give the run its length
 """,
@@ -160,7 +163,8 @@ def _write_run(options: argparse.Namespace) -> None:
     default_members(config.topology)  # which refuses a name that no topology has
     settings, own = split_settings(table, config.task)
     settings = tomllib.loads(tomli_w.dumps(settings))
-    check_settings(settings, source=source)
+    if hides_unlike_batches(check_settings(settings, source=source)):
+        settings["global_model"]["tells_batch_size"] = True  # `accept` shows it, and each site can decline
     if (commit := commit_to_sign(settings)) is not None:
         settings["task"]["revision"] = commit
     key_path = identity_file_of(config, folder)

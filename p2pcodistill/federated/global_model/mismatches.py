@@ -5,7 +5,7 @@
 | both draw the same batches | their first updates have the same direction |
 | their token ids mean different things | their first updates of the output layer favour unrelated ids |
 | one sums its loss, or has no Adam for most weights | their first importances, which are far apart |
-| unlike batches | the smaller batches have the larger importance; both sites have to tell their size |
+| unlike batches | the smaller batches have the larger importance; a site that alone tells their size is told so |
 | tokens are not counted | under an outer optimizer, a member tells none |
 
 Members begin with the same weights, so their first updates can be compared; later ones answer each other. Nothing here
@@ -49,6 +49,7 @@ _MIN_COMMON_SHARE = 0.25
 _MIN_TOKEN_CORRELATION, _MIN_TOKEN_SIGMAS = 0.4, 2.5
 """Token ids fit if their levels correlate this well, or by this many standard errors."""
 _MIN_OUTWEIGHING_EXPONENT = 4
+_MIN_DISTORTING_EXPONENT = 0.25
 _MIN_BATCH_RATIO = 4
 _NUM_SAMPLED_WEIGHTS = 1 << 16
 
@@ -268,24 +269,37 @@ def _compare_importance(pair: Mapping[str, Contribution], origin: Origin) -> Ite
                 "the same optimizers at all sites and pass all of them to join, or set global_model.uses_importance = false"
             )
             return
-    weak, strong = pair[weaker].metadata, pair[stronger].metadata
     if abs(excess) >= _MIN_OUTWEIGHING_EXPONENT - 0.5:
-        if 0 not in weak.class_rarities:  # a site with nearly one class is meant to count little
+        # A site with nearly one class is meant to count little.
+        if 0 not in pair[weaker].metadata.class_rarities:
             yield (
                 f"the gradients of {stronger} are about {2 ** round(abs(excess))} times as large as those of {weaker}, so "
                 f"its importance outweighs that site. If {stronger} sums its loss, let it take the mean, also over "
                 "accumulated batches; otherwise, set global_model.uses_importance = false at all sites"
             )
+    elif abs(excess) >= _MIN_DISTORTING_EXPONENT:
+        yield from _compare_batches(pair, weaker, stronger)
+
+
+def _compare_batches(pair: Mapping[str, Contribution], weaker: str, stronger: str) -> Iterator[str]:
+    """This site is the first of the `pair`. The `weaker` member has the lower importance."""
+    weak, strong = pair[weaker].metadata, pair[stronger].metadata
+    if weak.work.first is None or strong.work.first is None:  # it is private, or runs 0.2.0
         return
-    large, small = ((metadata.work.first or FirstUpdates()).batch_tokens for metadata in (weak, strong))
-    is_unlike = (
-        small and large >= _MIN_BATCH_RATIO * small and large / small > 2 * weak.weight / strong.weight
-    )
-    if is_unlike and abs(excess) >= 0.25:
+    large, small = weak.work.first.batch_tokens, strong.work.first.batch_tokens
+    _, other = pair
+    if large and small:
+        if large >= _MIN_BATCH_RATIO * small and large / small > 2 * weak.weight / strong.weight:
+            yield (
+                f"the batches of {weaker} are about {large // small} times as large as those of {stronger}, yet their "
+                "calmer gradients give it less importance: use like batches, for example by accumulating gradients, or "
+                "set global_model.uses_importance = false, or an outer_optimizer, whose shares go by tokens"
+            )
+    elif own_tokens := (small if other == weaker else large):
         yield (
-            f"the batches of {weaker} are about {large // small} times as large as those of {stronger}, yet their calmer "
-            "gradients give it less importance: use like batches, for example by accumulating gradients, or set "
-            "global_model.uses_importance = false, or an outer_optimizer, whose shares go by tokens"
+            f"{weaker} has less importance than {stronger}, which may come from larger batches, but {other} does not tell "
+            f"their size: ask whether its updates have about {own_tokens} predictions, as here, or let it set "
+            "global_model.tells_batch_size = true; a script also has to count its tokens"
         )
 
 
