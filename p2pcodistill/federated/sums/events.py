@@ -15,7 +15,7 @@ SCORES_SUM = "scores of the model"
 class SumAwaited(Event):
     """The sum `title` waits for these `members`, for at most `wait_s`; none: until they come, since too few are there,
     or since they `have_added` to this sum or an earlier one, or may have. Those `elsewhere` have another stage, or other
-    revoked members. Short waits are not reported."""
+    revoked members. Short waits are not reported. One without a limit is reported again once it `is_long`."""
 
     name: ClassVar[str] = "sum-awaited"
     title: str
@@ -23,6 +23,7 @@ class SumAwaited(Event):
     wait_s: float | None
     elsewhere: list[str]
     have_added: bool = False
+    is_long: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,18 +187,16 @@ def sum_in_words(event: SumAwaited | SumTaken, *, is_exact: bool = False) -> str
             return None
         without = f"; {', '.join(event.absent)} did not come in time" if event.absent else ""
         return f"has the sum {event.title!r} of {', '.join(event.members) or 'nobody'}{without}"
-    retire = "list them under `retired` at all sites, or have the lead run `p2pcodistill revoke --keep`"
     if event.wait_s is not None:
         how_long = f"for at most {event.wait_s:g} s"
     elif event.have_added:
-        how_long = (
-            "without a limit, since totals with and without a member give its part away. To go on without members that "
-            f"have left for good all the same, {retire}"
-        )
+        how_long = "without a limit, since totals with and without a member give its part away"
     else:
-        how_long = (
-            "without a limit, as too few are there to hide a part (sums.min_members). Have them start their nodes. If "
-            f"they have left for good, {retire}"
+        how_long = "without a limit, as too few are there to hide a part (sums.min_members). Have them start their nodes"
+    if event.is_long:
+        how_long += (
+            ". If they have left for good, list them under `retired` at all sites, or have the lead run `p2pcodistill "
+            "revoke --keep`"
         )
     what = "the sums" if is_exact else f"the sum {event.title!r}"
     told = f"waits for {', '.join(event.members)} to add to {what}, {how_long}"

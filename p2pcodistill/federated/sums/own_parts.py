@@ -28,6 +28,8 @@ from p2pcodistill.federated.sums.spreading import BodyTransfers
 from p2pcodistill.federated.sums.store import Own, SumStore
 from p2pcodistill.federated.sums.tally import Tally
 
+LONG_WAIT_S = 600.0
+"""A member that is awaited for less is probably only late, so nobody is advised to retire it."""
 QUIET_S = 3.0
 """Shorter waits are not reported."""
 

@@ -24,7 +24,7 @@ from p2pcodistill.federated.sums import masks
 from p2pcodistill.federated.sums.asking import MAX_PART_BYTES, NO_WAIT, SumAnswered, SumAsked
 from p2pcodistill.federated.sums.contributors import Contributors
 from p2pcodistill.federated.sums.events import PartPublished, SumAwaited, SumTaken
-from p2pcodistill.federated.sums.own_parts import QUIET_S, OwnParts, changed_form, other_form
+from p2pcodistill.federated.sums.own_parts import LONG_WAIT_S, QUIET_S, OwnParts, changed_form, other_form
 from p2pcodistill.federated.sums.records import (
     Body,
     Entry,
@@ -379,6 +379,8 @@ class Party:
                 self._actions.append(SumAnswered(asked.name, asked.number, absent=" ".join(wait.members)))
                 return
             wait = replace(wait, wait_s=wait_s)
+        if wait.wait_s is None and now_s - tally.asked_s >= LONG_WAIT_S:
+            wait = replace(wait, is_long=True)
         elsewhere = [
             its.entries
             for key, its in self._open.items()

@@ -35,9 +35,7 @@ def test_a_member_whose_part_is_still_on_its_way_is_awaited_and_the_others_are_t
     ask_all(net, "ab")
     net.run(5 * WAIT_S)
     assert totals(net, "ab") == [None] * 2 and net.events["a"] == [SumAwaited("x", ["c"], None, [], True)]
-    assert "`retired`" in sum_in_words(net.events["a"][0]) and "min_members" not in sum_in_words(
-        net.events["a"][0]
-    )
+    assert "min_members" not in sum_in_words(net.events["a"][0])
     net.start("c")
     ask_all(net, "c")
     net.run()

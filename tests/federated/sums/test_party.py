@@ -14,6 +14,7 @@ from p2pcodistill.errors import RefusedError
 from p2pcodistill.federated.sums import masks, numbers, records
 from p2pcodistill.federated.sums.asking import UNTIL_OVERDUE
 from p2pcodistill.federated.sums.events import SCORES_SUM, SumAwaited, SumTaken, sum_in_words
+from p2pcodistill.federated.sums.own_parts import LONG_WAIT_S
 from p2pcodistill.federated.sums.records import Entry, MaskKey, Part, Proposal, SumId, Total, Wanted
 from p2pcodistill.federated.sums.store import FolderSumStore
 from p2pcodistill.simulation.virtual.run import seeded_identity
@@ -449,11 +450,11 @@ def test_a_site_whose_min_rows_is_raised_publishes_its_part_no_more():
     assert totals(net, "abc") == [([110], "bc")] * 3
 
 
-def test_a_wait_without_limit_says_so_and_what_to_do():
+def test_a_wait_without_limit_says_so_and_only_advises_retiring_when_it_is_long():
     net = asked(asking="a")
-    net.run(10)
-    told = sum_in_words(net.events["a"][0])
-    assert "without a limit" in told and "`retired`" in told
+    net.run(LONG_WAIT_S + 10)
+    early, late = map(sum_in_words, net.events["a"])
+    assert "without a limit" in early and "retire" not in early and "`retired`" in late
 
 
 def test_a_site_that_waits_for_an_evaluation_is_told_that_all_need_the_same_model():
