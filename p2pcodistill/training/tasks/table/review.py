@@ -4,7 +4,7 @@ some site.
 Only a site can hold its own rows against the rest of the cohort. So one sum counts the sites that find a column doubtful,
 and says neither which sites these are nor what their figures are.
 
-Axes of arrays: N rows, M columns, S sets of codes.
+Axes of arrays: N rows, M columns, S sets of codes, C classes, G groups (all rows, and then each class).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pcodistill.training.regression.cohort import GAP, OTHER, Cohort, Columns, describe_site
+from p2pcodistill.training.regression.cohort import GAP, OTHER, Cohort, Columns, Numbers, describe_site
 from p2pcodistill.training.regression.summing import Array, Summing, add_up
 from p2pcodistill.training.regression.table_one import without
 from p2pcodistill.training.regression.thresholds import Thresholds, Verdict, count_people
@@ -30,6 +30,8 @@ _CODES = (
 _MIN_BINARY_ROWS, _MIN_OTHER_SHARE = 30, 0.2
 """If so many rows of a site have only 0 and 1, while that share of another site's rows has other values, it is no chance."""
 _MAX_COMPARED_CATEGORIES = 12
+_MIN_LABEL_SKEW, _MIN_CLASS_ROWS = 0.2, 20
+"""If that share of a site's rows would have to change class to match the rest, columns are compared within the classes."""
 _FIX = "`p2pcodistill node FILE --check` shows each site its own values"
 
 
@@ -140,11 +142,8 @@ def doubts_of(own: Cohort, rest: Cohort, rows: ExactRows) -> dict[str, str]:
         column, there = f"the column {rows.name_of(name)!r}", rest.numbers[name]
         if here.is_thin(rest.min_rows) or there.is_thin(rest.min_rows):
             continue
-        one, other = (
-            Moments(1.0, *(float(figure_G[0]) for figure_G in each.mean_and_deviation()))
-            for each in (here, there)
-        )
-        if warning := difference_of(column, one, other, _REST):
+        warning = difference_of(column, _moments_of(here, 0), _moments_of(there, 0), _REST)
+        if warning and not (_has_label_skew(own, rest) and _agree_within_classes(here, there, rest.min_rows)):
             doubts[name] = warning
     for name in own.categories:
         ours, theirs = (_categories_of(each, name, rest.min_rows) for each in (own, rest))
@@ -154,6 +153,31 @@ def doubts_of(own: Cohort, rest: Cohort, rows: ExactRows) -> dict[str, str]:
                 "in task.format.values, or leave it out with task.ignored_columns"
             )
     return doubts
+
+
+def _moments_of(column: Numbers, group: int) -> Moments:
+    """The `group` 0 has all rows, and each later one a class."""
+    return Moments(1.0, *(float(figure_G[group]) for figure_G in column.mean_and_deviation()))
+
+
+def _has_label_skew(own: Cohort, rest: Cohort) -> bool:
+    """Whether the classes have far other shares here than in the `rest`. False if their counts are withheld."""
+    ours_C, theirs_C = (each.count_G[1:] / each.num_rows for each in (own, rest))
+    return bool(np.abs(ours_C - theirs_C).sum() / 2 >= _MIN_LABEL_SKEW)
+
+
+def _agree_within_classes(here: Numbers, there: Numbers, min_rows: int) -> bool:
+    """Whether a column is alike in each class that has enough rows on both sides, of which there has to be one. Another
+    unit would show there, too."""
+    has_enough_G = np.minimum(here.count_G, there.count_G) >= max(min_rows, _MIN_CLASS_ROWS)
+    groups = [
+        group
+        for group in range(1, len(has_enough_G))
+        if has_enough_G[group] and np.isfinite(there.sum_G[group])
+    ]
+    return bool(groups) and not any(
+        difference_of("", _moments_of(here, group), _moments_of(there, group), _REST) for group in groups
+    )
 
 
 def _categories_of(cohort: Cohort, name: str, min_rows: int) -> set[str]:

@@ -295,6 +295,18 @@ def test_sites_are_warned_of_each_others_units_and_spellings(tmp_path: Path) -> 
     )
 
 
+@pytest.mark.parametrize("factor", [1, 0.1])
+def test_a_column_that_only_differs_with_the_labels_is_not_taken_for_another_unit(
+    factor: float, tmp_path: Path
+) -> None:
+    random = np.random.default_rng(0)
+    died = np.repeat([0, 1, 0, 1], [150, 150, 294, 6])
+    frame = pd.DataFrame({"site": np.repeat(["berlin", "lima"], [300, 300]), "died": died})
+    frame["crp"] = random.lognormal(2.5 * died, 0.5).round(2) * np.where(frame["site"] == "lima", factor, 1)
+    events = fit(tmp_path, frame, LOGISTIC | {"features": ["crp"], "penalty": 1})
+    assert any("'crp'" in event.why for _, event in events["worker-warned"]) == (factor != 1)
+
+
 def test_the_fit_is_made_anew_after_a_revocation_and_in_a_new_stage(tmp_path: Path) -> None:
     frame = patients({"berlin": 100, "lima": 60, "tokyo": 60})
     sites, rest = Sites(tmp_path, frame, LOGISTIC), frame[frame["site"] != "tokyo"]
