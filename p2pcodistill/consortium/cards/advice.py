@@ -12,6 +12,8 @@ from p2pcodistill.training.metrics.scores import few_rows_caveat, show
 
 _ORDER = ("own", "global", "lone")
 _TINY = 0.0005
+_FEW_OF_A_CLASS = 10
+"""With fewer rows of a class, one or two of them can decide which model has the lower loss."""
 _FIGURES = {
     "auc": "AUC",
     "f1": "F1",
@@ -93,6 +95,13 @@ class Advice:
         return f"on {only}{num_rows:,} validation row{'' if num_rows == 1 else 's'}"
 
     @property
+    def _num_rarer_rows(self) -> int | None:
+        """Of two classes: the rows of the rarer one; None otherwise."""
+        if self._rate is None or self.compared.num_rows is None:
+            return None
+        return round(min(self._rate, 1 - self._rate) * self.compared.num_rows)
+
+    @property
     def in_words(self) -> str:
         """Which model to use, and why: sentences, of which the first begins in lower case."""
         compared, chosen = self.compared, self.compared.recommended
@@ -110,6 +119,8 @@ class Advice:
                     f" The lower loss of the {' and the '.join(map(self.name_of, better))} is within chance,"
                 )
                 told += f" and the {self.name_of(chosen)} is usually the better choice."
+            if others and (num_rarer := self._num_rarer_rows) is not None and num_rarer < _FEW_OF_A_CLASS:
+                told += f" The rarer class has only {num_rarer} of these rows, so this choice is uncertain."
         if chosen != "global" and self.has_global_model:
             told += " For data of other sites, use the global model."
         if self.is_private and "own" in compared.losses:
@@ -131,6 +142,10 @@ class Advice:
     @property
     def rate(self) -> str:
         """Of two classes: the share of the rows that have the second; empty otherwise."""
+        return "" if self._rate is None else show(self._rate)
+
+    @property
+    def _rate(self) -> float | None:
         return next(
-            (show(rate) for of in self.compared.metrics.values() if (rate := of.get("rate")) is not None), ""
+            (rate for of in self.compared.metrics.values() if (rate := of.get("rate")) is not None), None
         )

@@ -175,9 +175,6 @@ class SiteStatus:
         )
         if state.lacking_in_words:
             yield "warning", state.lacking_in_words
-        if state.regression is not None:
-            yield "fit", printable(state.regression.summary, max_characters=1000)
-            yield from (("", line) for line in estimate_lines(state.regression))
         of = "" if state.num_steps is None else f" of {state.num_steps}"
         if spent := state.budget.in_words:
             of = f", {spent}"
@@ -196,6 +193,9 @@ class SiteStatus:
             yield "gain", gain
         if advice := advice_in_words(state):
             yield "use", advice.removeprefix("use ")
+        if state.regression is not None:
+            yield "fit", printable(state.regression.summary, max_characters=1000)
+            yield from (("", line) for line in estimate_lines(state.regression))
         for name, teacher in self.teachers.items():
             yield (
                 "member" if state.has_global_model or state.is_exact else "teacher",

@@ -106,6 +106,14 @@ def test_the_advice_tells_close_losses_apart_and_warns_a_private_site() -> None:
     assert "must not leave the site" in told
 
 
+def test_a_choice_that_rests_on_a_few_rows_of_one_class_is_called_uncertain() -> None:
+    def told(rate: float) -> str:
+        return Advice(replace(COMPARED, metrics={"own": {"rate": rate}})).in_words
+
+    assert told(3 / 731) == told(728 / 731) == Naming("only 3", "uncertain")
+    assert "uncertain" not in told(0.1)
+
+
 def test_the_advice_names_the_model_whose_lower_loss_it_passes_over() -> None:
     def told(**losses: float) -> str:
         return Advice(replace(COMPARED, losses={"own": 0.19, "global": 0.16} | losses)).in_words
