@@ -6,6 +6,9 @@ The counterparts are freed when rank 0 drops its object. The other ranks answer 
 goes on, and rank 0 may call at any time, as it does for a training checkpoint. With one rank, a call is a plain call.
 
 `calls` says what can be called and passed. The messages have a gloo group of their own.
+
+A call may take any time. So rank 0 also *watches* the other ranks, with messages on another channel: it gives up on all
+calls if a rank falls silent, or if the job waits for a rank whose script has ended (see `stalls`).
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ import contextlib
 import functools
 import io
 import itertools
+import logging
 import math
 import struct
 import sys
@@ -21,7 +25,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, ParamSpec, TypeVar
 
@@ -31,17 +35,27 @@ import torch.distributed as dist
 
 from p2pcodistill.core.checkpoint.calls import decode, encode, is_marked
 from p2pcodistill.core.checkpoint.codec.reference import keep_denormals
+from p2pcodistill.core.checkpoint.stalls import ScriptWatch, awaited_in_vain, mark_beside_training
 from p2pcodistill.errors import MachineError
 
 MAX_IDLE_S = 60.0
 """`close` returns once rank 0 has not called for this long: rank 0 may be waiting for what the script does next."""
 MAX_IDLE_AT_EXIT_S = 900.0
-"""The same for a script that ends without `close`. It may have failed, and rank 0 would then wait for it for ever."""
+"""The same for a script that ends without `close`. It may have failed, while rank 0 waits outside of a collective."""
+MAX_SILENCE_S = 600.0
+"""A rank that takes no message or gives no sign of life for this long is frozen or cut off. NCCL waits as long."""
+WATCH_INTERVAL_S, MAX_STALL_S = 5.0, 15.0
 _HEAD, _HEAD_BYTES = struct.Struct("<Q?"), 1024
 """Each part of a message begins with a head: its size, whether another follows, and all of it if it is short."""
 _PIECE_BYTES = 1 << 20
 """A longer part travels in pieces, so that no rank holds a frame twice."""
 _NEVER = timedelta(days=365)
+_CALLS, _WATCH = 0, 1
+"""The channels, as tags of gloo."""
+_FAREWELL, _PING = [b""], [b"?"]
+_LAST_ANSWER_S = 5.0
+
+_logger = logging.getLogger("p2pcodistill")
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -56,14 +70,23 @@ class RankRpc:
         self.rank, self.num_ranks = (0, 1) if group is None else (group.rank(), group.size())
         self._paired_keys, self._made_keys = itertools.count(-1, -1), itertools.count(1)
         self._lock = threading.Lock()
-        self._is_in_step = True
+        self._is_in_step, self._num_calls = True, 0
+        self._why_ended = ""
+        self._is_closed = threading.Event()
         self._keys: dict[int, int] = {}  # at rank 0, by the id of the object
         self._dropped: list[deque[int]] = [deque() for _ in range(self.num_ranks - 1)]
         self._counterparts: dict[int, object] = {}  # at the other ranks
-        self._called_s = 0.0
-        self._thread = threading.Thread(target=self._answer, name="p2pcodistill-owner", daemon=True)
+        self._called_s, self._watched_s = 0.0, time.monotonic()
+        self._answering = threading.Thread(target=self._answer, name="p2pcodistill-owner", daemon=True)
+        self._watching = threading.Thread(
+            target=self._answer_watch if self.rank else self._watch, name="p2pcodistill-watch", daemon=True
+        )
+        if group is not None:
+            mark_beside_training(group)
+            self._script = ScriptWatch()
+            self._watching.start()
         if self.rank:
-            self._thread.start()
+            self._answering.start()
 
     @classmethod
     def of_all_ranks(cls) -> RankRpc:
@@ -99,11 +122,12 @@ class RankRpc:
         for the last frames or for a training checkpoint.
         """
         if not self.rank:
-            with self._lock, contextlib.suppress(RuntimeError):  # the other ranks may have ended
-                is_in_step, self._is_in_step = self._is_in_step, False
-                for rank in range(1, self.num_ranks) if is_in_step else ():
-                    self._send([b""], rank)
+            self._end_calls("the exchange has been closed")
+            self._is_closed.set()
+            if self._watching.is_alive():
+                self._watching.join()
             return
+        self._is_closed.set()
         if not threading.main_thread().is_alive():
             self._await_rank_zero(MAX_IDLE_AT_EXIT_S)
         elif not self._await_rank_zero(MAX_IDLE_S):
@@ -115,10 +139,14 @@ class RankRpc:
     def _await_rank_zero(self, max_idle_s: float) -> bool:
         """Returns False if rank 0 has neither closed nor called for `max_idle_s`, and nothing has failed here."""
         since_s = time.monotonic()
-        while self._thread.is_alive() and sys.exception() is None and not hasattr(sys, "last_value"):
+        while self._watching.is_alive():
+            has_failed = sys.exception() is not None or hasattr(sys, "last_value")
+            if has_failed or time.monotonic() > self._watched_s + WATCH_INTERVAL_S + MAX_SILENCE_S:
+                return True
             if time.monotonic() > max(since_s, self._called_s) + max_idle_s:
                 return False
-            self._thread.join(min(1.0, max_idle_s))
+            self._watching.join(min(1.0, max_idle_s))
+        self._answering.join(_LAST_ANSWER_S)
         return True
 
     def _keep(self, key: int, value: object) -> None:
@@ -137,19 +165,16 @@ class RankRpc:
         if calls.keys() <= {0}:
             return {rank: call() for rank, call in calls.items()}
         with self._lock:
-            if not self._is_in_step:
-                raise MachineError(
-                    "the other ranks no longer take part in the exchange: launch the job again"
-                )
-            self._is_in_step = False
+            if self._why_ended or not self._is_in_step:
+                raise self._unreachable()
+            self._is_in_step, self._num_calls = False, self._num_calls + 1
             others = [rank for rank in calls if rank]
             # Most calls are the same for all ranks.
             encoded = functools.lru_cache(1)(lambda *message: encode(message, self._keys))
             for rank in others:
                 dropped = self._dropped[rank - 1]
-                self._send(
-                    encoded(calls[rank], key, tuple(dropped.popleft() for _ in range(len(dropped)))), rank
-                )
+                keys = tuple(dropped.popleft() for _ in range(len(dropped)))
+                self._send(encoded(calls[rank], key, keys), rank)
             encoded.cache_clear()
             outcomes = {0: _outcome(calls[0])} if 0 in calls else {}
             outcomes |= {rank: decode(self._receive(rank), {}) for rank in others}
@@ -159,17 +184,68 @@ class RankRpc:
                 raise error
         return {rank: value for rank, (value, _) in outcomes.items()}
 
+    def _unreachable(self) -> MachineError:
+        why = self._why_ended or "a call was interrupted"
+        return MachineError(
+            f"the ranks no longer exchange their fragments, because {why}: launch the job again"
+        )
+
+    def _end_calls(self, why: str) -> None:
+        with self._lock:
+            self._why_ended = self._why_ended or why
+            is_in_step, self._is_in_step = self._is_in_step, False
+            if is_in_step:
+                self._say_farewell(_CALLS)
+
+    def _say_farewell(self, channel: int) -> None:
+        for rank in range(1, self.num_ranks):
+            with contextlib.suppress(MachineError):  # that rank may have ended
+                self._send(_FAREWELL, rank, channel)
+
+    def _watch(self) -> None:
+        """Once this ends, no rank stays for rank 0."""
+        try:
+            if ended := self._await_stall():
+                why = f"the script of rank {ended[0]} has ended, while other ranks wait for that rank"
+                _logger.error("%s: let all ranks make the same steps, and end together", why)
+                self._end_calls(why)
+        except MachineError:  # the next call says why
+            self._end_calls("")
+        finally:
+            self._say_farewell(_WATCH)
+
+    def _await_stall(self) -> list[int]:
+        """Returns the ranks for which the job waits in vain; none after `close`. Raises MachineError."""
+        others, before, since_s = range(1, self.num_ranks), None, 0.0
+        while not self._is_closed.wait(WATCH_INTERVAL_S):
+            for rank in others:
+                self._send(_PING, rank, _WATCH)
+            states = [self._script.state(is_closed=False)]
+            states += [decode(self._receive(rank, _WATCH), {}) for rank in others]
+            now = self._num_calls, states
+            if now != before or self._lock.locked():
+                before, since_s = now, time.monotonic()
+            elif time.monotonic() - since_s >= MAX_STALL_S and (ended := awaited_in_vain(states)):
+                return ended
+        return []
+
     # --- the other ranks ---------------------------------------------------------------------------------------------
 
     def _answer(self) -> None:
         keep_denormals()
-        with contextlib.suppress(RuntimeError):  # rank 0 has died, which training will notice
+        with contextlib.suppress(MachineError):  # rank 0 has died, which training will notice
             while self._answer_next():
                 self._called_s = time.monotonic()
         self._counterparts.clear()
 
+    def _answer_watch(self) -> None:
+        with contextlib.suppress(MachineError):
+            while self._receive(0, _WATCH) != _FAREWELL:
+                self._watched_s = time.monotonic()
+                self._send(encode(self._script.state(is_closed=self._is_closed.is_set()), {}), 0, _WATCH)
+
     def _answer_next(self) -> bool:
-        if (message := self._receive(0)) == [b""]:
+        if (message := self._receive(0)) == _FAREWELL:
             return False
         self._called_s = math.inf
         answer, error = _outcome(functools.partial(self._carry_out, message))
@@ -187,38 +263,60 @@ class RankRpc:
 
     # --- messages ----------------------------------------------------------------------------------------------------
 
-    def _send(self, message: Sequence[bytes], rank: int) -> None:
-        for index, part in enumerate(message):
-            fits = len(part) <= _HEAD_BYTES - _HEAD.size
-            head = _HEAD.pack(len(part), index + 1 < len(message)) + (part if fits else b"")
-            self._send_bytes(bytearray(head.ljust(_HEAD_BYTES)), rank)
-            for start in () if fits else range(0, len(part), _PIECE_BYTES):
-                self._send_bytes(bytearray(memoryview(part)[start : start + _PIECE_BYTES]), rank)
+    def _send(self, message: Sequence[bytes], rank: int, channel: int = _CALLS) -> None:
+        """Raises MachineError. Rank 0 only takes an answer once its own part of the call is done."""
+        assert self._group is not None
+        timeout = _NEVER if self.rank else timedelta(seconds=MAX_SILENCE_S)
+        with self._reaching(rank):
+            for data in _packets(message):
+                # Not `dist.send`, which refuses the group once a script has called `destroy_process_group`.
+                self._group.send([torch.frombuffer(data, dtype=torch.uint8)], rank, channel).wait(timeout)
 
-    def _receive(self, rank: int) -> list[bytes]:
-        message, has_more = [], True
-        while has_more:
-            head = self._receive_bytes(_HEAD_BYTES, rank)
-            (size, has_more), rest = _HEAD.unpack_from(head), head[_HEAD.size :]
-            message.append(bytes(rest[:size]) if size <= len(rest) else self._receive_pieces(size, rank))
-        return message
+    def _receive(self, rank: int, channel: int = _CALLS) -> list[bytes]:
+        """Raises MachineError. A timeout closes all connections of the group, and so also ends the wait for a call."""
+        timeout = timedelta(seconds=MAX_SILENCE_S) if rank and channel == _WATCH else _NEVER
 
-    def _receive_pieces(self, size: int, rank: int) -> bytes:
+        def receive(size: int) -> memoryview:
+            assert self._group is not None
+            data = np.empty(size, np.uint8)
+            self._group.recv([torch.from_numpy(data)], rank, channel).wait(timeout)
+            return data.data
+
+        with self._reaching(rank):
+            return _from_packets(receive)
+
+    @contextlib.contextmanager
+    def _reaching(self, rank: int) -> Iterator[None]:
+        try:
+            yield
+        except RuntimeError as error:
+            self._why_ended = self._why_ended or f"rank {rank} has ended, or is frozen or cut off"
+            raise self._unreachable() from error
+
+
+def _packets(message: Sequence[bytes]) -> Iterator[bytearray]:
+    for index, part in enumerate(message):
+        fits = len(part) <= _HEAD_BYTES - _HEAD.size
+        head = _HEAD.pack(len(part), index + 1 < len(message)) + (part if fits else b"")
+        yield bytearray(head.ljust(_HEAD_BYTES))
+        for start in () if fits else range(0, len(part), _PIECE_BYTES):
+            yield bytearray(memoryview(part)[start : start + _PIECE_BYTES])
+
+
+def _from_packets(receive: Callable[[int], memoryview]) -> list[bytes]:
+    """The inverse of `_packets`. `receive` returns the next packet, given its size."""
+    message, has_more = [], True
+    while has_more:
+        head = receive(_HEAD_BYTES)
+        (size, has_more), rest = _HEAD.unpack_from(head), head[_HEAD.size :]
+        if size <= len(rest):
+            message.append(bytes(rest[:size]))
+            continue
         part = io.BytesIO(bytes(size))  # written in place, and given away without a copy
         for start in range(0, size, _PIECE_BYTES):
-            part.write(self._receive_bytes(min(_PIECE_BYTES, size - start), rank))
-        return part.getvalue()
-
-    def _send_bytes(self, data: bytearray, rank: int) -> None:
-        # Not `dist.send`, which refuses the group once a script has called `destroy_process_group`.
-        assert self._group is not None
-        self._group.send([torch.frombuffer(data, dtype=torch.uint8)], rank, 0).wait()
-
-    def _receive_bytes(self, size: int, rank: int) -> memoryview:
-        assert self._group is not None
-        data = np.empty(size, np.uint8)
-        self._group.recv([torch.from_numpy(data)], rank, 0).wait()
-        return data.data
+            part.write(receive(min(_PIECE_BYTES, size - start)))
+        message.append(part.getvalue())
+    return message
 
 
 def _outcome(call: Callable[[], T]) -> tuple[Any, Exception | None]:

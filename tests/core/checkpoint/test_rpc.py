@@ -1,17 +1,27 @@
-"""Calls from rank 0 to the other ranks: of any size, and after those have come to their end."""
+"""Calls from rank 0 to the other ranks: of any size, after those have come to their end, and when one is gone."""
 
+import atexit
+import os
 import random
+import signal
+import sys
 import threading
+from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
+import torch
 import torch.distributed as dist
 from patience import GENEROUS_S
-from ranks import fork_ranks, run_ranks
+from ranks import run_ranks
 
-from p2pcodistill.core.checkpoint import rpc
+from p2pcodistill.core.checkpoint import rpc, stalls
 from p2pcodistill.core.checkpoint.calls import at_owners
+from p2pcodistill.core.group.orphans import die_with_parent
+from p2pcodistill.errors import MachineError
+
+FAILED = 3
 
 
 @at_owners
@@ -19,19 +29,34 @@ def reverse(data: bytes) -> bytes:
     return data[::-1]
 
 
-def rank_main(rank: int, folder: Path) -> None:
-    store = dist.FileStore(str(folder / "store"), 2)
-    store.set_timeout(timedelta(seconds=GENEROUS_S))
-    dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
-    calls = rpc.RankRpc.of_all_ranks()
+@at_owners
+def freeze_rank_one() -> None:
+    if dist.get_rank() == 1:
+        os.kill(os.getpid(), signal.SIGSTOP)
+
+
+def await_looks(num_looks: int) -> None:
+    """At rank 0: stand still until the watch has judged the ranks so often since one has ended."""
+    verdicts, has_looked, judge = [], threading.Event(), stalls.awaited_in_vain
+
+    def noted(states: list[stalls.ScriptState]) -> list[int]:
+        if any(state.has_ended for state in states):
+            verdicts.append(judge(states))
+        if len(verdicts) >= num_looks:
+            has_looked.set()
+        return judge(states)
+
+    rpc.awaited_in_vain = noted
+    assert has_looked.wait(GENEROUS_S) and not any(verdicts)
+
+
+def closed_rank_answers(rank: int, calls: rpc.RankRpc, store: dist.Store) -> None:
     if rank:
-        pytest.MonkeyPatch().setattr(rpc, "MAX_IDLE_S", 0.01)
+        rpc.MAX_IDLE_S = 0.01
         calls.close()
         dist.destroy_process_group()
-        # Python calls this when the script has ended, before it waits for any thread.
-        threading._register_atexit(store.set, "ended", "")
         return
-    store.wait(["ended"])
+    await_looks(2)
     for size in [
         0,
         *range(900, 1100),
@@ -44,9 +69,118 @@ def rank_main(rank: int, folder: Path) -> None:
     calls.close()
 
 
-def test_a_rank_that_has_closed_and_ended_its_script_answers_until_rank_zero_closes(tmp_path: Path) -> None:
-    run_ranks(__file__, tmp_path)
+def unclosed_rank_answers(rank: int, calls: rpc.RankRpc, store: dist.Store) -> None:
+    atexit.register(calls.close)
+    dist.all_reduce(torch.ones(1))
+    if not rank:
+        await_looks(2)
+        assert calls.each(reverse, b"ab") == [b"ba"] * 2
+
+
+def rank_exits_alone(rank: int, calls: rpc.RankRpc, store: dist.Store) -> None:
+    atexit.register(calls.close)
+    if rank:
+        sys.exit(FAILED)
+    with pytest.raises(RuntimeError, match="peer"):
+        dist.all_reduce(torch.ones(1))
+    with pytest.raises(MachineError, match="script of rank 1"):
+        calls.each(reverse, b"")
+
+
+def rank_closes_alone(rank: int, calls: rpc.RankRpc, store: dist.Store) -> None:
+    group = dist.group.WORLD
+    if rank:
+        rpc.MAX_IDLE_S = 0.01
+        atexit.register(group.size)  # keeps the group alive, as DDP does
+        calls.close()
+        dist.destroy_process_group()
+        return
+    with pytest.raises(RuntimeError, match="peer"):
+        dist.all_reduce(torch.ones(1), group=group)
+    calls.close()
+
+
+def rank_freezes_in_call(rank: int, calls: rpc.RankRpc, store: dist.Store) -> None:
+    if rank:
+        store.set("pid", str(os.getpid()))
+        threading.Event().wait()
+    pid, rpc.MAX_SILENCE_S = int(store.get("pid")), 0.5
+    with pytest.raises(MachineError, match="rank 1"):
+        calls.each(freeze_rank_one)
+    calls.close()
+    os.kill(pid, signal.SIGKILL)
+
+
+def rank_takes_no_message(rank: int, calls: rpc.RankRpc, store: dist.Store) -> None:
+    if rank:
+        store.set("pid", str(os.getpid()))
+        threading.Event().wait()
+    pid, rpc.MAX_SILENCE_S = int(store.get("pid")), 0.5
+    os.kill(pid, signal.SIGSTOP)
+    with pytest.raises(MachineError, match="rank 1"):
+        calls.each(reverse, bytes(16 << 20))
+    calls.close()
+    os.kill(pid, signal.SIGKILL)
+
+
+def rank_zero_freezes(rank: int, calls: rpc.RankRpc, store: dist.Store) -> None:
+    if not rank:
+        store.set("pid", str(os.getpid()))
+        os.kill(os.getpid(), signal.SIGSTOP)
+    pid, rpc.MAX_SILENCE_S = int(store.get("pid")), 0.1
+    calls.close()
+    assert all(thread.daemon for thread in threading.enumerate()[1:])
+    os.kill(pid, signal.SIGKILL)
+    os._exit(0)
+
+
+CASES: dict[Callable[[int, rpc.RankRpc, dist.Store], None], list[int]] = {
+    # How the two ranks end.
+    closed_rank_answers: [0, 0],
+    unclosed_rank_answers: [0, 0],
+    rank_exits_alone: [0, FAILED],
+    rank_closes_alone: [0, 0],
+    rank_freezes_in_call: [0, -signal.SIGKILL],
+    rank_takes_no_message: [0, -signal.SIGKILL],
+    rank_zero_freezes: [-signal.SIGKILL, 0],
+}
+
+
+def launch(case: Callable[[int, rpc.RankRpc, dist.Store], None], rank: int, folder: Path) -> int:
+    if pid := os.fork():
+        return pid
+    die_with_parent()
+    store = dist.FileStore(str(folder / case.__name__), -1)
+    store.set_timeout(timedelta(seconds=GENEROUS_S))
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
+    rpc.WATCH_INTERVAL_S = GENEROUS_S if case is rank_takes_no_message else 0.02
+    rpc.MAX_STALL_S = 0.05
+    case(rank, rpc.RankRpc.of_all_ranks(), store)
+    sys.exit(0)
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    run_ranks(__file__, folder := tmp_path_factory.mktemp("rpc"))
+    return folder
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_rank_stays_while_rank_zero_needs_it_and_none_waits_in_vain(folder: Path, case: Callable) -> None:
+    assert (folder / f"{case.__name__}.ends").read_text() == str(CASES[case])
+
+
+def test_a_stall_is_also_found_in_a_group_without_rank_zero() -> None:
+    def state(has_ended: bool, **counts: int) -> stalls.ScriptState:
+        return stalls.ScriptState(has_ended, (0, 0), counts)
+
+    rank_zero, ended = state(False, world=5, first=9), state(True, world=5, second=7)
+    assert stalls.awaited_in_vain([rank_zero, state(False, world=5, second=8), ended]) == [2]
+    assert stalls.awaited_in_vain([rank_zero, state(False, world=5, second=7), ended]) == []
 
 
 if __name__ == "__main__":
-    fork_ranks(rank_main)
+    for each in CASES:
+        pids = [launch(each, rank, Path(sys.argv[1])) for rank in range(2)]
+        ends = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids]
+        Path(sys.argv[1], f"{each.__name__}.ends").write_text(str(ends))

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.stalls import mark_beside_training
 from p2pcodistill.core.group.job.link import JobLink
 from p2pcodistill.core.group.receiving import NotDeliveredError, require_frame_size
 from p2pcodistill.errors import MachineError, RefusedError
@@ -33,6 +34,8 @@ class FrameBroadcast:
 
     def __init__(self, group: dist.ProcessGroup | None, link: JobLink | None, max_frame_bytes: int) -> None:
         self._group, self._link, self._max_frame_bytes = group, link, max_frame_bytes
+        if group is not None:
+            mark_beside_training(group)
         self._sizes_bytes: dict[str, dict[str, int]] = {}
         self._closed_s = math.inf
         self._has_ended = False
