@@ -14,6 +14,7 @@ calls if a rank falls silent, or if the job waits for a rank whose script has en
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
 import io
 import itertools
@@ -32,6 +33,7 @@ from typing import Any, ParamSpec, TypeVar
 import numpy as np
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from p2pcodistill.core.checkpoint.calls import decode, encode, is_marked
 from p2pcodistill.core.checkpoint.codec.reference import keep_denormals
@@ -46,9 +48,8 @@ MAX_SILENCE_S = 600.0
 """A rank that takes no message or gives no sign of life for this long is frozen or cut off. NCCL waits as long."""
 WATCH_INTERVAL_S, MAX_STALL_S = 5.0, 15.0
 _HEAD, _HEAD_BYTES = struct.Struct("<Q?"), 1024
-"""Each part of a message begins with a head: its size, whether another follows, and all of it if it is short."""
-_PIECE_BYTES = 1 << 20
-"""A longer part travels in pieces, so that no rank holds a frame twice."""
+"""Each part of a message begins with a head: its size, whether another follows, and all of it if it is short.
+A longer part follows by itself, and is not copied at either end."""
 _NEVER = timedelta(days=365)
 _CALLS, _WATCH = 0, 1
 """The channels, as tags of gloo."""
@@ -270,17 +271,15 @@ class RankRpc:
         with self._reaching(rank):
             for data in _packets(message):
                 # Not `dist.send`, which refuses the group once a script has called `destroy_process_group`.
-                self._group.send([torch.frombuffer(data, dtype=torch.uint8)], rank, channel).wait(timeout)
+                self._group.send([_as_tensor(data)], rank, channel).wait(timeout)
 
     def _receive(self, rank: int, channel: int = _CALLS) -> list[bytes]:
         """Raises MachineError. A timeout closes all connections of the group, and so also ends the wait for a call."""
         timeout = timedelta(seconds=MAX_SILENCE_S) if rank and channel == _WATCH else _NEVER
 
-        def receive(size: int) -> memoryview:
+        def receive(into: bytearray | memoryview) -> None:
             assert self._group is not None
-            data = np.empty(size, np.uint8)
-            self._group.recv([torch.from_numpy(data)], rank, channel).wait(timeout)
-            return data.data
+            self._group.recv([torch.frombuffer(into, dtype=torch.uint8)], rank, channel).wait(timeout)
 
         with self._reaching(rank):
             return _from_packets(receive)
@@ -294,29 +293,34 @@ class RankRpc:
             raise self._unreachable() from error
 
 
-def _packets(message: Sequence[bytes]) -> Iterator[bytearray]:
+def _packets(message: Sequence[bytes]) -> Iterator[bytes]:
     for index, part in enumerate(message):
-        fits = len(part) <= _HEAD_BYTES - _HEAD.size
-        head = _HEAD.pack(len(part), index + 1 < len(message)) + (part if fits else b"")
-        yield bytearray(head.ljust(_HEAD_BYTES))
-        for start in () if fits else range(0, len(part), _PIECE_BYTES):
-            yield bytearray(memoryview(part)[start : start + _PIECE_BYTES])
+        head = _HEAD.pack(len(part), index + 1 < len(message))
+        if len(head) + len(part) <= _HEAD_BYTES:
+            yield (head + part).ljust(_HEAD_BYTES)
+        else:
+            yield from (head.ljust(_HEAD_BYTES), part)
 
 
-def _from_packets(receive: Callable[[int], memoryview]) -> list[bytes]:
-    """The inverse of `_packets`. `receive` returns the next packet, given its size."""
+def _from_packets(receive: Callable[[bytearray | memoryview], None]) -> list[bytes]:
+    """The inverse of `_packets`. `receive` fills a buffer with the next packet."""
     message, has_more = [], True
     while has_more:
-        head = receive(_HEAD_BYTES)
+        receive(head := bytearray(_HEAD_BYTES))
         (size, has_more), rest = _HEAD.unpack_from(head), head[_HEAD.size :]
         if size <= len(rest):
             message.append(bytes(rest[:size]))
             continue
         part = io.BytesIO(bytes(size))  # written in place, and given away without a copy
-        for start in range(0, size, _PIECE_BYTES):
-            part.write(receive(min(_PIECE_BYTES, size - start)))
+        receive(part.getbuffer())
         message.append(part.getvalue())
     return message
+
+
+def _as_tensor(data: bytes) -> Tensor:
+    """For gloo to read, while the caller keeps `data`. PyTorch would warn of a buffer that cannot be written."""
+    address = np.frombuffer(data, np.uint8).ctypes.data
+    return torch.frombuffer((ctypes.c_char * len(data)).from_address(address), dtype=torch.uint8)
 
 
 def _outcome(call: Callable[[], T]) -> tuple[Any, Exception | None]:

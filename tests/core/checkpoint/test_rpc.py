@@ -57,13 +57,7 @@ def closed_rank_answers(rank: int, calls: rpc.RankRpc, store: dist.Store) -> Non
         dist.destroy_process_group()
         return
     await_looks(2)
-    for size in [
-        0,
-        *range(900, 1100),
-        100_000,
-        2 << 20,
-        2_500_000,
-    ]:  # around the sizes of a head and of pieces
+    for size in [0, *range(900, 1100), 100_000, 2_500_000]:  # around the size of a head, and frames
         data = random.Random(size).randbytes(size)
         assert calls.each(reverse, data) == [data[::-1]] * 2
     calls.close()

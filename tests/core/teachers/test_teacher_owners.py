@@ -22,6 +22,7 @@ from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.shards import cut_like, own_part, whole
 from p2pcodistill.core.checkpoint.teacher_series import SeriesReader, SpreadTeacher
 from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.errors import MachineError
 
 NUM_RANKS, NUM_STEPS, WIDTH, MAX_WEIGHTS = 3, 3, 40, 2000
 CASES: dict[str, dict[str, Any]] = {
@@ -89,7 +90,7 @@ def run_case(case: str, folder: Path, rank: int = 0, *, is_sharded: bool = False
             return seen
         # Until gloo has noticed their end: a message that it sends in that very moment is never done.
         for other in range(1, NUM_RANKS):
-            with pytest.raises(RuntimeError):
+            with pytest.raises(MachineError):
                 exchange._receiver.teacher_fragments.rpc._receive(other)
     if is_sharded or not rank:
         walk(model, NUM_STEPS)
