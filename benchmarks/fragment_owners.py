@@ -4,20 +4,24 @@
 
 A site of one rank and two sites of four gloo ranks exchange with one other member, under `nesterov`. The four ranks hold
 replicas, as under DDP, or FSDP2's shards. Their weights take a random walk in place of training, so there are no gradients.
+The walk is the same at all three sites, because the codec's time depends on the numbers.
 The other member's frames are the site's own, offered under another name. There is no node, so sending and storing them does
 not count. Each site writes a training checkpoint on the way, finishes, and is then launched again from that checkpoint.
 
 Memory is the peak of anonymous memory, less that before the site joins, and is read every 20 ms. Pages of mapped files do
 not count, since the kernel can drop them. Processor time is that of all threads, less the random walk and the
 benchmark's own polling.
+
+The *floor* is the time of a rank without any calls, frames to pass on or bookkeeping: its share of what one rank alone
+computes, and the bare collectives and subtractions by which each tensor reaches its owner and its correction all ranks.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import multiprocessing
-import os
 import pickle
 import sys
 import tempfile
@@ -29,22 +33,22 @@ from unittest import mock
 
 import torch
 import torch.distributed as dist
-from torch import nn
-from torch.distributed.fsdp import fully_shard
 
-from benchmarks.echo_exchange import EchoExchange, anonymous_bytes
+from benchmarks.echo_exchange import EchoExchange
 from benchmarks.figure import print_figure
+from benchmarks.forked_ranks import NUM_RANKS, WIDTH, count_memory_from_now, make_layers, run_ranks
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.checkpoint.fragments import cut, fragment_sizes, owners_of
 from p2pcodistill.core.checkpoint.shards import own_part
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 
-WIDTH, NUM_RANKS = 2000, 4
 INTERVAL_STEPS = 8
 SAVED_STEP, NUM_STEPS = 2 * INTERVAL_STEPS + 3, 2 * INTERVAL_STEPS + 4
 """The second interval is timed."""
 _MOVE_RMS = 2e-4
-_IDLE_S, _SAMPLE_S = 0.1, 0.02
+_IDLE_S = 0.1
+_NUM_BARE_ROUNDS = 5
 
 
 def _network_seconds() -> float:
@@ -55,12 +59,6 @@ def _network_seconds() -> float:
             if (thread / "comm").read_text().startswith("gloo_tcp"):
                 seconds += 1e-9 * int((thread / "schedstat").read_text().split()[0])
     return seconds
-
-
-def _make_model(num_layers: int, *, is_sharded: bool) -> nn.Module:
-    torch.manual_seed(0)
-    layers = (nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(num_layers))
-    return nn.Sequential(*(fully_shard(layer) if is_sharded else layer for layer in layers))
 
 
 @contextlib.contextmanager
@@ -82,37 +80,43 @@ def _counting_sent(rank: int, num_ranks: int, sent_bytes: list[tuple[int, int]])
         yield
 
 
-def _wait_until_idle(num_ranks: int) -> float:
-    """As if a GPU were at work: pause until the other threads of all ranks have nothing to do. Returns the processor time
-    that this thread has spent on finding that out."""
-    is_busy, own_start_s = torch.ones(1), time.thread_time()
-    while is_busy:
-        start_s = time.process_time()
-        time.sleep(_IDLE_S)
-        is_busy.fill_(time.process_time() - start_s > _IDLE_S / 50)
-        if num_ranks > 1:
-            dist.all_reduce(is_busy, dist.ReduceOp.MAX)
-    return time.thread_time() - own_start_s
+class _Idleness:
+    """Shared by the ranks that are forked from now on. They meet without gloo, whose time is measured."""
+
+    def __init__(self, num_ranks: int) -> None:
+        context = multiprocessing.get_context("fork")
+        self._barrier, self._are_busy = context.Barrier(num_ranks), context.RawArray("b", num_ranks)
+
+    def wait(self, rank: int) -> float:
+        """As if a GPU were at work: pause until the other threads of all ranks have nothing to do. Returns the processor
+        time that this thread has spent on finding that out."""
+        is_busy, own_start_s = True, time.thread_time()
+        while is_busy:
+            self._barrier.wait()
+            start_s = time.process_time()
+            time.sleep(_IDLE_S)
+            self._are_busy[rank] = time.process_time() - start_s > _IDLE_S / 50
+            self._barrier.wait()
+            is_busy = any(self._are_busy)
+        return time.thread_time() - own_start_s
 
 
 def _launch(
-    folder: Path, rank: int, num_ranks: int, num_layers: int, is_sharded: bool, resumes: bool
+    folder: Path, idleness: _Idleness, num_layers: int, is_sharded: bool, rank: int, *, resumes: bool
 ) -> None:
-    torch.set_num_threads(1)
-    # Gloo's network thread spins while another thread holds a connection, so it must not preempt that thread.
-    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-    if num_ranks > 1:
-        dist.init_process_group("gloo", f"file://{folder}/ranks-{resumes}", rank=rank, world_size=num_ranks)
-    model = _make_model(num_layers, is_sharded=is_sharded)
+    model, num_ranks = (
+        make_layers(num_layers, is_sharded=is_sharded),
+        dist.get_world_size() if dist.is_initialized() else 1,
+    )
     weights = [own_part(each).detach().view(-1) for each in model.parameters()]
-    generator = torch.Generator().manual_seed(rank if is_sharded else 0)
+    generator = torch.Generator().manual_seed(0)
     noise = torch.randn(2 * WIDTH**2, generator=generator)
     weights_path, chain = folder / f"weights-{rank if is_sharded else 0}", []
     if resumes:
         for each, saved in zip(weights, torch.load(weights_path, mmap=True), strict=True):
             each.copy_(saved)
         chain = pickle.loads((folder / "chain").read_bytes())  # noqa: S301
-    (folder / f"joins-{os.getpid()}").write_text(str(anonymous_bytes(os.getpid())))
+    count_memory_from_now(folder)
     exchange = EchoExchange(folder, rank, chain)
     codistiller = make_codistiller(
         model,
@@ -127,18 +131,21 @@ def _launch(
     if resumes:
         codistiller.load_state_dict(torch.load(folder / "codistiller", mmap=True))
     codistiller.wait()
-    _wait_until_idle(num_ranks)
+    idleness.wait(rank)
     measured: dict[str, float] = {"seconds": 0.0, "network_s": 0.0, "corrected_bytes": 0, "sent_bytes": 0}
     for step in () if resumes else range(1, NUM_STEPS + 1):
         for each in weights:
             start = int(torch.randint(WIDTH**2, (), generator=generator))
+            start += rank * len(each) if is_sharded else 0
             each.add_(noise[start : start + len(each)], alpha=_MOVE_RMS)
-        start_s, network_s, sent_bytes = time.process_time(), _network_seconds(), list[tuple[int, int]]()
+        network_s, sent_bytes = _network_seconds(), list[tuple[int, int]]()
         with _counting_sent(rank, num_ranks, sent_bytes):
+            start_s = time.process_time()
             codistiller.step(num_tokens=1)
-            start_s += _wait_until_idle(num_ranks)
+            start_s += idleness.wait(rank)
+            seconds = time.process_time() - start_s
         if INTERVAL_STEPS < step <= 2 * INTERVAL_STEPS:
-            measured["seconds"] += time.process_time() - start_s
+            measured["seconds"] += seconds
             measured["network_s"] += _network_seconds() - network_s
             measured["corrected_bytes"] += sum(own for own, _ in sent_bytes)
             measured["sent_bytes"] += sum(sent for _, sent in sent_bytes)
@@ -153,35 +160,43 @@ def _launch(
             raise RuntimeError(f"not all contributions have counted: {codistiller.global_model}")
         (folder / f"measured-{rank}").write_text(json.dumps(measured))
     codistiller.close()
-    os._exit(0)
 
 
-def _peaks_bytes(folder: Path, num_ranks: int, *arguments: object) -> tuple[int, int]:
-    """Run one launch. Returns the most memory that the exchange has taken at one rank, and at all ranks together."""
-    context = multiprocessing.get_context("fork")
-    ranks = [
-        context.Process(target=_launch, args=(folder, rank, num_ranks, *arguments))
-        for rank in range(num_ranks)
-    ]
-    for rank in ranks:
-        rank.start()
-    before: dict[int, int] = {}
-    fullest = together = 0
-    try:
-        while any(rank.is_alive() for rank in ranks) and not any(rank.exitcode for rank in ranks):
-            time.sleep(_SAMPLE_S)
-            for pid in {rank.pid or 0 for rank in ranks} - before.keys():
-                with contextlib.suppress(OSError, ValueError):
-                    before[pid] = int((folder / f"joins-{pid}").read_text())
-            used = [max(0, anonymous_bytes(pid) - num_bytes) for pid, num_bytes in before.items()]
-            fullest, together = max([fullest, *used]), max(together, sum(used))
-    finally:
-        for rank in ranks:
-            rank.kill()
-            rank.join()
-    if any(rank.exitcode for rank in ranks):
-        raise RuntimeError("a rank has failed")
-    return fullest, together
+def _owners_of_layers(num_layers: int, num_ranks: int) -> list[int]:
+    sizes = {f"{index}.weight": WIDTH**2 for index in range(num_layers)}
+    owners = owners_of(fragment_sizes(sizes), num_ranks)
+    return [owner for owner, names in zip(owners, cut(sizes), strict=True) for _ in names]
+
+
+def _launch_bare(folder: Path, owners: Sequence[int], num_ranks: int, is_sharded: bool, rank: int) -> None:
+    """Time nothing but the collectives and subtractions of an interval, in the fastest of some rounds."""
+    size, times_s = WIDTH**2 // (num_ranks if is_sharded else 1), []
+    weights, received, nothing = [torch.ones(size) for _ in owners], torch.ones(size), torch.empty(0)
+    vectors = [torch.ones(WIDTH**2) if owner == rank else nothing for owner in owners]
+    for _ in range(_NUM_BARE_ROUNDS):
+        start_s = time.process_time()
+        for owner, weight, vector in zip(owners, weights, vectors, strict=True):
+            correction = vector if owner == rank and not is_sharded else received
+            if is_sharded:
+                of_all = [size if owner == rank else 0] * num_ranks
+                of_owner = [size if each == owner else 0 for each in range(num_ranks)]
+                dist.all_to_all_single(vector, weight, of_all, of_owner)
+                dist.all_to_all_single(correction, vector, of_owner, of_all)
+            elif num_ranks > 1:
+                dist.broadcast(correction, owner)
+            weight.sub_(correction)
+        times_s.append(time.process_time() - start_s)
+    (folder / f"bare-{rank}").write_text(str(min(times_s)))
+    if num_ranks > 1:
+        dist.barrier()
+
+
+def bare_seconds(num_layers: int, num_ranks: int, *, is_sharded: bool) -> list[float]:
+    """By rank: see `_launch_bare`."""
+    with tempfile.TemporaryDirectory() as name:
+        folder, owners = Path(name), _owners_of_layers(num_layers, num_ranks)
+        run_ranks(folder, num_ranks, functools.partial(_launch_bare, folder, owners, num_ranks, is_sharded))
+        return [float((folder / f"bare-{rank}").read_text()) for rank in range(num_ranks)]
 
 
 def measure(num_layers: int, num_ranks: int, *, is_sharded: bool, resumes: bool = True) -> dict[str, float]:
@@ -189,9 +204,10 @@ def measure(num_layers: int, num_ranks: int, *, is_sharded: bool, resumes: bool 
     num_weights = num_layers * WIDTH**2
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        fullest, together = _peaks_bytes(folder, num_ranks, num_layers, is_sharded, False)
+        launch = functools.partial(_launch, folder, _Idleness(num_ranks), num_layers, is_sharded)
+        fullest, together = run_ranks(folder, num_ranks, functools.partial(launch, resumes=False))
         ranks = [json.loads(path.read_text()) for path in folder.glob("measured-*")]
-        resuming = _peaks_bytes(folder, num_ranks, num_layers, is_sharded, True)[0] if resumes else 0
+        resuming = run_ranks(folder, num_ranks, functools.partial(launch, resumes=True))[0] if resumes else 0
         frame_bytes = max(path.stat().st_size for path in folder.glob("*.frame"))
     return {
         "fullest": fullest / num_weights,
@@ -211,8 +227,13 @@ def main(arguments: Sequence[str]) -> None:
     num_layers, on = millions * 10**6 // WIDTH**2, f"{millions} million weights, two members"
     alone = measure(num_layers, 1, is_sharded=False, resumes=False)
     print_figure("owner_memory", round(alone["fullest"], 1), "bytes for each weight", on=on, case="alone")
+    shares = [_owners_of_layers(num_layers, NUM_RANKS).count(rank) / num_layers for rank in range(NUM_RANKS)]
+    print_figure("owner_share", round(max(shares), 2), "of the weights", on=on)
+    divisible_s = alone["seconds"] - bare_seconds(num_layers, 1, is_sharded=False)[0]
     for case in ("ddp", "fsdp"):
         found = measure(num_layers, NUM_RANKS, is_sharded=case == "fsdp")
+        bare_s = bare_seconds(num_layers, NUM_RANKS, is_sharded=case == "fsdp")
+        floor_s = max(share * divisible_s + seconds for share, seconds in zip(shares, bare_s, strict=True))
         print_figure(
             "owner_memory",
             round(found["fullest"], 1),
@@ -228,6 +249,7 @@ def main(arguments: Sequence[str]) -> None:
             "of the time of one rank alone",
             on=on,
             case=case,
+            floor=round(floor_s / alone["seconds"], 2),
             without_network=round(found["own_seconds"] / alone["seconds"], 2),
             alone_s=round(alone["seconds"], 2),
         )

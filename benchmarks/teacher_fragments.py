@@ -13,9 +13,7 @@ does not count, which is on the student's device.
 
 from __future__ import annotations
 
-import contextlib
-import multiprocessing
-import os
+import functools
 import sys
 import tempfile
 import threading
@@ -23,14 +21,11 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-import psutil
 import torch
-import torch.distributed as dist
-from torch import nn
-from torch.distributed.fsdp import fully_shard
 
 from benchmarks.as_if_large import in_fragments
 from benchmarks.figure import print_figure
+from benchmarks.forked_ranks import NUM_RANKS, WIDTH, count_memory_from_now, make_layers, run_ranks
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.core.checkpoint.manifest import Part
@@ -42,9 +37,9 @@ from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.teachers.part import ModelPart
 
-WIDTH, NUM_RANKS, NUM_EXCHANGES = 2000, 4, 3
+NUM_EXCHANGES = 3
 _MOVE_RMS = 2e-4
-_SAMPLE_S, _PATIENCE_S = 0.02, 600.0
+_POLL_S, _PATIENCE_S = 0.02, 600.0
 
 
 class EchoExchange(RankExchange):
@@ -105,32 +100,16 @@ def take_echo(codistiller: Codistiller, exchange: EchoExchange) -> None:
         link.sync(codistiller.num_steps)
         if link.refused:
             raise RuntimeError("the teacher was refused")
-        time.sleep(_SAMPLE_S)
+        time.sleep(_POLL_S)
 
 
-def _anonymous_bytes(pid: int) -> int:
-    with contextlib.suppress(psutil.Error):
-        memory = psutil.Process(pid).memory_info()
-        return int(memory.rss - memory.shared)
-    return 0
-
-
-def _launch(folder: Path, rank: int, num_ranks: int, num_layers: int, is_sharded: bool) -> None:
-    torch.set_num_threads(1)
-    # Gloo's network thread spins while another thread holds a connection, so it must not preempt that thread.
-    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-    if num_ranks > 1:
-        dist.init_process_group("gloo", f"file://{folder}/ranks", rank=rank, world_size=num_ranks)
-    torch.manual_seed(0)
-    model = nn.Sequential()
-    for _ in range(num_layers):
-        layer = nn.Linear(WIDTH, WIDTH, bias=False)
-        model.append(fully_shard(layer) if is_sharded else layer)
+def _launch(folder: Path, num_layers: int, is_sharded: bool, rank: int) -> None:
+    model = make_layers(num_layers, is_sharded=is_sharded)
     noise = torch.randn(2 * WIDTH**2)
     exchange = EchoExchange(folder, rank, student=ModelPart.of(model))
     config = CodistillationConfig(burn_in_steps=0, exchange_interval_steps=1)
     codistiller = Codistiller(model, config, exchange=exchange, teachers=[{"echo": 1.0}])
-    (folder / f"joined-{os.getpid()}").write_text(str(_anonymous_bytes(os.getpid())))
+    count_memory_from_now(folder)
     for _ in range(NUM_EXCHANGES):
         for weight in model.parameters():
             own, start = own_part(weight).detach().view(-1), int(torch.randint(WIDTH**2, ()))
@@ -138,35 +117,15 @@ def _launch(folder: Path, rank: int, num_ranks: int, num_layers: int, is_sharded
         codistiller.step()
         take_echo(codistiller, exchange)
     codistiller.close()
-    os._exit(0)
 
 
 def measure(num_layers: int, num_ranks: int, *, is_sharded: bool) -> dict[str, float]:
     """The most memory at one rank and at all together, in bytes for each weight, and the bytes of the largest frame."""
     with tempfile.TemporaryDirectory() as name:
-        folder, context = Path(name), multiprocessing.get_context("fork")
-        ranks = [
-            context.Process(target=_launch, args=(folder, rank, num_ranks, num_layers, is_sharded))
-            for rank in range(num_ranks)
-        ]
-        for rank in ranks:
-            rank.start()
-        before: dict[int, int] = {}
-        fullest = together = 0
-        try:
-            while any(rank.is_alive() for rank in ranks) and not any(rank.exitcode for rank in ranks):
-                time.sleep(_SAMPLE_S)
-                for pid in {rank.pid or 0 for rank in ranks} - before.keys():
-                    with contextlib.suppress(OSError, ValueError):
-                        before[pid] = int((folder / f"joined-{pid}").read_text())
-                used = [max(0, _anonymous_bytes(pid) - num_bytes) for pid, num_bytes in before.items()]
-                fullest, together = max([fullest, *used]), max(together, sum(used))
-        finally:
-            for rank in ranks:
-                rank.kill()
-                rank.join()
-        if any(rank.exitcode for rank in ranks):
-            raise RuntimeError("a rank has failed")
+        folder = Path(name)
+        fullest, together = run_ranks(
+            folder, num_ranks, functools.partial(_launch, folder, num_layers, is_sharded)
+        )
         frame_bytes = max(path.stat().st_size for path in folder.glob("*.frame"))
     num_weights = num_layers * WIDTH**2
     return {"fullest": fullest / num_weights, "together": together / num_weights, "frame_bytes": frame_bytes}
