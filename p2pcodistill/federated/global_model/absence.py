@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from pathlib import Path
 
 import torch
 from torch import Tensor
@@ -19,7 +18,7 @@ from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.history import Apart
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts, empty_halves, pieces, set_aside
+from p2pcodistill.federated.global_model.vectors import Amounts, empty_halves, pieces
 
 
 class Partitions:
@@ -35,15 +34,19 @@ class Partitions:
         self._shared: dict[str, Amounts | Tensor] = {}  # the same for those that are not known to be away yet
         self._in_memory: set[str] = set()  # those for whom the last exchange has put amounts there
 
-    def free_memory(self, arriving: str, folder: Path | None) -> None:
+    def free_memory(self, arriving: str) -> None:
         """Newer frames of a member with one large fragment are `arriving`, and need memory. That member is not away, and the
-        amounts that are kept for the others move to `folder`."""
+        amounts that are kept for the others move to the disk."""
         self._shared.pop(arriving, None)
-        names, self._in_memory = self._in_memory - {arriving}, set()
-        if folder is not None and (moving := [name for name in names if name in self._shared]):
-            shared = self._shared[moving[0]]
+        self.set_aside()
+
+    def set_aside(self) -> None:
+        """Move the amounts that the last exchange has replaced to the owners' folders, if they have any."""
+        moving, self._in_memory = self._in_memory & self._shared.keys(), set()
+        if self._owners.folder is not None and moving:
+            shared = self._shared[min(moving)]
             assert isinstance(shared, Amounts), "scalars take no memory"
-            self._shared |= dict.fromkeys(moving, Amounts(set_aside(shared.flat_N, folder)))
+            self._shared |= dict.fromkeys(moving, self._owners.make(_set_aside, self._owners, shared))
 
     def end(self) -> None:
         """The site makes no more intervals, so no time apart can begin."""
@@ -112,6 +115,11 @@ class Partitions:
 
 def _nothing() -> Tensor:
     return torch.zeros((), dtype=torch.float16, device="cpu")
+
+
+@at_owners
+def _set_aside(owners: Owners, amounts: Amounts) -> Amounts:
+    return amounts.set_aside(owners.folder)
 
 
 @at_owners

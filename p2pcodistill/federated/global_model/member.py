@@ -111,7 +111,7 @@ class Member:
         )
         self.waiting = Waiting(config.wait_s, exchange.report)
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
-        self.arrivals.before_copy = lambda name: self.partitions.free_memory(name, exchange.folder)
+        self.arrivals.before_copy = self.partitions.free_memory
         self.outer = owners.make(OuterOptimizer, config, origin.held) if config.has_outer_optimizer else None
         self._steps_per_version, self._series = steps_per_version(origin.layout), None
         if len(origin.layout.fragments) > 1:
@@ -479,6 +479,8 @@ class Member:
         saved, self.unpublished = self.unpublished, None
         self._open_turns = turns = self.owners.all_turns
         self.contribute(saved.progress_N, saved.interval, turns, saved.buffers, None, is_final=False)
+        if self.owners.num_turns > 1:  # later exchanges only replace one turn at a time
+            self.partitions.set_aside()
         return True
 
     @property

@@ -164,6 +164,13 @@ class Amounts(Joined):
         joined_N = empty_halves(len(self))
         self._set((torch.cat(self._parts, out=joined_N) if self._parts else joined_N,))
 
+    def set_aside(self, folder: Path | None) -> Amounts:
+        """The same numbers, which will hardly be read. They are in `folder`, if there is one that has room."""
+        with contextlib.suppress(OSError):
+            if folder is not None and len(self):
+                return Amounts(StoredVector(self._parts, folder).mapped())
+        return Amounts(*self._parts)
+
     @property
     def flat_N(self) -> Tensor:
         """All of it. Do not change it."""
