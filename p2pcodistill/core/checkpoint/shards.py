@@ -22,7 +22,10 @@ def is_sharded(tensor: Any) -> bool:
 
 def own_part(tensor: Any) -> Tensor:
     """What this rank holds of `tensor`, in the same memory."""
-    part: Tensor = tensor.detach().to_local() if is_sharded(tensor) else tensor
+    part: Tensor = tensor
+    if is_sharded(tensor):
+        with torch.no_grad():  # any operation on the DTensor itself takes ten times as long
+            part = tensor.to_local().detach()
     return part
 
 

@@ -101,8 +101,9 @@ class Transfers:
             yield name, cut_like(data.view(tensor.dtype).view(tensor.shape), own.get(name))
         self._ranks.range_of(0)
 
-    def gather(self, name: str, tensor: Tensor, owner: int) -> Tensor | None:
-        """At its `owner`, all of the weight `name`, or of a `tensor` that is sharded like it. Other ranks may get None."""
+    def gather(self, name: str, tensor: Tensor, owner: int, goal: Tensor | None = None) -> Tensor | None:
+        """At its `owner`, all of the weight `name`, or of a `tensor` that is sharded like it. Other ranks may get None.
+        If the owner is about to copy the result into a contiguous `goal`, the result may be that already."""
         if not is_sharded(tensor):
             return tensor
         shards, is_owner = self._shards[name], self._rank == owner
@@ -110,13 +111,17 @@ class Transfers:
         if sum(sizes) != tensor.numel():  # several ranks hold the same numbers
             return whole(tensor)
         sent = own_part(tensor).to(self._device).reshape(-1)
-        received = self._empty(tensor.numel() if is_owner else 0, sent.dtype)
+        is_in_order = self._is_cut_in_order(name)
+        if goal is not None and is_in_order and (goal.device, goal.dtype) == (sent.device, sent.dtype):
+            received = goal.view(-1)
+        else:
+            received = self._empty(tensor.numel() if is_owner else 0, sent.dtype)
         dist.all_to_all_single(
             received, sent, sizes if is_owner else [0] * len(sizes), self._only(owner, len(sent))
         )
         if not is_owner:
             return None
-        if self._is_cut_in_order(name):
+        if is_in_order:
             return received.view(tensor.shape)
         gathered = self._empty(len(received), sent.dtype).view(tensor.shape)
         for rank, part in enumerate(received.split_with_sizes(sizes)):

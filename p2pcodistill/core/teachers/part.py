@@ -126,6 +126,10 @@ class ModelPart:
         """
         return {name: own_part(tensor) for name, tensor in self._state(keep_vars=keep_vars).items()}
 
+    def tensors(self) -> dict[str, Tensor]:
+        """Like `state` with `keep_vars`, but DTensors stay such. Not between the two passes of a sharded module."""
+        return self._state(keep_vars=True)
+
     def parameters(self) -> dict[str, Tensor]:
         """All parameters of the module, as its optimizer knows them. Not between the two passes of a sharded module."""
         if self.is_sharded:

@@ -116,11 +116,11 @@ class Owners:
         """The same numbers, which will hardly be read. Those of a spread vector move to the owners' disks."""
         return self.make(_set_aside, self, vector_N) if self.is_spread else vector_N
 
-    def deal_into(self, vector_N: Tensor, vector_W: Tensor) -> None:
-        """The same into a vector that exists."""
-        for index, batch, whole_batch in self._cuts(slice(0, self.num_weights)):
-            values = vector_W[whole_batch].cpu().numpy()
-            self.at({self.rank_of[index]: functools.partial(_write, self, vector_N, index, batch, values)})
+    def deal_into(self, vector_N: Tensor, values: Tensor, start: int = 0) -> None:
+        """Like `dealt`, into a vector that exists. The `values` are those of the whole vector from `start` on."""
+        for index, batch, place in self._cuts(slice(start, start + len(values))):
+            part = values[place.start - start : place.stop - start].to("cpu", vector_N.dtype).numpy()
+            self.at({self.rank_of[index]: functools.partial(_write, self, vector_N, index, batch, part)})
 
     def _batches(self, vector_N: Vector, place: slice) -> Iterator[Tensor]:
         for index, batch, _ in self._cuts(place):

@@ -32,6 +32,7 @@ from p2pcodistill.federated.global_model.background import Background, backgroun
 from p2pcodistill.federated.global_model.collaboration import GlobalCollaboration, Interim
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout, Metadata
+from p2pcodistill.federated.global_model.contribution_sum import digest_of
 from p2pcodistill.federated.global_model.coordinator import Coordinator, Orders, as_mask, from_mask
 from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
 from p2pcodistill.federated.global_model.elastic import ElasticMember
@@ -165,11 +166,22 @@ class GlobalModel(GlobalCollaboration):
         start_N = vectors.empty(self._owners.size)
         buffers = self._weights.read(start_N)
         self._weights.wait()
+        if self._owners.is_spread and self._differ_among_ranks(
+            samples
+        ):  # DDP has yet to give them those of rank 0
+            self._weights.paired(start_N)
+            if self._is_rank_zero:
+                self._weights.deal_own(start_N)
+            self._weights.meet()
         kept_N = self._weights.paired(_kept(self._owners, start_N))
         if not self._has_saved_start:
             self._samples, self._buffers = samples, buffers
             if self._is_rank_zero:
                 self._keep_start(kept_N)
+
+    def _differ_among_ranks(self, samples: Start) -> bool:
+        lowest, highest = self._context.ranks.range_of(int(digest_of([samples.describe()])[:15], 16))
+        return lowest != highest
 
     def _keep_start(self, start_N: Tensor | vectors.StoredVector) -> None:
         self._start_N = start_N

@@ -32,6 +32,7 @@ LAUNCHES = {
     "sharded": ("fsdp", 4, "orthogonal", None),
     "one-again": ("plain", 1, "orthogonal", "one"),
     "three": ("plain", 3, "orthogonal", "sharded"),
+    "unlike": ("unlike", 2, "orthogonal", None),
     "one-by-importance": ("plain", 1, "none", None),
     "sharded-by-importance": ("fsdp", 2, "none", None),
 }
@@ -45,6 +46,10 @@ class Loop:
         if kind == "fsdp":
             fully_shard(self.model)
             self._scale = 0 if dist.get_rank() else dist.get_world_size()  # so that the mean rounds nothing
+        if kind == "unlike" and dist.get_rank():
+            nn.utils.vector_to_parameters(
+                -nn.utils.parameters_to_vector(self.model.parameters()), self.model.parameters()
+            )
         self._optimizer = torch.optim.Adam(self.model.parameters(), lr=3e-3, foreach=False)
         self.codistiller = make_codistiller(
             self.model,
@@ -58,6 +63,8 @@ class Loop:
             weight=1,
             num_steps=NUM_STEPS,
         )
+        for weight in self.model.parameters() if kind == "unlike" else ():  # as DDP does, after `join`
+            dist.broadcast(weight.detach(), 0)
 
     def update(self) -> None:
         self.codistiller.wait()

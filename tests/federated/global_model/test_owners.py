@@ -37,7 +37,12 @@ def test_all_ranks_end_with_the_bits_of_a_member_that_has_one(ends: dict, name: 
 
 @pytest.mark.parametrize(
     ("one", "many"),
-    [("one", "sharded"), ("one-again", "three"), ("one-by-importance", "sharded-by-importance")],
+    [
+        ("one", "sharded"),
+        ("one", "unlike"),
+        ("one-again", "three"),
+        ("one-by-importance", "sharded-by-importance"),
+    ],
 )
 def test_the_number_of_ranks_changes_nothing_also_when_it_changes_at_a_checkpoint(
     ends: dict, one: str, many: str

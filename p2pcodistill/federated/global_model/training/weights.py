@@ -9,6 +9,8 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+from types import MappingProxyType
 from typing import Any, TypeVar
 
 import torch
@@ -16,7 +18,7 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.shards import cut_like, is_sharded, own_part, whole
-from p2pcodistill.core.checkpoint.snapshot import own_names
+from p2pcodistill.core.checkpoint.snapshot import Snapshot, own_names
 from p2pcodistill.core.codistill.transfers import Transfers, split_like
 from p2pcodistill.core.strategies.base import Ranks
 from p2pcodistill.core.strategies.optimizers import Optimizers
@@ -55,6 +57,8 @@ class Weights:
             Transfers(part, layout.shapes, ranks) if ranks is not None and owners.is_spread else None
         )
         self._own: dict[str, Tensor] = {}
+        self._checked: Snapshot | None = None
+        self._checked_identities: list[int] = []
         self._split: tuple[Tensor, dict[str, Tensor]] | None = None
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
         self._copied: dict[torch.device, torch.cuda.Event] = {}
@@ -93,7 +97,7 @@ class Weights:
     def read(self, vector_N: Tensor | None, turns: Collection[int] | None = None) -> dict[str, Tensor]:
         """Copy the weights into `vector_N`, if there is one. Returns copies of the buffers that travel."""
         into = {} if vector_N is None else self.held.split(vector_N)
-        state = self._part.read()
+        state = self._state()
         with self._copying():
             buffers = {
                 name: (buffer := whole(state.tensors[name])).to(
@@ -101,8 +105,9 @@ class Weights:
                 )
                 for name in sorted(state.buffers)
             }
-            for name, values in self._at_owners(state.tensors, () if vector_N is None else turns):
-                into[name].copy_(values, non_blocking=values.is_cuda and into[name].is_pinned())
+            for name, values in self._at_owners(state.tensors, () if vector_N is None else turns, into):
+                if not (values.is_cpu and values.data_ptr() == into[name].data_ptr()):
+                    into[name].copy_(values, non_blocking=values.is_cuda and into[name].is_pinned())
         return buffers
 
     @torch.no_grad()
@@ -110,8 +115,15 @@ class Weights:
         """Replace `vector_N` by the weights less it. This waits for their devices."""
         self.wait()
         into = self.held.split(vector_N)
-        for name, values in self._at_owners(self._part.read().tensors, turns):
+        for name, values in self._at_owners(self._state().tensors, turns):
             torch.sub(values.to("cpu", torch.float32), into[name], out=into[name])
+
+    def deal_own(self, vector_N: Tensor) -> None:
+        """On rank 0 alone: put its own values of the weights that are not sharded into the spread `vector_N`."""
+        tensors = self._part.read().tensors
+        for name, place in self._layout.places.items():
+            if not is_sharded(tensors[name]):
+                self._owners.deal_into(vector_N, tensors[name].detach().reshape(-1), place.start)
 
     def whole_less(self, vector_N: Vector) -> Iterator[Tensor]:
         """On rank 0 alone, if the model is not sharded: all its weights less the spread `vector_N`, tensor by tensor."""
@@ -123,16 +135,21 @@ class Weights:
                 )
 
     def _at_owners(
-        self, tensors: Mapping[str, Tensor], turns: Collection[int] | None
+        self,
+        tensors: Mapping[str, Tensor],
+        turns: Collection[int] | None,
+        goals: Mapping[str, Tensor] = MappingProxyType({}),
     ) -> Iterator[tuple[str, Tensor]]:
-        """Those of the `tensors` of some `turns` that this rank owns, each as a whole."""
+        """Those of the `tensors` of some `turns` that this rank owns, each as a whole. They may be in their `goals`."""
         for index in self._fragments(turns):
             for name in (name for name in self._layout.fragments[index] if name in tensors):
                 tensor, owner = tensors[name], self._owners.rank_of[index]
                 if self._part.is_sharded or index in self._owners.places:
                     tensor = _dequantized(tensor)
                 values = (
-                    whole(tensor) if self._transfers is None else self._transfers.gather(name, tensor, owner)
+                    whole(tensor)
+                    if self._transfers is None
+                    else self._transfers.gather(name, tensor, owner, goals.get(name))
                 )
                 if values is not None and index in self._owners.places:
                     yield name, values
@@ -251,7 +268,7 @@ class Weights:
     def _paired(self, tensors: Iterable[tuple[str, Tensor]]) -> Iterator[tuple[Tensor, Tensor]]:
         """This rank's part of each of the model's tensors, and the same part of its namesake among `tensors`."""
         is_sharded = self._part.is_sharded
-        own = self._part.read().tensors if is_sharded else self._tensors()
+        own = self._part.tensors() if is_sharded else self._tensors()
         with self._copying():
             for name, values in tensors:
                 if name not in own:  # marks are no tensors of the model
@@ -269,6 +286,18 @@ class Weights:
         if not self._own:
             self._own = self._part.state(keep_vars=True)
         return self._own
+
+    def _state(self) -> Snapshot:
+        """Like `ModelPart.read`. Its checks of a sharded model take longer than reading a turn, so they are only repeated
+        if the model has other tensors."""
+        if not self._part.is_sharded:
+            return self._part.read()
+        own = self._part.tensors()
+        if (identities := [*map(id, own.values())]) != self._checked_identities or self._checked is None:
+            self._checked, self._checked_identities = self._part.read(), identities
+        tensors = {name: own.get(name, mark) for name, mark in self._checked.tensors.items()}
+        self._checked = replace(self._checked, tensors=tensors)
+        return self._checked
 
     def _gpus(self) -> set[torch.device]:
         return {tensor.device for tensor in self._tensors().values() if tensor.is_cuda}
