@@ -11,8 +11,9 @@ from dataclasses import replace
 from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.follower import Follower
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.core.checkpoint.series import Follower, Series
+from p2pcodistill.core.checkpoint.series import Series
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.exchange import Exchange, Inbox
 from p2pcodistill.core.telemetry.event import Event
@@ -107,7 +108,7 @@ class _MemoryExchange:
 
     def publish_series(self, series: Series) -> None:
         chain = dict(self._board.chains.get(self._student, {}))
-        for frame, data in series.frames(self._frames, limit_bytes=None, begins_chain=False):
+        for frame, data in series.encoder.frames(series, self._frames, None, begins_chain=False):
             if frame.base_step is None:
                 chain = {}
             chain[ChainFile(self._incarnation, frame.step, "")] = data
@@ -115,6 +116,9 @@ class _MemoryExchange:
 
     def follow_with(self, make_follower: Callable[..., Follower]) -> None:
         self._followers = {teacher: make_follower(max_bytes=sys.maxsize) for teacher in self._teachers}
+
+    def continue_chain(self, site: str) -> None:
+        pass  # a board has no links whose bytes could be saved
 
     def after_close(self, call: Callable[[], None]) -> None:
         self._after_close = call

@@ -42,6 +42,7 @@ async def test_unequal_sites_on_a_star_end_alike_although_one_is_killed(sites):
     await tokyo.start()
     for site in made:
         assert await site.wait() == 0, site.log()
+    assert tokyo.all("frame-published", incarnation=2)[0]["kind"] == "delta"
     assert models_of(berlin) and all(models_of(site) == models_of(berlin) for site in made)
     described = json.loads((tokyo.run_folder / "model" / "global-model.json").read_text())
     assert {name: member["step"] for name, member in described["members"].items()} == {

@@ -85,6 +85,14 @@ def reachable(frames: Iterable[T]) -> Version | None:
     return max(_ways(sorted(frames, key=lambda frame: frame.version), None), default=None)
 
 
+def bypasses(path: Iterable[ChainFrame], held: Version | None) -> bool:
+    """Whether `path` leads from before `held` to beyond it, without going through it. Then whoever holds that version has
+    frames that the origin has lost, and cannot follow the path: a receiver never goes back."""
+    return held is not None and any(
+        frame.base is not None and frame.base < held < frame.version for frame in path
+    )
+
+
 def worth_keeping(frames: Sequence[T], *, keyframe_bytes: int | None = None) -> list[T]:
     """The frames that their origin should go on serving, ordered by version.
 

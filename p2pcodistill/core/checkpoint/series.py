@@ -12,8 +12,8 @@ import functools
 import io
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
-from typing import BinaryIO, Generic, Protocol, TypeAlias, TypeVar
+from dataclasses import dataclass, replace
+from typing import Any, BinaryIO, Generic, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor
@@ -23,8 +23,8 @@ from p2pcodistill.core.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder, encode_reference_keyframe
 from p2pcodistill.core.checkpoint.codec.frames import FrameHeader, read_header
 from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.follower import EarlierChain, Follower
 from p2pcodistill.core.checkpoint.manifest import Part, Version, codec_words
-from p2pcodistill.core.checkpoint.offer import ChainFile
 from p2pcodistill.core.checkpoint.rpc import RankRpc
 from p2pcodistill.core.checkpoint.snapshot import START, Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
@@ -45,37 +45,46 @@ at_owners(EncodedFrame)
 at_owners(FramesConfig)
 
 
-class Series(Protocol):
-    """What is published in place of a snapshot. A later one makes up for any that was skipped."""
+@dataclass(frozen=True, slots=True)
+class Series:
+    """What is published in place of a snapshot: the version with this `number`, of which the `encoder` makes frames. A later
+    one makes up for any that was skipped."""
+
+    encoder: ChainEncoder[Any]
+    number: int
 
     @property
     def step(self) -> int:
-        """The step of its last frame."""
+        """The step of its record."""
+        return self.encoder.chain.record_step(self.number)
 
     @property
     def stride(self) -> int:
         """See `Manifest.stride`."""
+        return self.encoder.chain.stride
 
+
+S = TypeVar("S", bound=Series)
+
+
+class ChainEncoder(ABC, Generic[S]):
+    """At rank 0, on the sending thread: makes the frames of a site's `chain` of series."""
+
+    chain: SeriesChain
+
+    @abstractmethod
     def frames(
-        self, config: FramesConfig, *, limit_bytes: int | None, begins_chain: bool
+        self, series: S, config: FramesConfig, limit_bytes: int | None, *, begins_chain: bool
     ) -> Iterator[Encoded]:
-        """Encode it, as the frames are asked for. `limit_bytes` is what the links carry between two series. With
+        """Encode `series`, as the frames are asked for. `limit_bytes` is what the links carry between two series. With
         `begins_chain`, nobody holds the frames before it. If the call itself raises NonFiniteError, nothing has changed."""
 
+    @abstractmethod
+    def copy(self) -> Iterator[Encoded]:
+        """See `SeriesChain.copy`."""
 
-class Follower(Protocol):
-    """Decodes the chains of one origin. `ChainFollower` does so for whole frames, and says what the methods do."""
-
-    version: Version | None
-
-    @property
-    def reference(self) -> Reference: ...
-
-    def remaining(self, chain: Sequence[ChainFile]) -> Sequence[ChainFile]: ...
-
-    def apply(self, version: Version, frame: bytes | memoryview) -> None: ...
-
-    def write_copy(self, step: int, sink: BinaryIO) -> EncodedFrame: ...
+    def continue_chain(self, earlier: EarlierChain, config: FramesConfig) -> None:
+        """Before the first series: build on the `earlier` chain if possible. By default, a new chain begins."""
 
 
 def stride_of(num_fragments: int) -> int:
@@ -166,8 +175,26 @@ class SeriesChain:
     @property
     def is_long(self) -> bool:
         """Whether a `copy` should come before the next series."""
-        is_large = self._num_delta_bytes > self._max_delta_bytes
-        return is_large or self._num_frames + len(self._rank_of) + 1 > MAX_SERIES_CHAIN_FRAMES
+        return self._num_delta_bytes > self._max_delta_bytes or not self._has_room(self._num_frames)
+
+    @property
+    def can_copy(self) -> bool:
+        """Whether the steps for a `copy` are free: the last frame is a record, but not that of a copy."""
+        return self._last_step is not None and self._last_step % self.stride == len(self._rank_of)
+
+    def _has_room(self, num_frames: int) -> bool:
+        """Whether a chain of so many frames can take another series."""
+        return num_frames + len(self._rank_of) + 1 <= MAX_SERIES_CHAIN_FRAMES
+
+    def resume(self, earlier: EarlierChain) -> bool:
+        """Let the next frame follow the last one of an `earlier` chain, if that has room. Returns whether it will."""
+        follower = earlier.follower
+        num_frames = follower.num_frames + len(earlier.loose_steps)
+        if follower.version is None or not self._has_room(num_frames):
+            return False
+        self._last_step = max([follower.version.step, *earlier.loose_steps])
+        self._num_frames, self._num_delta_bytes = num_frames, follower.num_delta_bytes
+        return True
 
     def restart(self) -> None:
         """The next frame begins a new chain."""
@@ -222,6 +249,10 @@ class DecodedFragments:
     def __init__(self) -> None:
         self._references: dict[int, Reference] = {}
 
+    def reference(self, index: int) -> Reference:
+        """What the frames of one fragment have decoded to."""
+        return self._references[index]
+
     def copy(self, index: int, step: int) -> Encoded:
         """A keyframe of a fragment, with this `step`."""
         copied = replace(self._references[index], step=step)
@@ -235,12 +266,13 @@ class DecodedFragments:
 D = TypeVar("D", bound=DecodedFragments)
 
 
-class FragmentFollower(ABC, Generic[D]):
+class FragmentFollower(Follower, Generic[D]):
     """At rank 0: the `Follower` of an origin with these `fragments`, which the ranks in `rank_of` own."""
 
     def __init__(
         self, fragments: Sequence[Sequence[str]], rpc: RankRpc, rank_of: Sequence[int], *, max_bytes: int
     ) -> None:
+        super().__init__()
         self._rpc, self._rank_of, self._max_bytes = rpc, rank_of, max_bytes
         self._fragment_of = {name: index for index, names in enumerate(fragments) for name in names}
         self._drop()
@@ -264,21 +296,13 @@ class FragmentFollower(ABC, Generic[D]):
         """The call by which the owner of a fragment decodes its frame. Both raise RefusedError."""
 
     def _drop(self) -> None:
-        self.version: Version | None = None
+        self.version = None
         self._fragments: D | None = None
         self._record: Reference | None = None
         self._wave = _Wave[None](self._rpc)
 
-    def remaining(self, chain: Sequence[ChainFile]) -> Sequence[ChainFile]:
-        """See `ChainFollower`."""
-        versions = [frame.version for frame in chain]
-        if self.version in versions:
-            return chain[versions.index(self.version) + 1 :]
-        self._drop()
-        return chain
-
     def apply(self, version: Version, frame: bytes | memoryview) -> None:
-        """See `ChainFollower`. A fragment may only be decoded, and be refused, when a later frame is applied."""
+        """See `Follower`. A fragment may only be decoded, and be refused, when a later frame is applied."""
         self.version = None
         try:
             header = read_header(memoryview(frame).cast("B"), max_bytes=self._max_bytes)
@@ -286,6 +310,7 @@ class FragmentFollower(ABC, Generic[D]):
                 raise MalformedError(
                     f"a frame that was signed as step {version.step} is of step {header.step}"
                 )
+            self._count(frame, is_delta=header.base is not None)
             names = [entry.name for entry in header.entries]
             if not names or self._is_record(names):
                 self._wave.run()
@@ -327,7 +352,7 @@ class FragmentFollower(ABC, Generic[D]):
         return fragments
 
     def write_copy(self, step: int, sink: BinaryIO) -> EncodedFrame:
-        """See `ChainFollower`. Raises KeyError if no frame of a copy has this `step`."""
+        """See `Follower`. Raises KeyError if no frame of a copy has this `step`."""
         assert self.version is not None and self._record is not None
         index = step - self.version.step - 1
         if index == len(self._rank_of) or self._fragments is None:

@@ -34,9 +34,11 @@ from p2pcodistill.core.checkpoint.rpc import RankRpc
 from p2pcodistill.core.checkpoint.series import (
     CHECKSUMS,
     RECORD_SLACK_BYTES,
+    ChainEncoder,
     DecodedFragments,
     Encoded,
     FragmentFollower,
+    Series,
     SeriesChain,
     as_whole,
     copy_of,
@@ -169,7 +171,7 @@ class OwnFragments:
         return {index: each.checksum for index, each in references.items() if each is not None}
 
 
-class TeacherEncoder:
+class TeacherEncoder(ChainEncoder["TeacherSeries"]):
     """At rank 0: this site's chain. `own` has counterparts at all ranks of `rpc`."""
 
     def __init__(self, layout: TeacherLayout, rpc: RankRpc, own: OwnFragments) -> None:
@@ -194,7 +196,7 @@ class TeacherEncoder:
     def frames(
         self, series: TeacherSeries, config: FramesConfig, limit_bytes: int | None, *, begins_chain: bool
     ) -> Iterator[Encoded]:
-        """On the sending thread: see `Series.frames`."""
+        """See `ChainEncoder`."""
         if series.number == self._sent_step:
             return self._repeat(series)
         try:
@@ -214,7 +216,7 @@ class TeacherEncoder:
             chain.restart()
             self._record = FrameEncoder(config)
         elif chain.is_long:
-            yield from chain.copy(own.copy, self._record, self._num_fp16_bytes)
+            yield from self.copy()
         yield from chain.fragments(
             {
                 i: functools.partial(own.encode, step, i, step * chain.stride + i, limit_bytes)
@@ -226,6 +228,11 @@ class TeacherEncoder:
         rpc.each(own.drop, step)
         self._sent_step = step
         yield chain.record(encoded, self._num_fp16_bytes)
+
+    def copy(self) -> Iterator[Encoded]:
+        """See `ChainEncoder`."""
+        assert self._record is not None
+        return self.chain.copy(self._own.copy, self._record, self._num_fp16_bytes)
 
     def _repeat(self, series: TeacherSeries) -> Iterator[Encoded]:
         """A new chain for a node that has lost the last one. The snapshot is gone, so the references stand in for it."""
@@ -242,28 +249,10 @@ class TeacherEncoder:
 
 
 @dataclass(frozen=True, slots=True)
-class TeacherSeries:
-    """A `Series`: what the owners have copied after this `number` of updates, and the tensors of its `record`."""
+class TeacherSeries(Series):
+    """What the owners have copied after this `number` of updates, and the tensors of its `record`."""
 
-    encoder: TeacherEncoder
-    number: int
     record: Mapping[str, Tensor]
-
-    @property
-    def step(self) -> int:
-        """See `Series`."""
-        return self.encoder.chain.record_step(self.number)
-
-    @property
-    def stride(self) -> int:
-        """See `Series`."""
-        return self.encoder.chain.stride
-
-    def frames(
-        self, config: FramesConfig, *, limit_bytes: int | None, begins_chain: bool
-    ) -> Iterator[Encoded]:
-        """See `Series`."""
-        return self.encoder.frames(self, config, limit_bytes, begins_chain=begins_chain)
 
 
 # --- receiving -------------------------------------------------------------------------------------------------------
@@ -369,7 +358,7 @@ class TeacherFollower(FragmentFollower[_Decoders]):
 
     @property
     def reference(self) -> Reference:
-        """See `ChainFollower`. Raises RefusedError if the fragments are not those that the record names."""
+        """See `Follower`. Raises RefusedError if the fragments are not those that the record names."""
         self._named_fragments()
         return self.assembly()()
 

@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import Protocol, runtime_checkable
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.follower import Follower
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import Offer
-from p2pcodistill.core.checkpoint.series import Follower, Series
+from p2pcodistill.core.checkpoint.series import Series
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.checkpoint.teacher_series import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
@@ -102,6 +103,10 @@ class MemberExchange(Exchange, Protocol):
 
     def publish_series(self, series: Series) -> object:
         """Rank 0: like `publish`, for a checkpoint with many fragments."""
+
+    def continue_chain(self, site: str) -> None:
+        """Rank 0, before anything is published, and once the offer of this very `site` has been decoded: let the first frame
+        build on that offer instead of being a keyframe, as far as that is sound."""
 
     def follow_with(self, make_follower: Callable[..., Follower]) -> None:
         """Rank 0, before anything is prepared: decode each member's chains with `make_follower(max_bytes=...)`."""

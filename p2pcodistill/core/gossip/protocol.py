@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from p2pcodistill.core.checkpoint.chain import bypasses
 from p2pcodistill.core.checkpoint.manifest import (
     MAX_CHUNK_BYTES,
     MAX_CREDIBLE_INCARNATION,
@@ -407,8 +408,12 @@ class Gossip:
             accepted = self._announcements.collect(peer, origin, announce, asked, now_s)
             if accepted is None:
                 return []
+            actions: list[Action] = []
+            if self._is_flooded and bypasses(accepted.frames, self._transfers.plan(origin).held):
+                self._transfers.break_chain(origin)  # the origin has gone on from an older copy of its store
+                actions.append(events.DropChain(origin))
             self._transfers.follow(peer, accepted.frames, has_all=announce.has_all)
-            actions = self._spread(peer, accepted, has_all=announce.has_all)
+            actions += self._spread(peer, accepted, has_all=announce.has_all)
             return actions + self._sharing.pass_path(accepted.frames)
         finally:
             if not announce.num_more:

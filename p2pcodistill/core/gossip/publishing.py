@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 
-from p2pcodistill.core.checkpoint.chain import cheapest_path, worth_keeping
+from p2pcodistill.core.checkpoint.chain import bypasses, cheapest_path, worth_keeping
 from p2pcodistill.core.checkpoint.manifest import MAX_RECALLED_INCARNATION, Part, SignedManifest
 from p2pcodistill.core.gossip.codec import encode_message, finished_text, send
 from p2pcodistill.core.gossip.events import (
@@ -65,8 +65,8 @@ class Publishing:
         keeps_chain: bool = False,
     ) -> None:
         """`frames` are all frames of this site in its store. `sign` signs with its identity. With `keeps_chain`, the whole
-        chain stays on offer and the ranks are never asked for a keyframe: they begin new chains by themselves. The same
-        holds for any chain of series."""
+        chain stays on offer and the ranks begin new chains by themselves. They are only asked for a keyframe if a peer has
+        no way along the chain. The same holds for any chain of series."""
         self._keeps_chain = keeps_chain
         self._site, self._run, self._sign = site, run, sign
         self.students = tuple(students)
@@ -229,7 +229,12 @@ class Publishing:
         if newest is None or newest.version.incarnation < known_incarnation:
             return None
         path = cheapest_path(self.kept, request.held)
-        if path is None or at_any_price or self._keeps_chain or newest.part is not Part.WHOLE:
+        if path is not None and self._keeps_chain:
+            # After a restored backup, the peer may hold frames that this site has lost, even under the same versions.
+            spans_launches = path[0].version.incarnation < newest.version.incarnation
+            is_doubted = request.afresh and spans_launches and not at_any_price
+            return None if is_doubted or bypasses(path, request.held) else path
+        if path is None or at_any_price or newest.part is not Part.WHOLE:
             return path
         if request.afresh:
             keyframes = (s for s in self.kept if s.version == newest.version and s.base is None)

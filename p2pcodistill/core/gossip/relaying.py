@@ -502,7 +502,7 @@ class Sharing:
         num_answers = self._num_answers.get((peer, origin), 0)
         if not frames or num_answers >= MAX_ANSWERS:
             return []
-        if request.afresh:
+        if request.afresh and not self._floods(origin):
             frames = [signed for signed in frames if signed.base is None][-1:]
             path = frames if frames and frames[0].version == self._chains[origin][-1].version else None
         else:

@@ -25,9 +25,10 @@ from types import MappingProxyType
 from typing import Protocol
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.follower import EarlierChain, Follower
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.core.checkpoint.offer import Offer
-from p2pcodistill.core.checkpoint.series import Follower, Series
+from p2pcodistill.core.checkpoint.series import Series
 from p2pcodistill.core.checkpoint.shards import Cut
 from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.core.checkpoint.teacher_series import TeacherFragments
@@ -146,6 +147,16 @@ class RankExchange:
     def last_sent(self) -> Reference | None:
         """See `MemberExchange`."""
         return None if self._sender is None else self._sender.reference
+
+    def continue_chain(self, site: str) -> None:
+        """See `MemberExchange`."""
+        follower = self._receiver.follower_of(site)
+        if self._sender is None or follower is None or follower.version is None:
+            return
+        with self._lock:
+            known = [*self._known_since_s.get(site, ())]
+        loose_steps = [version.step for version in known if version > follower.version]
+        self._sender.continue_chain(EarlierChain(follower, loose_steps))
 
     def forget(self, teacher: str) -> None:
         """See `Exchange`."""

@@ -98,7 +98,8 @@ class VersionKnown:
 @dataclass(frozen=True, slots=True)
 class Welcome:
     """node -> rank, answer to `Joined`: the checkpoints of teachers that the node holds, the versions that teachers have
-    announced, and which teachers have had their key `revoked`."""
+    announced, and which teachers have had their key `revoked`. A member of a global model is also offered its own
+    checkpoint, and `known` has its own fragments beyond that."""
 
     offers: tuple[Offer, ...]
     known: tuple[VersionKnown, ...] = ()

@@ -22,10 +22,9 @@ from typing import BinaryIO, Protocol
 
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.follower import ChainFollower
+from p2pcodistill.core.checkpoint.follower import ChainFollower, Follower
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.core.checkpoint.series import Follower
 from p2pcodistill.core.checkpoint.shards import Cut
 from p2pcodistill.core.checkpoint.snapshot import Schema
 from p2pcodistill.core.checkpoint.teacher_series import TeacherFollower, TeacherFragments
@@ -146,7 +145,7 @@ class FrameReceiver:
         self.teacher_fragments: TeacherFragments | None = None
         """For the teachers that do."""
         self._own_source = own_source or self._source
-        # Only the decoding thread uses these.
+        # Only the decoding thread changes these.
         self._followers: dict[str, Follower] = {}
         self._wanted: dict[str, CopyWanted] = {}
         self._unreadable: set[str] = set()
@@ -166,6 +165,10 @@ class FrameReceiver:
             return submit(self._thread, lambda: self._advance_series(offer, fragments))
         self.forget(offer.teacher)  # whole frames of an earlier launch
         return fragments.expect(offer.teacher)
+
+    def follower_of(self, origin: str) -> Follower | None:
+        """What has decoded the last offer of `origin`. It must not be used while another one is being prepared."""
+        return self._followers.get(origin)
 
     def forget(self, teacher: str) -> None:
         """Free the teacher's reference. Its next offer is decoded from the keyframe."""

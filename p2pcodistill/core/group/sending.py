@@ -4,6 +4,8 @@ node one by one.
 Each frame builds on the one before, so none may be lost: the next one is encoded only after the node has taken the last.
 Meanwhile, one snapshot waits; if a newer one arrives, the older one is skipped. The training thread never waits for any of
 this. A `Series` is published like a snapshot, and makes several frames.
+
+A launch begins a new chain, unless it is told to `continue_chain` and the node agrees.
 """
 
 from __future__ import annotations
@@ -18,7 +20,8 @@ from pathlib import Path
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder, SideStream
 from p2pcodistill.core.checkpoint.codec.rate import LinkBudget
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.manifest import codec_words
+from p2pcodistill.core.checkpoint.follower import EarlierChain
+from p2pcodistill.core.checkpoint.manifest import Part, codec_words
 from p2pcodistill.core.checkpoint.series import Series
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
@@ -73,6 +76,9 @@ class FrameSender:
         self._series: Series | None = None  # the last one that was begun
         self._rest_of_series: Iterator[tuple[EncodedFrame, bytes]] | None = None
         self._is_series_chain_broken = False
+        self._earlier: EarlierChain | None = None  # until the first frame is encoded
+        self._on_trial: Snapshot | Series | None = None  # until the node has taken that frame
+        self._has_begun_again = False
         self._thread = machine.start_thread("p2pcodistill-send")
 
     def publish(self, snapshot: Snapshot | Series) -> Snapshot | Series | None:
@@ -98,6 +104,15 @@ class FrameSender:
         """Send an event after everything handed over before it, but without waiting for the node to take a frame."""
         message = EventHappened(to_record(event))
         self._thread.put(functools.partial(self._send, message))
+
+    def continue_chain(self, earlier: EarlierChain) -> None:
+        """Before anything is published: build on the site's `earlier` chain, if that has room. If the node refuses the first
+        frame, its checkpoint is encoded again, and begins a new chain."""
+
+        def note() -> None:
+            self._earlier = None if self._has_begun_again else earlier
+
+        self._thread.put(note)
 
     def want_keyframe(self) -> None:
         """Send a keyframe of the current reference, because a student has no other way to it."""
@@ -138,8 +153,8 @@ class FrameSender:
 
     def _encode_next(self) -> None:
         """Send what is due, unless the node has yet to take the previous frame."""
-        if self._untaken is None and self._keyframe_wanted:
-            self._encode_keyframe()
+        if self._untaken is None and self._keyframe_wanted and self._rest_of_series is None:
+            self._encode_keyframe() if self._series is None else self._copy_series(self._series)
         # If nothing is waiting, a newer snapshot has already been sent.
         if self._untaken is not None or (self._waiting is None and self._rest_of_series is None):
             return
@@ -152,12 +167,38 @@ class FrameSender:
             with self._lock:
                 snapshot, self._waiting = self._waiting, None
             assert snapshot is not None, "only this thread takes it"
+            self._resume(snapshot)
             self._encode(snapshot) if isinstance(snapshot, Snapshot) else self._begin_series(snapshot)
+
+    def _resume(self, first: Snapshot | Series) -> None:
+        """Give the encoder the earlier chain, if the `first` checkpoint of this launch is to build on one."""
+        earlier, self._earlier = self._earlier, None
+        if earlier is None:
+            return
+        self._on_trial, follower = first, earlier.follower
+        try:
+            if isinstance(first, Series):
+                first.encoder.continue_chain(earlier, self._config)
+            elif (num_deltas := follower.num_frames - 1) < MAX_PASSED_ON_DELTAS + _SPARE_DELTAS:
+                self._encoder.resume(
+                    follower.reference, num_deltas=num_deltas, num_delta_bytes=follower.num_delta_bytes
+                )
+        except Exception as error:  # such as a lack of memory
+            _logger.warning("the frames of the last launch cannot be built on: %s", error)
+            self._restart()
+
+    def _copy_series(self, series: Series) -> None:
+        """Begin a new chain with a copy of the last `series`. If that is not possible, the next series begins it."""
+        self._keyframe_wanted = False
+        if series.encoder.chain.can_copy and not self._is_series_chain_broken:
+            self._rest_of_series = series.encoder.copy()
+        else:
+            self._is_series_chain_broken = True
 
     def _begin_series(self, series: Series) -> None:
         limit_bytes, begins_chain = self._budget.num_bytes, self._is_series_chain_broken
         try:
-            frames = series.frames(self._config, limit_bytes=limit_bytes, begins_chain=begins_chain)
+            frames = series.encoder.frames(series, self._config, limit_bytes, begins_chain=begins_chain)
         except NonFiniteError as error:
             self._skip_non_finite(_told_step(series), error)
             return
@@ -178,7 +219,7 @@ class FrameSender:
             self._fail(_told_step(self._series), error)
             self._encode_next()
             return
-        if frame.step == self._series.step:
+        if frame.step >= self._series.step and Part.RECORD in frame.codec.split():
             self._rest_of_series = None
         self._hand_over(path, frame)
 
@@ -246,6 +287,7 @@ class FrameSender:
     def _begin_again(self, before: Callable[[], None]) -> None:
         before()
         self._untaken, self._keyframe_wanted = None, False
+        self._earlier, self._on_trial, self._has_begun_again = None, None, True
         self._answered.set()
         with self._lock:
             self._waiting = self._waiting or self._series
@@ -258,7 +300,7 @@ class FrameSender:
             self._encoder.restart()
 
     def _encode_keyframe_soon(self) -> None:
-        self._keyframe_wanted = self._is_series_chain_broken = True
+        self._keyframe_wanted = True
         self._encode_next()
 
     def _encode_keyframe(self, *, in_any_case: bool = False) -> None:
@@ -294,11 +336,15 @@ class FrameSender:
             return
         self._untaken = None
         self._answered.set()
+        on_trial, self._on_trial = self._on_trial, None
         if not taken.accepted:
             self._restart()
+            with self._lock:
+                self._waiting = self._waiting or on_trial
         self._encode_next()
 
     def _skip(self, step: int, reason: str, why: str) -> None:
+        self._on_trial = None
         self._send(EventHappened(to_record(SnapshotSkipped(step, reason, why))))
 
     def _say_farewell(self) -> None:

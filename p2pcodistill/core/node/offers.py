@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
-from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
+from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES, cheapest_path
 from p2pcodistill.core.checkpoint.manifest import Part, Version
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.checkpoint.store.backend import Frame
@@ -83,6 +83,16 @@ class Offers:
             for teacher in self._offered
             for version, age_s in self._ages.ages_s(teacher).items()
         )
+
+    def loose(self, origin: str) -> tuple[VersionKnown, ...]:
+        """The stored fragments of `origin` that follow on its checkpoint, and still lack their record."""
+        chain = self._store.chain(origin)
+        if not chain or origin not in self._offered:
+            return ()
+        path = cheapest_path(self._store.frames(origin), chain[-1].version)
+        if not path or path[0].base is None:  # the fragments begin a new chain
+            return ()
+        return tuple(VersionKnown(origin, *stored.version) for stored in path)
 
     def frame_ids(self, origins: Iterable[str]) -> set[str]:
         """The frames of `origins` that the ranks may still read."""

@@ -364,7 +364,8 @@ class Node(Generic[ConfigT, StateT]):
 
     def _welcome(self) -> Welcome:
         void = self.trust.roster.having(Status.KEYLESS, Status.REVOKED)
-        return Welcome(self._site.offers.newest(), self._site.offers.known(), void)
+        offers = self._site.offers
+        return Welcome(offers.newest(), (*offers.known(), *offers.loose(self._site.role.name)), void)
 
     async def _hear(self, message: RankNews) -> None:
         match message:

@@ -4,6 +4,9 @@ A delta frame is useless without its base, so frames are never skipped or reorde
 encodes the next frame, which limits the size of the outbox. A frame is signed under the incarnation that is current when it
 is announced, and dropped if the launch that made it is over.
 
+The first frame of a launch may build on the site's stored chain, although that has an earlier incarnation. Every release
+reads such frames. Where this is not sound, the frame is turned down, and the ranks send a keyframe instead.
+
 Keyframes with which the ranks replace a teacher's chain take the same path, but only into the store. Those that are
 `copies` of a frame that is being fetched take the place of its chunks.
 """
@@ -13,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import math
+import sys
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -27,6 +31,7 @@ from p2pcodistill.core.checkpoint.manifest import (
     SignedManifest,
     Version,
     digest_chunks,
+    verify_manifest,
 )
 from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.group.link_messages import FrameReady, FrameTaken, ReferenceReady
@@ -34,7 +39,7 @@ from p2pcodistill.core.node.copies import Copies
 from p2pcodistill.core.node.world import World
 from p2pcodistill.core.runfolder import is_full_disk
 from p2pcodistill.core.telemetry.node_events import FramePublished, Refused
-from p2pcodistill.errors import MalformedError, OversizedError, RefusedError
+from p2pcodistill.errors import MalformedError, OversizedError, RefusedError, SignatureError
 
 _MAX_SMALL_CHUNKS = 256
 
@@ -79,6 +84,8 @@ class Signer:
         """The frames of launches up to this one are refused."""
         self._last: Version | None = None
         """The version of this launch's newest frame, the only one that a delta frame can build on."""
+        self._is_chain_doubted = False
+        """Whether members have shown that the store was lost or is an older copy, and no keyframe has followed."""
 
     def begin_launch(self) -> None:
         """Drop what the last launch left, because the ranks of a new one publish from now on."""
@@ -88,7 +95,7 @@ class Signer:
 
     def mute(self) -> None:
         """Refuse all frames of the ranks until `unmute`."""
-        self._muted_launch, self._last = math.inf, None
+        self._muted_launch, self._last, self._is_chain_doubted = math.inf, None, True
 
     def unmute(self, *, at_once: bool) -> None:
         """Publish again: `at_once`, or from the next launch on."""
@@ -126,13 +133,13 @@ class Signer:
                 return
             frame = await self._hash(ready, source)
             async with self._gossip_lock:  # incarnation and chains stay what they are
+                accepted = launch > self._muted_launch
                 if isinstance(ready, ReferenceReady):
                     await self._keep(frame, ready.origin, Version(ready.incarnation, ready.step))
                 elif launch <= self._muted_launch:
                     self._store.medium.discard(source)
                 elif launch == self._launch:
-                    await self._publish(frame, ready.base_step)
-                accepted = launch > self._muted_launch
+                    accepted = await self._publish(frame, ready.base_step)
         except FileNotFoundError:
             if launch == self._launch:
                 raise
@@ -150,9 +157,11 @@ class Signer:
         those that it will publish.
         """
         renewed: list[SignedManifest] = []
+        self._is_chain_doubted = True
         if self._last is None:
             return renewed
-        for stored in worth_keeping(self._store.frames(self._role.name)):
+        max_bytes = sys.maxsize if self._role.neighbours_of is not None else None  # members need whole chains
+        for stored in worth_keeping(self._store.frames(self._role.name), keyframe_bytes=max_bytes):
             copy = await self._world.aside(self._store.medium.duplicate, stored)
             manifest = dataclasses.replace(
                 stored.signed.manifest,
@@ -188,21 +197,46 @@ class Signer:
             await syncing
         return _Hashed(ready, source, num_bytes, chunk_bytes, digests)
 
-    async def _publish(self, frame: _Hashed, base_step: int | None) -> None:
-        if base_step is not None and (self._last is None or self._last.step != base_step):
+    async def _publish(self, frame: _Hashed, base_step: int | None) -> bool:
+        """Returns False if the frame cannot continue the chain of an earlier launch. Raises RefusedError."""
+        base = None if base_step is None else self._last
+        if base_step is not None and base is None and self._role.neighbours_of is not None:
+            if (base := self._earlier_base(frame.ready, base_step)) is None:
+                self._store.medium.discard(frame.source)
+                return False
+        elif base_step is not None and (base is None or base.step != base_step):
             raise MalformedError(
                 f"a delta frame builds on step {base_step}, which is not the last one published"
             )
         version = Version(self._store.incarnation, frame.ready.step)
-        signed = self._sign(frame, self._role.name, version, base=None if base_step is None else self._last)
+        signed = self._sign(frame, self._role.name, version, base=base)
         await self._world.aside(self._store.adopt, signed, frame.source)
         self._last = version
+        self._is_chain_doubted &= base is not None
         manifest = signed.manifest
         step, sizes = version.step // manifest.stride, (manifest.num_bytes, manifest.num_fp16_bytes)
         self._world.report(
             FramePublished(version.incarnation, step, manifest.kind, *sizes, signed.part is Part.FRAGMENT)
         )
         await self._announce(signed)
+        return True
+
+    def _earlier_base(self, ready: FrameReady | ReferenceReady, base_step: int) -> Version | None:
+        """The site's newest stored version, if the first frame of a launch may build on it."""
+        frames = self._store.frames(self._role.name)
+        if self._is_chain_doubted or not frames:
+            return None
+        last = frames[-1].signed
+        try:  # members drop what a former key has signed
+            verify_manifest(last.body, last.signature, self._role.identity.public)
+        except SignatureError:
+            return None
+        # Steps rise all along a chain, so that it can be renewed under a single incarnation.
+        is_next = last.version.step == base_step < ready.step
+        is_whole = last.version == self._store.held(self._role.name)
+        return (
+            last.version if is_next and is_whole and last.manifest.schema_hash == ready.schema_hash else None
+        )
 
     async def _keep(self, frame: _Hashed, origin: str, version: Version) -> None:
         """Store a keyframe of a teacher's checkpoint, unless the teacher's chain no longer contains this version."""

@@ -208,9 +208,9 @@ class Member:
 
     def _take_own(self, offer: Offer, arrived: Contribution | RefusedError) -> None:
         self._has_read_own = True
-        self._last_number = max(
-            self._last_number, self._number_of(offer.step)
-        )  # no two versions have the same
+        # No two versions have the same number, even if the last one has never been completed.
+        newest = self.arrivals.newest.get(offer.teacher, offer.version)
+        self._last_number = max(self._last_number, self._number_of(max(offer.step, newest.step)))
         self._own_refusal = None if isinstance(arrived, Contribution) else arrived
         if isinstance(arrived, Contribution):
             self._published = arrived
@@ -246,7 +246,10 @@ class Member:
                     (own.metadata.num_exchanges - saved.own.metadata.num_exchanges) / self.owners.num_turns
                 )
                 self.owners.each(self.outer.resume, *saved.outer, saved.own.amounts, own.amounts, num_lost)
-            self.repeat()
+            if published is not None and self._may_continue_chain(published.metadata):
+                self._exchange.continue_chain(self.roster.site)
+            # Amounts that only a training checkpoint holds travel as their lost frame would have.
+            self._publish(is_exact=published is None or own.amounts is published.amounts)
         elif own.metadata.history.heard is None and origin.num_spent:
             raise ConfigError(
                 f"an earlier release has spent this site's privacy budget, and did not record whether it trained on "
@@ -261,6 +264,13 @@ class Member:
         self.arrivals.leave_out(self.roster.site)
         self.known.put(self.roster.site, self.own)
         return True
+
+    def _may_continue_chain(self, published: Metadata) -> bool:
+        """Whether all members can read the chain that leads to the `published` version. A member that has joined since then
+        may run a release that lacks the faster `_frames_version`."""
+        if self._series is not None or not is_large(self.origin.layout.num_weights):
+            return True
+        return all(self.roster.alias(name) in (published.history.heard or {}) for name in self.trusted)
 
     def _may_replace(self, refusal: RefusedError) -> bool:
         """Whether this launch may publish in place of frames that it cannot use. If so, it says what is lost."""
@@ -704,7 +714,7 @@ class Member:
             self._exchange.publish(replace(snapshot, format_version=version))
         else:
             self._exchange.publish_series(
-                Publication(self._series, own, number, start, is_exact, tolerances, version)
+                Publication(self._series, number, own, start, is_exact, tolerances, version)
             )
         self.has_greeted = True
 

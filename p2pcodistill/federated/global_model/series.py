@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import torch
@@ -20,12 +20,15 @@ from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.frames import FrameHeader
 from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
 from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.follower import EarlierChain
 from p2pcodistill.core.checkpoint.series import (
     CHECKSUMS,
     RECORD_SLACK_BYTES,
+    ChainEncoder,
     DecodedFragments,
     Encoded,
     FragmentFollower,
+    Series,
     SeriesChain,
     as_whole,
     copy_of,
@@ -58,35 +61,17 @@ def steps_per_version(layout: Layout) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Publication:
-    """A `Series`: the version of a contribution with this `number`. `Layout.to_snapshot` explains the rest."""
+class Publication(Series):
+    """The version of a `contribution` with this `number`. `Layout.to_snapshot` explains the rest."""
 
-    encoder: SeriesEncoder
     contribution: Contribution
-    number: int
     start: Tensor
     is_exact: bool
     tolerances: Mapping[str, float]
     format_version: int
 
-    @property
-    def step(self) -> int:
-        """That of its record."""
-        return self.encoder.chain.record_step(self.number)
 
-    @property
-    def stride(self) -> int:
-        """See `Series`."""
-        return self.encoder.chain.stride
-
-    def frames(
-        self, config: FramesConfig, *, limit_bytes: int | None, begins_chain: bool
-    ) -> Iterator[Encoded]:
-        """See `Series`."""
-        return self.encoder.frames(self, config, limit_bytes, begins_chain=begins_chain)
-
-
-class SeriesEncoder:
+class SeriesEncoder(ChainEncoder[Publication]):
     """This site's chain. `held` has the tensors that each of the `owners` has of the `layout`. Unless the site
     `tells_importance`, its frames have none."""
 
@@ -99,6 +84,7 @@ class SeriesEncoder:
         )
         self._encoders: tuple[_FragmentEncoders, FrameEncoder] | None = None
         self._sent_number: int | None = None
+        self._is_resuming = False
 
     def sent(self, number: int) -> Amounts | None:
         """What the receivers of the version with this `number` hold; None unless that is the last one encoded."""
@@ -106,18 +92,38 @@ class SeriesEncoder:
             return None
         return self._owners.make(self._encoders[0].amounts)
 
+    def continue_chain(self, earlier: EarlierChain, config: FramesConfig) -> None:
+        """See `ChainEncoder`. Members may have applied the loose frames, so those fragments begin with a keyframe."""
+        assert isinstance(earlier.follower, SeriesFollower)
+        if not self.chain.resume(earlier):
+            return
+        decoded, record = earlier.follower.decoded()
+        self._encoders = self._new_encoders(config)
+        loose = frozenset(step % self.chain.stride for step in earlier.loose_steps)
+        self._owners.each(self._encoders[0].resume, decoded, loose)
+        self._encoders[1].resume(record)
+        self._is_resuming = True
+
+    def _new_encoders(self, config: FramesConfig) -> tuple[_FragmentEncoders, FrameEncoder]:
+        return self._owners.make(_FragmentEncoders, self._held, self._owners, config), FrameEncoder(config)
+
+    def copy(self) -> Iterator[Encoded]:
+        """See `ChainEncoder`."""
+        assert self._encoders is not None
+        return self.chain.copy(self._encoders[0].copy, self._encoders[1])
+
     def frames(
         self, series: Publication, config: FramesConfig, limit_bytes: int | None, *, begins_chain: bool
     ) -> Iterator[Encoded]:
-        """On the sending thread: see `Series.frames`."""
+        """See `ChainEncoder`."""
         owners, own, chain = self._owners, series.contribution, self.chain
-        self._sent_number = None
+        is_resuming, self._is_resuming, self._sent_number = self._is_resuming, False, None
         if begins_chain or self._encoders is None:
             self._encoders = None  # frees the references before there are new ones
             chain.restart()
-            self._encoders = owners.make(_FragmentEncoders, self._held, owners, config), FrameEncoder(config)
-        elif chain.is_long:
-            yield from chain.copy(self._encoders[0].copy, self._encoders[1])
+            self._encoders = self._new_encoders(config)
+        elif chain.is_long and not is_resuming:  # nobody could make a copy of another launch's version
+            yield from self.copy()
         fragments, record = self._encoders
         amounts, importance_N = own.amounts, own.importance_N if self._tells_importance else None
         changed = sorted(
@@ -149,6 +155,12 @@ class _FragmentEncoders:
         self._encoders = {index: FrameEncoder(config, quantizers) for index in owners.places}
         self._encoded: dict[int, Joined] = {}  # by fragment: the amounts from which its last frame was made
 
+    def resume(self, decoded: DecodedFragments, but: Collection[int]) -> None:
+        """Go on from what this site's frames have `decoded` to, `but` for these fragments."""
+        for index in self._encoders.keys() - but:
+            self._encoders[index].resume(decoded.reference(index))
+            self._encoded[index] = Joined()
+
     def changed(self, amounts: Amounts, importance_N: Tensor | Joined | None, *, is_exact: bool) -> list[int]:
         """The fragments that need a frame. Importance only changes together with the amounts."""
 
@@ -157,8 +169,10 @@ class _FragmentEncoders:
                 return False
             if not is_exact:
                 return self._encoded[index].is_same_memory(amounts.within(self._places[index]))
-            tensors = self._tensors(index, amounts, importance_N).items()
-            return all(torch.equal(tensor, reference.tensors[name]) for name, tensor in tensors)
+            tensors = self._tensors(index, amounts, importance_N)
+            return tensors.keys() == reference.tensors.keys() and all(
+                torch.equal(tensor, reference.tensors[name]) for name, tensor in tensors.items()
+            )
 
         changed = [index for index in self._places if not is_sent(index)]
         self._encoded = {index: amounts.within(place) for index, place in self._places.items()}
@@ -220,7 +234,7 @@ def _amounts_of(held: Layout, references: Mapping[int, Reference]) -> Amounts:
 
 
 class SeriesFollower(FragmentFollower["_FragmentDecoders"]):
-    """The `checkpoint.series.Follower` of one member. Arguments as for `SeriesEncoder`. No frame changes what an earlier
+    """The `Follower` of one member. Arguments as for `SeriesEncoder`. No frame changes what an earlier
     `reference` holds.
 
     It also reads chains of whole frames, as releases before 0.3.0 have stored them for a model of any size. Rank 0 decodes
@@ -252,7 +266,7 @@ class SeriesFollower(FragmentFollower["_FragmentDecoders"]):
 
     @property
     def reference(self) -> SpreadReference:
-        """See `ChainFollower`. Raises RefusedError if the fragments are not those that the record names."""
+        """See `Follower`. Raises RefusedError if the fragments are not those that the record names."""
         record, owners = self._last_record(), self._owners
         if CHECKSUMS not in record.tensors:
             self._drop()
@@ -261,6 +275,10 @@ class SeriesFollower(FragmentFollower["_FragmentDecoders"]):
         amounts = owners.make(fragments.amounts)
         amounts.rms = math.sqrt(sum(owners.each(fragments.squares)) / owners.num_weights)
         return self._layout.spread_reference(as_whole(record), amounts, owners.make(fragments.importance))
+
+    def decoded(self) -> tuple[DecodedFragments, Reference]:
+        """The fragments and the record at `version`, as their encoders held them."""
+        return self._named_fragments(), self._last_record()
 
     def _dealt(self, whole: Reference) -> SpreadReference:
         layout, owners = self._layout, self._owners

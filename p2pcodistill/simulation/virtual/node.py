@@ -24,6 +24,7 @@ from p2pcodistill.core.group.link_messages import (
     NodeOrder,
     ReferenceReady,
     ServiceRequest,
+    VersionKnown,
 )
 from p2pcodistill.core.node.site import TICK_S, Site
 from p2pcodistill.core.node.world import World
@@ -183,6 +184,10 @@ class VirtualNode:
     def report(self, event: Event) -> None:
         """Add an event to this site's log, now."""
         self._around.on_event(self._clock.now_s, self.name, event)
+
+    def loose_fragments(self) -> tuple[VersionKnown, ...]:
+        """See `Offers.loose`: those of this site."""
+        return () if self._site is None else self._site.offers.loose(self.name)
 
     def report_traffic(self) -> None:
         """Log the traffic so far, if the site has links."""

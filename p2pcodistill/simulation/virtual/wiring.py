@@ -59,7 +59,7 @@ class VirtualExchange(RankExchange):
             machine.clock,
         )
         self.ask_service = node.ask_service
-        self.greet(Welcome(tuple(offers)))
+        self.greet(Welcome(tuple(offers), node.loose_fragments() if is_global else ()))
 
     def publish(self, snapshot: Snapshot) -> None:
         """See `codistill.exchange.Exchange`."""

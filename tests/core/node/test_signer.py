@@ -31,9 +31,9 @@ class Desk(Recorder):
         self.lock = asyncio.Lock()
         self.signer = self.signer_of("berlin")
 
-    def signer_of(self, site):
+    def signer_of(self, site, **role):
         return Signer(
-            dataclasses.replace(BERLIN, name=site, identity=IDENTITIES[site]),
+            dataclasses.replace(BERLIN, **{"name": site, "identity": IDENTITIES[site]} | role),
             self.world,
             gossip_lock=self.lock,
             announce=self.announce,
@@ -146,6 +146,29 @@ async def test_another_launch_starts_with_a_keyframe(tmp_path):
         desk.signer.begin_launch()
         await desk.publish(desk.ready(100, 50), desk.ready(100))
         assert desk.answers == [(50, None, True), (100, 50, False), (100, None, True)]
+
+
+@pytest.mark.parametrize("flaw", [None, "older base", "lower step", "schema", "key", "restored", "recovered"])
+async def test_a_member_of_a_global_model_builds_on_its_last_launch_unless_that_is_unsound(tmp_path, flaw):
+    async with running(Desk(tmp_path)) as desk:
+        await desk.publish(desk.ready(50), desk.ready(100, 50))
+        signer = desk.signer_of(
+            "berlin", neighbours_of={}, identity=IDENTITIES["tokyo" if flaw == "key" else "berlin"]
+        )
+        desk.store.save_incarnation(2)
+        signer.begin_launch()
+        if flaw == "restored":
+            await signer.renew(2)
+        if flaw == "recovered":
+            signer.mute()
+            signer.unmute(at_once=True)
+        ready = desk.ready(75 if flaw == "lower step" else 150, 50 if flaw == "older base" else 100)
+        if flaw == "schema":
+            ready = dataclasses.replace(ready, schema_hash=b"t" * 32)
+        await signer.take(ready, Path(ready.path))
+        assert desk.answers[-1][2] == (flaw is None) and not desk.names("refused")
+        assert (desk.announced[-1].base == Version(1, 100)) == (flaw is None)
+        assert list(desk.outbox.iterdir()) == []
 
 
 async def test_no_room_under_the_stores_cap_refuses_a_frame_and_later_ones_fit(tmp_path):

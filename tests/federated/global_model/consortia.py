@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+from federated.global_model.hospitals import late_links
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -106,7 +107,9 @@ class Outcome:
 
 
 class Consortium:
-    def __init__(self, sizes: Mapping[str, int] = SIZES, topology: str = "full", **table: Any) -> None:
+    def __init__(
+        self, sizes: Mapping[str, int] = SIZES, topology: str = "full", late_s: float = 0.0, **table: Any
+    ) -> None:
         self.sizes = dict(sizes)
         self.label_offsets: dict[str, float] = {}
         self.after_step: Callable[[str, Student], None] = lambda _name, _student: None
@@ -120,6 +123,7 @@ class Consortium:
             codistillation=CodistillationConfig(exchange_interval_steps=INTERVAL_STEPS),
             global_model=GlobalModelConfig(**{"wait_s": WAIT_S} | table),
             step_time_s={name: STEP_S * (1 + 0.2 * index) for index, name in enumerate(sizes)},
+            shapes=late_links([*sizes], late_s) if late_s else None,
             on_event=lambda _time_s, name, event: self._hear(name, event),
             forget=lambda name: self.checkpoints.pop(name, None),
             on_failure=self._fail,

@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import BinaryIO
 
 import torch
@@ -138,6 +138,16 @@ class FrameEncoder:
         """Start a new chain: the next frame will be a keyframe."""
         self._reference = None
         self.num_deltas = 0
+
+    def resume(self, reference: Reference, *, num_deltas: int = 0, num_delta_bytes: int = 0) -> None:
+        """Go on with another encoder's chain, whose delta frames have decoded to `reference`. That is copied, and stays on
+        its device."""
+        copies = {
+            name: empty_tensor(tensor.shape, tensor.dtype, tensor.device).copy_(tensor)
+            for name, tensor in reference.tensors.items()
+        }
+        self._reference = replace(reference, tensors=copies)
+        self.num_deltas, self._num_delta_bytes = num_deltas, num_delta_bytes
 
     def encode(self, snapshot: Snapshot, sink: BinaryIO) -> EncodedFrame:
         """Write the next frame of the chain, and update the reference.
