@@ -30,7 +30,7 @@ export P2PCODISTILL_JOB_KEY=${site%.toml}.job
 export P2PCODISTILL_RUN_FOLDER=${P2PCODISTILL_RUN_FOLDER:-${site%.toml}-training} # use another one for each run
 p2pcodistill node "$site" --job-key "$P2PCODISTILL_JOB_KEY" && mkdir -p "$P2PCODISTILL_RUN_FOLDER" || exit
 
-# torchrun reads its options from these.
+# torchrun reads its options from these. Without GPUs, export PET_NPROC_PER_NODE as the number of ranks on each machine.
 export PET_NNODES=$SLURM_JOB_NUM_NODES PET_NPROC_PER_NODE=${PET_NPROC_PER_NODE:-gpu}
 PET_MASTER_ADDR=$(scontrol show hostnames | head -n 1)
 export PET_MASTER_ADDR PET_MASTER_PORT=$((20000 + SLURM_JOB_ID % 10000))
