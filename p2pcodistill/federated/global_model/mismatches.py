@@ -5,7 +5,7 @@
 | both draw the same batches | their first updates have the same direction |
 | their token ids mean different things | their first updates of the output layer favour unrelated ids |
 | one sums its loss, or has no Adam for most weights | their first importances, which are far apart |
-| unlike batches | the smaller batches have the larger importance; a site that alone tells their size is told so |
+| unlike batches | their sizes, against the members' weights; a site that alone tells the size is told so |
 | tokens are not counted | under an outer optimizer, a member tells none |
 
 Members begin with the same weights, so their first updates can be compared; later ones answer each other. Nothing here
@@ -49,7 +49,6 @@ _MIN_COMMON_SHARE = 0.25
 _MIN_TOKEN_CORRELATION, _MIN_TOKEN_SIGMAS = 0.4, 2.5
 """Token ids fit if their levels correlate this well, or by this many standard errors."""
 _MIN_OUTWEIGHING_EXPONENT = 4
-_MIN_DISTORTING_EXPONENT = 0.25
 _MIN_BATCH_RATIO = 4
 _NUM_SAMPLED_WEIGHTS = 1 << 16
 
@@ -277,29 +276,30 @@ def _compare_importance(pair: Mapping[str, Contribution], origin: Origin) -> Ite
                 f"its importance outweighs that site. If {stronger} sums its loss, let it take the mean, also over "
                 "accumulated batches; otherwise, set global_model.uses_importance = false at all sites"
             )
-    elif abs(excess) >= _MIN_DISTORTING_EXPONENT:
-        yield from _compare_batches(pair, weaker, stronger)
+    else:
+        yield from _compare_batches({name: contribution.metadata for name, contribution in pair.items()})
 
 
-def _compare_batches(pair: Mapping[str, Contribution], weaker: str, stronger: str) -> Iterator[str]:
-    """This site is the first of the `pair`. The `weaker` member has the lower importance."""
-    weak, strong = pair[weaker].metadata, pair[stronger].metadata
-    if weak.work.first is None or strong.work.first is None:  # it is private, or runs 0.2.0
+def _compare_batches(pair: Mapping[str, Metadata]) -> Iterator[str]:
+    """This site is the first of the `pair`. Importance cannot show unlike batches: clipping makes it nearly equal."""
+    sizes = {name: of.work.first.batch_tokens for name, of in pair.items() if of.work.first is not None}
+    site, other = pair
+    if len(sizes) < 2 or not sizes[site]:  # a member that is private, or runs 0.2.0, cannot tell any size
         return
-    large, small = weak.work.first.batch_tokens, strong.work.first.batch_tokens
-    _, other = pair
-    if large and small:
-        if large >= _MIN_BATCH_RATIO * small and large / small > 2 * weak.weight / strong.weight:
-            yield (
-                f"the batches of {weaker} are about {large // small} times as large as those of {stronger}, yet their "
-                "calmer gradients give it less importance: use like batches, for example by accumulating gradients, or "
-                "set global_model.uses_importance = false, or an outer_optimizer, whose shares go by tokens"
-            )
-    elif own_tokens := (small if other == weaker else large):
+    if not sizes[other]:
         yield (
-            f"{weaker} has less importance than {stronger}, which may come from larger batches, but {other} does not tell "
-            f"their size: ask whether its updates have about {own_tokens} predictions, as here, or let it set "
-            "global_model.tells_batch_size = true; a script also has to count its tokens"
+            f"{other} does not tell the size of its batches, so unlike ones would go unnoticed: ask whether its updates "
+            f"have about {sizes[site]} predictions, as here, or let it set global_model.tells_batch_size = true; a script "
+            "also has to count its tokens"
+        )
+        return
+    smaller, larger = sorted(sizes, key=sizes.__getitem__)
+    ratio = sizes[larger] // sizes[smaller]
+    if ratio >= _MIN_BATCH_RATIO and ratio > 2 * pair[larger].weight / pair[smaller].weight:
+        yield (
+            f"the batches of {larger} are about {ratio} times as large as those of {smaller}, but its share in the global "
+            "model is not, and calmer gradients even lower it: use like batches, for example by accumulating gradients, or "
+            "set global_model.outer_optimizer, whose shares go by tokens"
         )
 
 

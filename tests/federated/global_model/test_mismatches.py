@@ -40,6 +40,7 @@ OTHER_IDS_V = FREQUENCIES_V.roll(3)
         (Script(2, loss_factor=32), {}, "tokyo sums"),
         (Script(2, loss_factor=1 / 32), {}, "berlin sums"),
         (Script(2, batch_size=64), TELLS, "batches of tokyo"),
+        (Script(2, batch_size=64, loss_factor=3), TELLS, "batches of tokyo"),  # no importance is lost
         (Script(2, make_optimizers=sgd_and_adam), {}, "berlin outweighs tokyo"),
         (Script(2, counts_tokens=False), OUTER, "num_tokens="),
     ],
