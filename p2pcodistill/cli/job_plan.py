@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from p2pcodistill.core.checkpoint.fragments import cut_teacher, fragment_sizes, owners_of
+from p2pcodistill.core.checkpoint.fragments import cut_teacher, fragment_sizes, is_always_cut, owners_of
 from p2pcodistill.core.group.host_memory import exchange_bytes
 from p2pcodistill.errors import ConfigError
 
@@ -54,7 +54,7 @@ class Job:
     @property
     def fragments(self) -> list[int]:
         """The weights of each fragment."""
-        if self.has_global_model:
+        if self.has_global_model or not is_always_cut(self.num_trained):
             return fragment_sizes(self.trained)
         cut = cut_teacher(self.trained, dict.fromkeys(self.trained, _TEACHER_BYTES))
         return [sum(self.trained[name] for name in names) for names in cut]

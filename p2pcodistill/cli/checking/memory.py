@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.core.checkpoint.fragments import MAX_FRAGMENT_WEIGHTS
+from p2pcodistill.core.checkpoint.fragments import is_always_cut
 from p2pcodistill.core.group.host_memory import exchange_bytes
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def needed_bytes(config: NodeConfig, size: ModelSize, *, num_others: int, is_on_
             shares_model=config.shares_model,
             has_momentum=config.global_model is not None and config.global_model.has_outer_optimizer,
             encodes_on_host=is_on_cpu or config.frames.device != "model",
-            is_cut=size.num_trained > MAX_FRAGMENT_WEIGHTS,
+            is_cut=is_always_cut(size.num_trained),
         )
     of_rank = size.frozen_bytes + num_copies * size.trained_bytes if is_on_cpu else 0
     return per_parameter * size.num_trained + num_ranks * of_rank

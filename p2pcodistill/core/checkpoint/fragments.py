@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Mapping, Sequence
 
 MAX_FRAGMENT_WEIGHTS = 80_000_000
-"""A frame has at most three bytes for each weight, and so stays below 256 MB. A model of this size is one fragment."""
+"""A contribution has at most three bytes for each weight, so a frame stays below 256 MB. This many are one fragment."""
 MAX_FRAGMENTS = 1023
 """A chain has to hold two frames of each, and two records."""
 _NUM_FRAGMENTS = 32
@@ -36,14 +36,27 @@ def cut(sizes: Mapping[str, int]) -> list[list[str]]:
     return fragments
 
 
+def max_whole_bytes() -> int:
+    """The most that the tensors of a frame take, unless it has only one: 256 MB."""
+    return MAX_FRAGMENT_WEIGHTS * 16 // 5
+
+
+def is_always_cut(num_numbers: int) -> bool:
+    """Whether a teacher with so many numbers travels in fragments, whatever their precision. A smaller teacher only does
+    if its keyframe would exceed `max_whole_bytes`."""
+    return num_numbers > MAX_FRAGMENT_WEIGHTS
+
+
 def cut_teacher(sizes: Mapping[str, int], itemsizes: Mapping[str, int]) -> list[list[str]]:
     """The `cut` of a model that codistils, given the numbers of each tensor and their bytes. Empty tensors are left out.
 
-    Any tensor may have to travel exactly, so in a large model a number counts by its bytes if it has more than three.
+    Any tensor may have to travel exactly, so a number counts by its bytes if it has more than three. A model that could
+    never need fragments is one.
     """
     sizes = {name: size for name, size in sizes.items() if size}
-    if sum(sizes.values()) <= MAX_FRAGMENT_WEIGHTS:
-        return cut(sizes)
+    num_bytes = sum(size * itemsizes[name] for name, size in sizes.items())
+    if not is_always_cut(sum(sizes.values())) and num_bytes <= max_whole_bytes():
+        return [sorted(sizes)]
     return cut({name: size * max(itemsizes[name], 3) // 3 for name, size in sizes.items()})
 
 

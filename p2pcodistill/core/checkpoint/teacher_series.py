@@ -29,7 +29,7 @@ from p2pcodistill.core.checkpoint.codec.encoder import (
 from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION, FrameHeader, read_header
 from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
-from p2pcodistill.core.checkpoint.fragments import cut_teacher, owners_of
+from p2pcodistill.core.checkpoint.fragments import cut_teacher, is_always_cut, owners_of
 from p2pcodistill.core.checkpoint.rpc import RankRpc
 from p2pcodistill.core.checkpoint.series import (
     CHECKSUMS,
@@ -73,7 +73,13 @@ class TeacherLayout:
 
     @property
     def is_cut(self) -> bool:
-        """Whether the model's checkpoints travel as series."""
+        """Whether the model's checkpoints always travel as series."""
+        return self.may_be_cut and is_always_cut(sum(self.sizes))
+
+    @property
+    def may_be_cut(self) -> bool:
+        """Whether they do so at least in some precisions. Unless the model `is_cut`, its origin decides: see
+        `SnapshotCutter`."""
         return len(self.fragments) > 1
 
     def num_owned(self, ranks: range) -> int:
@@ -93,7 +99,8 @@ class TeacherLayout:
 class OwnFragments:
     """At one `rank`: its part of the site's snapshots, and an encoder for each of its fragments.
 
-    Snapshots lie on `device`, and have these `buffers`. `limit_error` gives a snapshot its tolerances.
+    Snapshots lie on `device`, and have these `buffers`. `limit_error` gives a snapshot its tolerances, unless the
+    snapshots come with theirs.
     """
 
     def __init__(
@@ -102,7 +109,7 @@ class OwnFragments:
         rank: int,
         buffers: frozenset[str],
         device: torch.device,
-        limit_error: Callable[[Snapshot], Snapshot],
+        limit_error: Callable[[Snapshot], Snapshot] | None = None,
     ) -> None:
         self._layout, self._buffers, self._device, self._limit_error = layout, buffers, device, limit_error
         self._indices = [index for index, owner in enumerate(layout.rank_of) if owner == rank]
@@ -147,13 +154,12 @@ class OwnFragments:
 
     def encode(self, step: int, index: int, frame_step: int, limit_bytes: int | None) -> Encoded:
         """The next frame of a fragment. `limit_bytes` is for all fragments together."""
-        layout, encoder, held = self._layout, self._encoders[index], self._snapshots[step].tensors
-        tensors = {name: held[name] for name in layout.fragments[index]}
+        layout, encoder, held = self._layout, self._encoders[index], self._snapshots[step]
+        tensors = {name: held.tensors[name] for name in layout.fragments[index]}
         snapshot = Snapshot(frame_step, tensors, dict(layout.schema_of(index).aliases), self._buffers)
+        limited = held if self._limit_error is None else self._limit_error(snapshot)
         # Whoever reads series also reads this version.
-        snapshot = replace(
-            snapshot, tolerances=self._limit_error(snapshot).tolerances, format_version=RAW_CODES_VERSION
-        )
+        snapshot = replace(snapshot, tolerances=limited.tolerances, format_version=RAW_CODES_VERSION)
         if limit_bytes is not None:
             encoder.limit(math.ceil(limit_bytes * layout.sizes[index] / sum(layout.sizes)))
         with self._stream.beside_training(tensors):
@@ -255,6 +261,24 @@ class TeacherSeries(Series):
     record: Mapping[str, Tensor]
 
 
+class SnapshotCutter:
+    """At rank 0: makes series of the whole snapshots of a model like the `first`, which `may_be_cut`. The model is small
+    enough for this rank to encode all fragments."""
+
+    def __init__(self, first: Snapshot) -> None:
+        self._layout = layout = TeacherLayout(first.schema)
+        self._own = OwnFragments(layout, 0, first.buffers, first.tensors[layout.fragments[0][0]].device)
+        self._encoder = TeacherEncoder(layout, RankRpc(), self._own)
+
+    def series_of(self, snapshot: Snapshot) -> TeacherSeries:
+        """The series that is published in place of `snapshot`, whose tensors have to be complete."""
+        self._own.keep(snapshot)
+        record = {
+            name: each.cpu() for name, each in snapshot.tensors.items() if name not in self._layout.owners
+        }
+        return TeacherSeries(self._encoder, snapshot.step, record)
+
+
 # --- receiving -------------------------------------------------------------------------------------------------------
 
 
@@ -272,7 +296,7 @@ class _NotDecodedError(FileNotFoundError):
 
 @at_owners
 class TeacherFragments:
-    """At one rank: the teachers with these `layouts`, which are cut. All ranks of `rpc` create theirs at the same point.
+    """At one rank: the teachers with these `layouts`, which may be cut. All ranks of `rpc` create theirs at the same point.
 
     Rank 0 reads the frames, and has their owners decode them. The other ranks only `expect` the result.
     """

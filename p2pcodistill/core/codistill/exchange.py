@@ -83,6 +83,9 @@ class SeriesExchange(Exchange, Protocol):
     def publish_series(self, series: Series) -> Series | None:
         """Rank 0: like `publish`, for a checkpoint with many fragments. Returns the older one that is skipped for it."""
 
+    def cut_oversized(self) -> None:
+        """Rank 0, before anything is published: snapshots travel as series if their keyframe would be too large."""
+
     def follow_teachers(self, fragments: TeacherFragments) -> None:
         """Every rank, before anything is prepared: these teachers may arrive as series."""
 

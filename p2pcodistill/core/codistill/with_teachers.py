@@ -234,8 +234,8 @@ class WithTeachers(Collaboration):
 def _deal_fragments(
     exchange: Exchange, bank: TeacherBank, ranks: Agreement, *, has_students: bool
 ) -> tuple[TeacherLayout | None, RankRpc]:
-    """On all ranks: let the `exchange` expect large teachers in fragments. Returns the student's layout if it is published
-    in fragments, and the way to the owners."""
+    """On all ranks: let the `exchange` expect large teachers in fragments. Returns the student's layout if its owners
+    publish it in fragments, and the way to the owners."""
     if not isinstance(exchange, SeriesExchange):
         return None, RankRpc()
     num_ranks = ranks.place[1]
@@ -244,12 +244,17 @@ def _deal_fragments(
         for name in bank.kinds
     }
     layouts = {name: of_kinds[id(teacher.kind)] for name, teacher in bank.teachers.items()}
-    layouts = {name: layout for name, layout in layouts.items() if layout.is_cut}
     own = TeacherLayout(bank.student.schema(), num_ranks) if has_students else None
+    has_all_ranks = num_ranks == 1 or num_ranks == dist.get_world_size()
+    if own is not None and own.may_be_cut and not own.is_cut and has_all_ranks:
+        exchange.cut_oversized()
+    layouts = {
+        name: each for name, each in layouts.items() if each.is_cut or (each.may_be_cut and has_all_ranks)
+    }
     own = own if own is not None and own.is_cut else None
     if own is None and not layouts:
         return None, RankRpc()
-    if num_ranks > 1 and num_ranks != dist.get_world_size():
+    if not has_all_ranks:
         raise GroupError("a model in fragments needs a process_group of all ranks: leave that argument out")
     rpc = RankRpc.of_all_ranks() if num_ranks > 1 else RankRpc()
     exchange.after_close(rpc.close)

@@ -143,7 +143,8 @@ class CoreConfig(StrictModel):
     """The public identities of lost keys, such as `{ tokyo = ["p2p1-..."] }`, also this site's own. They cannot connect, but
     what they have signed stays in a global model. Never list a key that was stolen."""
     max_frame_bytes: PositiveInt = 4 << 30
-    """Refuse frames of teachers that are larger than this. A model whose frames could outgrow it is refused at the start."""
+    """Refuse frames of teachers that are larger than this. A model whose frames could outgrow it is refused at the start.
+    The store may hold four times as much for the site and for each teacher, and at least 64 GiB."""
     max_upload_mbit: PositiveFloat | None = None
     """Upload cap for all peers together, in megabits per second, shared fairly; none: no cap."""
     linger_s: NonNegativeFloat = 600.0

@@ -1,18 +1,26 @@
-"""What `join` and `--check` work out beforehand, so that a run does not end hours in: the largest frame, and memory."""
+"""What `join` and `--check` work out beforehand, so that a run does not end hours in: the largest frame, the store's room,
+and memory."""
 
 from __future__ import annotations
 
 import math
 import os
+from collections.abc import Mapping
 
 import torch
 import torch.distributed as dist
 from torch import nn
 
-from p2pcodistill.core.checkpoint.fragments import MAX_FRAGMENTS, fragment_sizes, owned_weights
+from p2pcodistill.core.checkpoint.fragments import (
+    MAX_FRAGMENTS,
+    fragment_sizes,
+    max_whole_bytes,
+    owned_weights,
+)
 from p2pcodistill.core.checkpoint.manifest import MAX_FRAME_BYTES
 from p2pcodistill.core.checkpoint.shards import own_part
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.store import room
 from p2pcodistill.core.checkpoint.teacher_series import TeacherLayout
 from p2pcodistill.core.codistill.consensus import Agreement
 from p2pcodistill.core.config.site import CoreSpec
@@ -37,9 +45,10 @@ def largest_frame_bytes(state: Snapshot, spec: CoreSpec) -> int:
             name: each.nbytes if name in state.buffers else each.numel() * min(each.itemsize, most_bytes)
             for name, each in state.tensors.items()
         }
-        num_bytes = max(
-            sum(sizes_bytes[name] for name in names) for names in TeacherLayout(state.schema).fragments
-        )
+        layout = TeacherLayout(state.schema)
+        num_bytes = max(sum(sizes_bytes[name] for name in names) for names in layout.fragments)
+        if not layout.is_cut:
+            num_bytes = max(num_bytes, min(sum(sizes_bytes.values()), max_whole_bytes()))
     return math.ceil(num_bytes * _OVERHEAD)
 
 
@@ -64,6 +73,22 @@ def require_frames_fit(state: Snapshot, spec: CoreSpec) -> None:
         f"frames of this model can grow to {num_bytes:,} bytes later in the run, and max_frame_bytes is "
         f"{spec.max_frame_bytes:,}: {advice}"
     )
+
+
+def require_store_room(state: Snapshot, others: Mapping[str, Snapshot], spec: CoreSpec) -> None:
+    """Raise ConfigError if the node's store cannot hold the chains of the site's teachers. These have models like `state`,
+    except for the `others`."""
+    if spec.shares_model:  # every member publishes as much as it receives
+        return
+    teachers = {name for table in spec.teachers for name in table}
+    own = TeacherLayout(state.schema)
+    layouts = [TeacherLayout(others[name].schema) if name in others else own for name in teachers]
+    num_fp16_bytes = 2 * sum(sum(layout.sizes) for layout in layouts if layout.is_cut)
+    room_bytes = room.cap_bytes(spec.max_frame_bytes, len(teachers))
+    if own.is_cut and spec.num_students:
+        room_bytes = max(room_bytes, room.beside_own_series_bytes(2 * sum(own.sizes), 1 + len(teachers)))
+    if (why := room.why_too_small(room_bytes, num_fp16_bytes, len(teachers))) is not None:
+        raise ConfigError(f"this site's store is too small for its teachers: {why}")
 
 
 def require_capacity(part: ModelPart, spec: CoreSpec, group: dist.ProcessGroup | None) -> None:

@@ -167,6 +167,11 @@ class RankExchange:
         skipped = None if self._sender is None else self._sender.publish(series)
         return None if isinstance(skipped, Snapshot) else skipped
 
+    def cut_oversized(self) -> None:
+        """See `SeriesExchange`."""
+        if self._sender is not None:
+            self._sender.cuts_oversized = True
+
     def follow_teachers(self, fragments: TeacherFragments) -> None:
         """See `SeriesExchange`."""
         self._receiver.teacher_fragments = fragments

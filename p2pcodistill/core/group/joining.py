@@ -22,7 +22,7 @@ from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, CoreSpec, LaunchSpec
 from p2pcodistill.core.config.strict import parse_model
-from p2pcodistill.core.group.capacity import require_capacity
+from p2pcodistill.core.group.capacity import require_capacity, require_store_room
 from p2pcodistill.core.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
 from p2pcodistill.core.group.job.attach import attach, told_in_one_line
 from p2pcodistill.core.group.job.key import is_in_job
@@ -100,6 +100,7 @@ def join(
     has_ranks = dist.is_initialized() and dist.get_world_size() > 1
     group = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT) if has_ranks else None
     try:
+        require_store_room(part.read(), {name: other.read() for name, other in others.items()}, spec)
         require_capacity(part, spec, group)
     except ConfigError:
         exchange.close()

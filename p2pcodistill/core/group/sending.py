@@ -21,9 +21,11 @@ from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncode
 from p2pcodistill.core.checkpoint.codec.rate import LinkBudget
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import EarlierChain
+from p2pcodistill.core.checkpoint.fragments import max_whole_bytes
 from p2pcodistill.core.checkpoint.manifest import Part, codec_words
 from p2pcodistill.core.checkpoint.series import Series
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.teacher_series import SnapshotCutter
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group.link_messages import EventHappened, FrameReady, FrameTaken
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
@@ -66,6 +68,8 @@ class FrameSender:
         self._budget = LinkBudget()
         self._is_closing = False
         self._answered = threading.Event()
+        self.cuts_oversized = False
+        """Whether snapshots travel as series from the first one on whose keyframe would exceed `max_whole_bytes`."""
         # Only the sending thread uses the following.
         self._encoder = FrameEncoder(config)
         self._stream = SideStream()
@@ -79,6 +83,7 @@ class FrameSender:
         self._earlier: EarlierChain | None = None  # until the first frame is encoded
         self._on_trial: Snapshot | Series | None = None  # until the node has taken that frame
         self._has_begun_again = False
+        self._cutter: SnapshotCutter | None = None
         self._thread = machine.start_thread("p2pcodistill-send")
 
     def publish(self, snapshot: Snapshot | Series) -> Snapshot | Series | None:
@@ -246,6 +251,15 @@ class FrameSender:
         return True
 
     def _encode(self, snapshot: Snapshot) -> None:
+        if self.cuts_oversized:
+            try:
+                series = self._cut_if_oversized(snapshot)
+            except Exception as error:
+                self._fail(snapshot.step, error)
+                return
+            if series is not None:
+                self._begin_series(series)
+                return
         if (limit_bytes := self._budget.num_bytes) is not None:
             self._encoder.limit(limit_bytes)
         path = self._outbox / f"step-{snapshot.step:08d}.frame"
@@ -259,6 +273,15 @@ class FrameSender:
             self._fail(snapshot.step, error)
             return
         self._hand_over(path, frame)
+
+    def _cut_if_oversized(self, snapshot: Snapshot) -> Series | None:
+        """Once cut, a launch's snapshots stay so, because the frames of a series have higher steps."""
+        with self._stream.beside_training(snapshot.tensors):
+            snapshot.wait()
+            if self._cutter is None and self._encoder.keyframe_bytes(snapshot) > max_whole_bytes():
+                self._encoder.restart()
+                self._cutter = SnapshotCutter(snapshot)
+            return None if self._cutter is None else self._cutter.series_of(snapshot)
 
     def _skip_non_finite(self, step: int, error: NonFiniteError) -> None:
         """Nothing has been written, so the chain can continue."""
@@ -352,7 +375,7 @@ class FrameSender:
             with self._lock:
                 skipped, self._waiting = self._waiting, None
             if skipped is not None:
-                step = self._untaken.step // _stride_of(skipped)
+                step = self._untaken.step // _stride_of(self._series or skipped)
                 self._skip(_told_step(skipped), "busy", f"the node did not take step {step} in time")
         if self._encoder.wants_final_keyframe and not self._is_passed_on:
             self._encode_keyframe()  # after this, nobody could write one for a student

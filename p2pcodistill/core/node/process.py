@@ -23,7 +23,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Generic, ParamSpec, TypeVar
 
-from p2pcodistill.core.checkpoint.store.store import DEFAULT_MAX_STORE_BYTES, FrameStore
+from p2pcodistill.core.checkpoint.store import room
+from p2pcodistill.core.checkpoint.store.store import FrameStore
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.config.site import ConfigT
 from p2pcodistill.core.files import limits as open_files
@@ -128,13 +129,11 @@ class Node(Generic[ConfigT, StateT]):
             detours=plan.detours,
         )
         self._folder = plan.open_run_folder()
-        # A chain may take almost twice the size of its keyframe, and the next keyframe comes before it is dropped.
-        room_bytes = 4 * config.max_frame_bytes * (1 + len(plan.teachers))
         self._store = FrameStore(
             self._folder.store,
             site=config.name,
             keys=plan.keys,
-            max_bytes=max(DEFAULT_MAX_STORE_BYTES, room_bytes),
+            max_bytes=room.cap_bytes(config.max_frame_bytes, len(plan.teachers)),
             former_keys=plan.roster.former_keys,
         )
         self.state = read_state_of(self._folder.events, features.state_type)

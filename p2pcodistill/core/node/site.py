@@ -26,6 +26,7 @@ from p2pcodistill.core.checkpoint.manifest import (
     SignedManifest,
     Version,
 )
+from p2pcodistill.core.checkpoint.store import room
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip import withholding
@@ -53,7 +54,14 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import PeerConnected, PeerDisconnected, Refused, VersionAnnounced
 from p2pcodistill.core.transport.base import Cause, Closed, Opened, Received, Rejected, TransportEvent
 from p2pcodistill.core.transport.refusals import RefusalLog
-from p2pcodistill.errors import MalformedError, NoRoomError, RefusedError, UnaskedError, UnknownPeerError
+from p2pcodistill.errors import (
+    MalformedError,
+    NoRoomError,
+    OversizedError,
+    RefusedError,
+    UnaskedError,
+    UnknownPeerError,
+)
 
 TICK_S = 1.0
 REFUSAL_INTERVAL_S = 1.0
@@ -128,6 +136,8 @@ class Site:
             copies=self._copies,
         )
         self._finished_teachers: tuple[str, ...] = ()
+        self._series_bytes: dict[str, int] = {}  # by origin: the size of its checkpoints in fp16
+        self._fitting: set[str] = set()  # those of these origins for which the store has room
         self._pruned_s = -math.inf
         self._num_unflushed_bytes = 0
         self._flushing: Work[None] | None = None
@@ -315,6 +325,7 @@ class Site:
                 self._flush_store(frame_id, len(action.data))
                 return []
             if isinstance(action, gossip.BeginFetch):
+                self._require_room(action.signed.manifest.origin)
                 begun = gossip.FetchBegun(frame_id, await aside(store.begin, action.signed))
                 is_read = self.offers.has(action.signed.manifest.origin)
                 return [] if is_read and await self._copies.ask(action.signed, begun) else [begun]
@@ -327,6 +338,21 @@ class Site:
             if not is_full_disk(error):
                 raise
         return [gossip.FetchRefused(frame_id, NoRoomError.reason, FULL_DISK)]
+
+    def _require_room(self, origin: str) -> None:
+        """Raise OversizedError if `origin` is only relayed, and the store would fill up once its chain of series has grown.
+        A record tells the size, and is announced long before its fragments have arrived. `join` checks the teachers."""
+        newest, teachers = self.gossip.newest_of(origin), self.role.teachers
+        if newest is not None and newest.part is Part.RECORD:
+            self._series_bytes[origin] = newest.manifest.num_fp16_bytes
+        if origin not in self._series_bytes:
+            return
+        held = {origin, *self._fitting.intersection((*teachers, *self.gossip.relayed_origins))}
+        num_fp16_bytes = sum(self._series_bytes[name] for name in held)
+        why = room.why_too_small(self._store.room_bytes, num_fp16_bytes, len(teachers))
+        self._fitting = held if why is None else held - {origin}
+        if why is not None and origin not in teachers:
+            raise OversizedError(f"this site cannot also pass on the checkpoints of {origin}: {why}")
 
     def _flush_store(self, frame_id: str, num_bytes: int) -> None:
         """Write to disk in the background while the rest of the frame arrives, so that little is left to do at the end."""

@@ -18,7 +18,7 @@ from p2pcodistill.assembly.joining import join
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.group import host_memory
-from p2pcodistill.core.group.capacity import largest_frame_bytes, require_frames_fit
+from p2pcodistill.core.group.capacity import largest_frame_bytes, require_frames_fit, require_store_room
 from p2pcodistill.core.teachers import device_memory
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError
@@ -74,6 +74,30 @@ def test_no_frame_of_a_large_model_outgrows_the_usual_cap(spec: GroupSpec, chang
     require_frames_fit(state, spec)
     with pytest.raises(ConfigError, match="2000 fragments"):
         require_frames_fit(Snapshot(0, weights, {}), spec)
+
+
+@pytest.mark.parametrize(("keyframe", "num_bytes"), [("fp16", 160e6), ("fp32", 256e6)])
+def test_a_teacher_of_eighty_million_weights_stays_within_the_bound(
+    spec: GroupSpec, keyframe: str, num_bytes: float
+) -> None:
+    state = Snapshot(0, {str(index): torch.empty(1000, 1000, device="meta") for index in range(80)}, {})
+    spec = spec.model_copy(update={"frames": FramesConfig(keyframe=keyframe)})
+    assert largest_frame_bytes(state, spec) == pytest.approx(num_bytes, rel=0.011)
+
+
+def test_teachers_that_would_fill_the_store_are_refused_with_a_cap_that_works(spec: GroupSpec) -> None:
+    small = ModelPart.of(nn.Linear(2, 2)).read()
+    large = Snapshot(0, {str(index): torch.empty(4096, 14336, device="meta") for index in range(140)}, {})
+    spec = spec.model_copy(update={"teachers": ({"lima": 1.0, "tokyo": 1.0},), "num_students": 1})
+    require_store_room(large, {}, spec)
+    require_store_room(small, {"lima": large}, spec)
+    with pytest.raises(ConfigError, match="store"):
+        require_store_room(large, {}, spec.model_copy(update={"num_students": 0}))
+    with pytest.raises(ConfigError, match="store") as refusal:
+        require_store_room(small, {"lima": large, "tokyo": large}, spec)
+    (advised,) = re.findall(r"max_frame_bytes = (\d+)", str(refusal.value))
+    raised = spec.model_copy(update={"max_frame_bytes": int(advised)})
+    require_store_room(small, {"lima": large, "tokyo": large}, raised)
 
 
 def test_a_global_model_that_the_host_cannot_hold_is_refused(

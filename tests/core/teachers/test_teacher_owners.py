@@ -1,6 +1,6 @@
 """Three ranks that own the fragments of a teacher and of their own model do what one rank does.
 
-Run as a script, this file forks the ranks, which go through all `CASES`. Their teacher is an echo of their own checkpoints.
+Run as a script, this file forks the ranks, which go through all cases. Their teacher is an echo of their own checkpoints.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from torch import nn
 from benchmarks.as_if_large import in_fragments
 from benchmarks.teacher_fragments import EchoExchange, take_echo
 from p2pcodistill.assembly.codistiller import Codistiller
-from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.core.checkpoint.shards import cut_like, own_part, whole
 from p2pcodistill.core.checkpoint.teacher_series import SeriesReader, SpreadTeacher
 from p2pcodistill.core.teachers.part import ModelPart
@@ -32,6 +32,8 @@ CASES: dict[str, dict[str, Any]] = {
     "indices": {},
     "alone-at-the-end": {},
 }
+BELOW_THE_CUT = {"below-in-fp16": "fp16", "below-in-fp32": "fp32", "shards-below-in-fp32": "fp32"}
+"""The keyframes of cases in which the model has nearly enough weights to be cut in any precision."""
 
 
 def make_model() -> nn.Module:
@@ -58,10 +60,18 @@ def run_case(case: str, folder: Path, rank: int = 0, *, is_sharded: bool = False
 
         for module in (*model[:5], model):
             fully_shard(module)
-    exchange, references = EchoExchange(folder, rank, student=ModelPart.of(model)), []
+    exchange, references = (
+        EchoExchange(
+            folder,
+            rank,
+            frames=FramesConfig(keyframe=BELOW_THE_CUT.get(case, "fp16")),
+            student=ModelPart.of(model),
+        ),
+        [],
+    )
     prepare = exchange.prepare
     exchange.prepare = lambda offer: references.append(prepare(offer)) or references[-1]
-    config = CodistillationConfig(burn_in_steps=0, exchange_interval_steps=1, **CASES[case])
+    config = CodistillationConfig(burn_in_steps=0, exchange_interval_steps=1, **CASES.get(case, {}))
     codistiller = Codistiller(model, config, exchange=exchange, teachers=[{"echo": 1.0}])
     for step in range(NUM_STEPS):
         walk(model, step)
@@ -103,9 +113,9 @@ def run_case(case: str, folder: Path, rank: int = 0, *, is_sharded: bool = False
 def rank_main(rank: int, folder: Path) -> None:
     dist.init_process_group("gloo", f"file://{folder}/ranks", rank=rank, world_size=NUM_RANKS)
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # gloo's threads spin on a busy core
-    with in_fragments(MAX_WEIGHTS):
-        for case in CASES:
-            seen = run_case(case, folder / case, rank, is_sharded=case == "shards")
+    for case in (*BELOW_THE_CUT, *CASES):
+        with in_fragments(MAX_WEIGHTS if case in CASES else 11_000):
+            seen = run_case(case, folder / case, rank, is_sharded=case.startswith("shards"))
             torch.save(seen, folder / f"{case}-{rank}.pt")
     os._exit(0)
 
@@ -134,6 +144,17 @@ def test_the_number_of_ranks_changes_neither_frames_nor_teacher(
     assert not torch.equal(alone["teacher"]["0.weight"].float(), make_model()[0].weight)
     held = [sum(seen["held"].values()) for seen in ranks]
     assert sum(held) == sum(alone["held"].values()) and max(held) < 0.4 * sum(held)
+
+
+@pytest.mark.parametrize("case", BELOW_THE_CUT)
+def test_rank_0_alone_decides_whether_a_smaller_model_is_cut(folder: Path, tmp_path: Path, case: str) -> None:
+    with in_fragments(11_000):
+        alone = run_case(case, tmp_path)
+    ranks = seen_by_ranks(folder, case)
+    assert ranks[0]["frames"] == alone["frames"]
+    assert (len(alone["frames"]) > NUM_STEPS + 1) == case.endswith("fp32")
+    for seen in ranks:
+        torch.testing.assert_close(seen["teacher"], alone["teacher"], rtol=0, atol=0, check_dtype=False)
 
 
 def test_all_ranks_refuse_what_only_its_owner_can_check_and_take_the_next_version(folder: Path) -> None:

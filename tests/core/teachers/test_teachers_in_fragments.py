@@ -10,7 +10,10 @@ from typing import Any
 
 import pytest
 import torch
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
 from torch import Tensor, nn
+from wording import Naming
 
 from benchmarks.as_if_large import in_fragments
 from benchmarks.teacher_fragments import EchoExchange
@@ -18,6 +21,7 @@ from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.core.checkpoint import series
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.fragments import cut_teacher, max_whole_bytes
 from p2pcodistill.core.checkpoint.manifest import Part, Version
 from p2pcodistill.core.checkpoint.rpc import RankRpc
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, schema_of
@@ -29,7 +33,7 @@ from p2pcodistill.core.checkpoint.teacher_series import (
 )
 from p2pcodistill.core.group.link_messages import FrameReady
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.node_events import FrameFetched, FramePublished, FrameRelayed
+from p2pcodistill.core.telemetry.node_events import FrameFetched, FramePublished, FrameRelayed, Refused
 from p2pcodistill.core.telemetry.training_events import (
     SnapshotSkipped,
     StartTaken,
@@ -89,7 +93,7 @@ class Walker:
             with torch.enable_grad():
                 codistiller.loss(self.model(inputs), inputs)
         for weight in self.model.parameters():
-            weight += 0.01 * torch.randn(weight.shape, generator=self._generator)
+            weight += run.step_size * torch.randn(weight.shape, generator=self._generator)
         weights = weights_of(self.model)
         run.weights[self._name, Version(self._launch, codistiller.num_steps + 1)] = weights
         is_ruined = (self._name, codistiller.num_steps + 1) == run.ruined
@@ -113,6 +117,7 @@ class Run:
     ) -> None:
         self.shapes: dict[str, tuple[int, ...]] = {}
         self.starting: set[str] = set()
+        self.step_size = 0.01
         self.averages = "averaging_share" in (table or {})
         self.ruined: tuple[str, int] | None = None
         self.launches: list[str] = []
@@ -236,6 +241,65 @@ def test_a_late_student_starts_from_a_teacher_that_it_only_reaches_through_a_rel
     assert run.of(FrameRelayed, "b") and run.versions("a", "d", 0.15)[-1].step > 100
     (taken,) = run.of(StartTaken, "a")
     assert 50 < taken.teacher_step < 70
+
+
+def test_a_site_without_room_to_pass_a_teacher_on_says_so_at_the_first_checkpoint() -> None:
+    """b is the only way from d to a, and has a small model."""
+    pairs = [("a", "b"), ("b", "c"), ("b", "d")]
+    run = Run("abcd", topology="ring", settings=VirtualSettings(pairs=pairs))
+    run.shapes |= dict.fromkeys("bc", (4,))
+    run.nodes["b"].store._max_bytes = 70_000  # enough for the checkpoints of a
+    run.go(11.0, "abd")
+    run.go(8.0)
+    told = [event.why for event in run.of(Refused, "b") if event.reason == OversizedError.reason]
+    assert told and all(why == Naming("of d", "max_frame_bytes") for why in told)
+    assert not [event for event in run.of(FrameRelayed, "b") if event.origin == "d"]
+
+
+@pytest.mark.parametrize(
+    ("frames", "table", "scale", "is_cut"),
+    [
+        (EXACT, {}, 1.0, False),
+        (FramesConfig(keyframe="fp32"), {}, 1.0, True),
+        (FramesConfig(keyframe="fp32", delta="off"), {}, 1.0, True),
+        (FramesConfig(), {}, 1e-4, True),
+        (FramesConfig(), {"averaging_share": 0.5, "weight": 0.0}, 1.0, False),
+        (FramesConfig(), {"averaging_share": 0.5, "weight": 0.0}, 1e-3, True),
+    ],
+    ids=["fp16", "fp32", "keyframes", "hardly-moves", "averaged", "averaged-hardly-moves"],
+)
+def test_a_teacher_just_below_the_cut_is_only_cut_if_it_travels_in_float32(
+    frames: FramesConfig, table: dict[str, Any], scale: float, is_cut: bool
+) -> None:
+    with in_fragments(NUM_FRAGMENTS * WIDTH**2):
+        run = Run(frames=frames, table=table)
+        run.step_size *= scale
+        run.go(3.2, "ab")
+        assert max(event.num_bytes for event in run.of(FramePublished, "b")) <= max_whole_bytes()
+    assert (run.nodes["a"].store.chain("b")[-1].part is Part.RECORD) == is_cut
+    assert [event.teacher_step for event in run.of(TeacherSwapped, "a")][:2] == [4, 8]
+    assert run.averages or run.versions("a", "b", 0.15)
+
+
+def test_launches_of_such_a_teacher_may_alternate_between_whole_frames_and_series() -> None:
+    with in_fragments(NUM_FRAGMENTS * WIDTH**2):
+        run = Run(frames=FramesConfig()).go(0.0, "a")
+        for incarnation, (run.step_size, part) in enumerate(
+            [(0.01, Part.WHOLE), (1e-6, Part.RECORD), (0.01, Part.WHOLE)], 1
+        ):
+            run.go(2.5, "b").nodes["b"].kill()
+            assert run.nodes["a"].store.chain("b")[-1].part is part
+            assert run.versions("a", "b", 0.15)[-1].incarnation == incarnation
+
+
+@given(st.lists(st.tuples(st.integers(1, 3000), st.sampled_from([1, 2, 4, 8, 16])), min_size=1, max_size=9))
+@settings(max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture])
+def test_in_no_precision_has_a_fragment_of_several_tensors_more_than_the_bound(
+    tensors: list[tuple[int, int]],
+) -> None:
+    sizes, itemsizes = ({str(index): each[part] for index, each in enumerate(tensors)} for part in (0, 1))
+    for names in cut_teacher(sizes, itemsizes):
+        assert len(names) == 1 or sum(sizes[name] * itemsizes[name] for name in names) <= max_whole_bytes()
 
 
 def test_a_run_that_was_stored_in_whole_frames_goes_on() -> None:

@@ -149,6 +149,24 @@ class FrameEncoder:
         self._reference = replace(reference, tensors=copies)
         self.num_deltas, self._num_delta_bytes = num_deltas, num_delta_bytes
 
+    def keyframe_bytes(self, snapshot: Snapshot) -> int:
+        """The size of the reference that `snapshot` would begin, without compression; 0 if it would make a delta frame. No
+        frame of that chain is larger, unless weights leave the range of their dtype."""
+        snapshot.wait()
+        if self._base_for(snapshot) is not None:
+            return 0
+        return sum(
+            tensor.numel() * self._choose_wire_dtype(snapshot, name, 0.0).itemsize
+            for name, tensor in snapshot.tensors.items()
+        )
+
+    def _base_for(self, snapshot: Snapshot) -> Reference | None:
+        """The reference, if a delta frame can lead from it to `snapshot`."""
+        reference = self._reference
+        if reference is None or self._config.delta == "off" or not _is_same_model(snapshot, reference):
+            return None
+        return reference
+
     def encode(self, snapshot: Snapshot, sink: BinaryIO) -> EncodedFrame:
         """Write the next frame of the chain, and update the reference.
 
@@ -156,9 +174,8 @@ class FrameEncoder:
         cannot hold the snapshot (its dtypes, or the number or names of its tensors); OSError of the sink.
         """
         snapshot.wait()
-        reference = self._reference
-        if reference is None or self._config.delta == "off" or not _is_same_model(snapshot, reference):
-            reference = self._reference = None  # frees its memory before there is a new one
+        if (reference := self._base_for(snapshot)) is None:
+            self._reference = None  # frees its memory before there is a new one
             frame, self._reference = self._encode_keyframe(snapshot, sink)
             self._begin_chain(frame)
         else:

@@ -26,17 +26,13 @@ from pathlib import Path
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from p2pcodistill.core.checkpoint.chain import max_chain_frames, reachable, shortest_chain
-from p2pcodistill.core.checkpoint.manifest import MAX_FRAME_BYTES, Part, SignedManifest, Version
+from p2pcodistill.core.checkpoint.manifest import Part, SignedManifest, Version
 from p2pcodistill.core.checkpoint.store.backend import Frame, Medium, Partial, Source
 from p2pcodistill.core.checkpoint.store.frame_files import FrameFiles, StoredFrame
+from p2pcodistill.core.checkpoint.store.room import DEFAULT_MAX_STORE_BYTES, beside_own_series_bytes
 from p2pcodistill.core.checkpoint.store.site_record import SiteRecord
 from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.errors import ChecksumError, OversizedError
-
-DEFAULT_MAX_STORE_BYTES = MAX_FRAME_BYTES
-_SERIES_ROOM = 12
-"""A site whose own checkpoints are series has room for so many of them in fp16 for each origin, whatever its cap: a chain
-takes up to eight, and the next one begins before it is dropped."""
 
 F_co = TypeVar("F_co", bound=Frame, covariant=True)
 
@@ -90,6 +86,12 @@ class Store(Generic[F_co, Source]):
         with self._lock:
             own = self._of_origin.get(self._site, {}).values()
             return max([self._record.incarnation, *[stored.signed.version.incarnation for stored in own]])
+
+    @property
+    def room_bytes(self) -> int:
+        """How much it may hold."""
+        with self._lock:
+            return max(self._max_bytes, self._room_for_series())
 
     def save_incarnation(self, incarnation: int) -> None:
         """Save `incarnation` durably. Raises ValueError if it is below the saved one, OSError."""
@@ -393,7 +395,7 @@ class Store(Generic[F_co, Source]):
         manifests = [stored.signed.manifest for stored in own]
         fragments = itertools.takewhile(lambda manifest: manifest.part is Part.FRAGMENT, manifests)
         num_fp16_bytes = sum(manifest.num_fp16_bytes for manifest in fragments)
-        return _SERIES_ROOM * num_fp16_bytes * len(self._of_origin)
+        return beside_own_series_bytes(num_fp16_bytes, len(self._of_origin))
 
     def _evict(self, frame_ids: Sequence[str]) -> None:
         for frame_id in frame_ids:
