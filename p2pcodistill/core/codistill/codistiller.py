@@ -11,6 +11,7 @@ in, by every rank of the group at the same step.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import sys
 import time
@@ -496,7 +497,8 @@ class CoreCodistiller:
             if self.try_final_mean(self._finishing) is not None:
                 self._finishing = None
         elif self._collaboration.is_held:
-            self._collaboration.poll()
+            with contextlib.nullcontext() if self._setup_checks is None else self._setup_checks.polling():
+                self._collaboration.poll()
 
     def wait(self) -> None:
         """On every rank: return when the site is no longer held. Before the first update, this is optional: it gives the

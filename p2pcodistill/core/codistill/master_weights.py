@@ -73,7 +73,7 @@ class MasterWeights:
             weight = max(left_out, key=torch.numel)
             sought = own_part(weight).detach().reshape(-1)[:_NUM_SOUGHT]
             return bool((sought != sought[:1]).any()) and any(
-                _contains(each, sought) for each in foreign if not _is_of_second_model(each, weight)
+                contains(each, sought) for each in foreign if not _is_of_second_model(each, weight)
             )
         # ZeRO gives each rank a share of the copies. A loss with a few parameters of its own has far fewer.
         return sum(map(torch.numel, left_out)) <= 2 * sum(map(torch.numel, foreign)) * self._num_ranks
@@ -85,7 +85,7 @@ def _is_of_second_model(tensor: Tensor, weight: Tensor) -> bool:
     return is_alike and isinstance(tensor, torch.nn.Parameter)
 
 
-def _contains(tensor: Tensor, sought: Tensor) -> bool:
+def contains(tensor: Tensor, sought: Tensor) -> bool:
     """Whether `tensor`, rounded like `sought`, has these numbers in a row. It may join many weights."""
     own = own_part(tensor).detach()
     if type(own) is not Tensor or not own.is_floating_point() or own.is_meta:
@@ -94,7 +94,7 @@ def _contains(tensor: Tensor, sought: Tensor) -> bool:
     for start in range(0, len(flat) - len(sought) + 1, _SEARCHED_AT_ONCE):
         part = flat[start : start + _SEARCHED_AT_ONCE + len(sought) - 1].to(sought.dtype)
         places = (part[: len(part) - len(sought) + 1] == sought[0]).nonzero().view(-1)
-        for offset in range(1, len(sought)):
+        for offset in range(1, len(sought)) if len(places) else ():
             places = places[part[places + offset] == sought[offset]]
         if len(places):
             return True

@@ -6,13 +6,19 @@ parts of a model as plain tensors, as in Megatron, would all be taken for copies
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import gc
 import hashlib
+from collections.abc import Iterator
 
 import torch
 from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.checkpoint.codec.rate import sample_places
 from p2pcodistill.core.checkpoint.shards import is_sharded
+from p2pcodistill.core.codistill.erased_writes import ErasedWrites
 from p2pcodistill.core.codistill.master_weights import MasterWeights
 from p2pcodistill.core.strategies.base import Ranks
 from p2pcodistill.core.strategies.optimizers import Optimizers
@@ -36,7 +42,7 @@ _USE_DTENSORS = (
 
 class SetupChecks:
     """Checks the student `part` when it joins, and in its first updates. `optimizers` are None if they are not known. They
-    only matter if the student `takes_weights` from other sites. All ranks create it and call it; each raises the same
+    only matter if the student `takes_weights` from other sites. All ranks create it and call it. It raises
     ConfigError."""
 
     def __init__(
@@ -44,20 +50,34 @@ class SetupChecks:
     ) -> None:
         self._part, self._ranks = part, ranks
         self._masters = MasterWeights(optimizers, ranks.place[1]) if takes_weights else None
+        self._writes: ErasedWrites | None = None
         self._num_updates = 0
         self._compares_ranks = ranks.place[1] > 1
         self._before: Tensor | None = None
+        self._gradients: _FirstGradients | None = None
+        self._replaced: set[str] | None = None
+        """The weights in which the ranks differed when the site first took the weights of other sites."""
         if self._compares_ranks:
             self._require_same_tensors()
             self._joined_with = self._sample()
             self._refuse_marked_shards()
         self._refuse_masters()
+        if self._compares_ranks:
+            weights = self._plain_weights()
+            self._gradients = _FirstGradients(
+                {name: weights[name] for name in self._differing(self._joined_with)}
+            )
 
     def after_update(self) -> None:
         """Call it before anything else changes the weights."""
         self._num_updates += 1
         if self._num_updates <= MAX_WATCHED_UPDATES:
             self._refuse_masters()
+        if self._masters is not None:
+            self._refuse_erased_writes()
+        if self._gradients is not None:
+            gradients, self._gradients = self._gradients.take(), None
+            self._refuse_unmarked_shards(gradients)
         if self._compares_ranks and (self._have_moved_alike() or self._num_updates == MAX_UNMOVED_UPDATES):
             self._compares_ranks = False
 
@@ -65,6 +85,17 @@ class SetupChecks:
         """Call it when nothing else changes the weights before the next update."""
         if self._compares_ranks:
             self._before = self._sample()
+        if self._writes is not None:
+            self._writes.before_update()
+
+    @contextlib.contextmanager
+    def polling(self) -> Iterator[None]:
+        """Between two steps, the site may write into the weights in this context."""
+        if self._gradients is not None and self._replaced is None:
+            self._replaced = {*self._differing(self._sample())}
+        yield
+        if self._writes is not None:
+            self._writes.before_update()
 
     # --- ranks -------------------------------------------------------------------------------------------------------
 
@@ -85,27 +116,49 @@ class SetupChecks:
 
     def _refuse_marked_shards(self) -> None:
         """Ranks may join before DDP has given them the same weights. So different values alone prove nothing yet."""
-        weights = self._plain_weights()
-        is_marked = torch.tensor(
-            [*map(_is_marked_as_shard, weights.values())], dtype=torch.bool, device="cpu"
-        )
-        if not self._ranks.range_of(bool(is_marked.any()))[1]:
+        marked = {name for name, weight in self._plain_weights().items() if _is_marked_as_shard(weight)}
+        if self._ranks.range_of(bool(marked))[1]:
+            self._refuse_as_shards(marked.intersection(self._differing(self._joined_with)))
+
+    def _refuse_unmarked_shards(self, gradients: dict[str, Tensor]) -> None:
+        """After the first update, whether it has moved the weights or not. `gradients` are samples of this rank's own."""
+        weights, differing = self._plain_weights(), self._differing(self._sample(), _FIRST_DRIFT)
+        self._refuse_as_shards(gradients.keys() & differing)
+        if not self._replaced or self._part.is_sharded:
             return
-        of_rank_zero = self._joined_with.clone()
+        # Shards that the site has made equal can get equal gradients for ever. Replicas would get other batches.
+        nothing = torch.zeros(_NUM_SAMPLES, dtype=torch.float64, device="cpu")
+        if not self._differing(torch.stack([gradients.get(name, nothing) for name in weights])):
+            alike = {name for name in self._replaced if gradients.get(name, nothing).any()}
+            self._refuse_as_shards(alike - _replicated_by_ddp(weights))
+
+    def _refuse_as_shards(self, names: set[str]) -> None:
+        """Raise ConfigError if any rank has such `names`."""
+        if found := self._at_any_rank([name in names for name in self._plain_weights()]):
+            raise ConfigError(
+                f"the ranks hold different parts of {found[0]!r} as plain tensors: {_USE_DTENSORS}"
+            )
+
+    def _differing(self, sample: Tensor, tolerance: float = 0.0) -> list[str]:
+        """The weights in whose row of a `sample` some rank differs from rank 0, by more than this share of its size."""
+        of_rank_zero = sample.clone()
         self._ranks.repeat(of_rank_zero)
-        differs = (is_marked & (self._joined_with != of_rank_zero).any(dim=1)).long()
-        self._ranks.add_up(differs)
-        if differs.any():
-            name = [*weights][int(differs.nonzero()[0])]
-            raise ConfigError(f"the ranks hold different parts of {name!r} as plain tensors: {_USE_DTENSORS}")
+        return self._at_any_rank(
+            ((sample - of_rank_zero).norm(dim=1) > tolerance * of_rank_zero.norm(dim=1)).tolist()
+        )
+
+    def _at_any_rank(self, flags: list[bool]) -> list[str]:
+        """The plain weights whose flag is set at any rank."""
+        counts = torch.tensor(flags, dtype=torch.int64, device="cpu")
+        self._ranks.add_up(counts)
+        return [name for name, count in zip(self._plain_weights(), counts.tolist(), strict=True) if count]
 
     def _sample(self) -> Tensor:
         """A row of numbers from each plain weight."""
         weights = self._plain_weights().values()
         rows = torch.zeros(len(weights), _NUM_SAMPLES, dtype=torch.float64, device="cpu")
         for row, weight in zip(rows, weights, strict=True):
-            places = sample_places(weight.numel(), _NUM_SAMPLES).to(weight.device)
-            row[: len(places)] = weight.detach().reshape(-1)[places].cpu()
+            row.copy_(_sample_of(weight))
         return rows
 
     def _have_moved_alike(self) -> bool:
@@ -119,12 +172,9 @@ class SetupChecks:
         moved = (now - before).norm(dim=1)
         rounding = _FIRST_DRIFT if self._before is None else _ROUNDING
         is_apart = (own - now).norm(dim=1) > _MAX_DRIFT * moved + rounding * now.norm(dim=1)
-        differs = (is_apart & self._has_left_start(own)).long()
-        self._ranks.add_up(differs)
-        if differs.any():
-            name = [*self._plain_weights()][int(differs.nonzero()[0])]
+        if differing := self._at_any_rank((is_apart & self._has_left_start(own)).tolist()):
             raise ConfigError(
-                f"after an update, the ranks hold different values of {name!r}: {_USE_DTENSORS}"
+                f"after an update, the ranks hold different values of {differing[0]!r}: {_USE_DTENSORS}"
             )
         return bool(moved.any())
 
@@ -145,6 +195,51 @@ class SetupChecks:
                 "added to the model: keep the weights in float32 (with autocast, or a MixedPrecisionPolicy of FSDP2), and "
                 "build the optimizer on the model's own parameters, after moving or sharding the model"
             )
+
+    def _refuse_erased_writes(self) -> None:
+        """Unlike the other checks, this raises at each rank by itself: agreeing on it would make every step wait."""
+        self._writes = self._writes or ErasedWrites(self._part.parameters())
+        if (name := self._writes.after_update()) is not None:
+            raise ConfigError(
+                f"an update has overwritten {name!r} from master copies of the weights, and erased what the other sites "
+                "had added to it: keep the weights in float32 (with autocast, or a MixedPrecisionPolicy of FSDP2), and "
+                "update the model's own parameters"
+            )
+
+
+class _FirstGradients:
+    """Samples of the first gradients that these `weights` get at this rank, before the ranks share them."""
+
+    def __init__(self, weights: dict[str, Tensor]) -> None:
+        self._samples: dict[str, Tensor] = {}
+        self._hooks = [
+            weight.register_post_accumulate_grad_hook(functools.partial(self._note, name))  # type: ignore[no-untyped-call]
+            for name, weight in weights.items()
+        ]
+
+    def _note(self, name: str, weight: Tensor) -> None:
+        if name not in self._samples and weight.grad is not None and not weight.grad.is_sparse:
+            self._samples[name] = _sample_of(weight.grad)
+
+    def take(self) -> dict[str, Tensor]:
+        """By name. No more are taken."""
+        for hook in self._hooks:
+            hook.remove()
+        return self._samples
+
+
+def _sample_of(tensor: Tensor) -> Tensor:
+    row = torch.zeros(_NUM_SAMPLES, dtype=torch.float64, device="cpu")
+    places = sample_places(tensor.numel(), _NUM_SAMPLES).to(tensor.device)
+    row[: len(places)] = tensor.detach().reshape(-1)[places].cpu()
+    return row
+
+
+def _replicated_by_ddp(weights: dict[str, Tensor]) -> set[str]:
+    """Nothing leads from a model to its wrapper, so all objects are searched."""
+    wrappers = (each for each in gc.get_objects() if issubclass(type(each), DistributedDataParallel))
+    wrapped = {id(weight) for wrapper in wrappers for weight in wrapper.parameters()}
+    return {name for name, weight in weights.items() if id(weight) in wrapped}
 
 
 def _is_marked_as_shard(weight: Tensor) -> bool:

@@ -128,11 +128,30 @@ def rank_main(rank: int, folder: Path) -> None:
     join(split)
     for is_global in (True, False):
         model = nn.Linear(3, 4)  # as a layer of Megatron; the warm-up hides the difference for a while
-        with pytest.raises(ConfigError, match="different values of 'weight'"):
-            train(model, join(model, is_global=is_global), (*[0.0] * 12, 1e-3))
+        # A global model has given all ranks the same weights, so only their movement tells.
+        with pytest.raises(ConfigError, match=f"different {'values' if is_global else 'parts'} of 'weight'"):
+            train(model, join(model, is_global=is_global), (*[0.0] * 12, 1e-3) if is_global else (0.0,))
         model = nn.Linear(3, 4)
         codistiller = join(model, is_global=is_global)
         train(DistributedDataParallel(model), codistiller)
+    for is_wrapped in (False, True):  # as the ranks of a split layer, both see the same batches
+        torch.manual_seed(rank)
+        codistiller = join(model := nn.Linear(3, 4))
+        codistiller.wait()
+        torch.manual_seed(0)
+        with (
+            contextlib.nullcontext() if is_wrapped else pytest.raises(ConfigError, match="parts of 'weight'")
+        ):
+            train(DistributedDataParallel(model) if is_wrapped else model, codistiller)
+    torch.manual_seed(rank)
+    model = nn.Linear(3, 4)  # the script shares its gradients by itself, and one weight has none
+    model.unused = nn.Parameter(torch.randn(2))
+    codistiller = join(model)
+    codistiller.wait()
+    model(torch.randn(8, 3)).sum().backward()
+    torch.distributed.all_reduce(model.weight.grad)
+    torch.optim.SGD([model.weight]).step()
+    codistiller.step()
 
     spec = ExchangeSpec(
         site="berlin",

@@ -1,0 +1,174 @@
+"""Finds master weights that no optimizer shows, by what they do: the next update erases what the site has written.
+
+A sample of a weight is taken after each update, and again once the site has done its part of the step. Nothing is written
+for the sake of this check, and it never waits for a GPU unless a write has been erased.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import gc
+import logging
+from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.shards import own_part
+from p2pcodistill.core.codistill.master_weights import contains
+
+_NUM_RUNS, _RUN = 16, 32
+"""A sample has so many runs of so many neighbouring numbers."""
+_MIN_NUMBERS = 8
+"""With fewer, an update could undo a write by chance."""
+_MAX_PACE_RATIO, _MAX_KEPT_SHARE = 3.0, 0.05
+"""An update that erases a write is about as long as the update before it, and keeps no part of the write."""
+_MAX_SURVIVED, _MAX_JUDGED = 2, 32
+"""A weight is no longer watched once so many writes have survived, or have been judged."""
+
+_logger = logging.getLogger("p2pcodistill")
+
+
+class ErasedWrites:
+    """Watches the first, a middle and the last of the trained `parameters`, at this rank alone."""
+
+    def __init__(self, parameters: Mapping[str, Tensor]) -> None:
+        sizes = {
+            name: own.numel()
+            for name, weight in sorted(parameters.items())
+            if weight.requires_grad and _is_readable(own := own_part(weight).detach())
+        }
+        least = max(_MIN_NUMBERS, min(_NUM_RUNS * _RUN, max(sizes.values(), default=0)))
+        names = [name for name, size in sizes.items() if size >= least]
+        chosen = [names[0], names[len(names) // 2], names[-1]] if names else []
+        self._watches = {name: _Watch(parameters[name]) for name in chosen}
+        self._has_warned = False
+
+    def before_update(self) -> None:
+        """Call it whenever the site may have written into the weights."""
+        for watch in self._watches.values():
+            watch.note_written()
+
+    def after_update(self) -> str | None:
+        """The name of a weight that updates overwrite with a copy of it, if one has been found now."""
+        for name, watch in [*self._watches.items()]:
+            moved_run = watch.after_update()
+            if moved_run is not None or watch.is_done:
+                del self._watches[name]
+            if moved_run is not None and watch.has_copy(moved_run):
+                return name
+            if (
+                moved_run is not None and not self._has_warned
+            ):  # such as a solver, which finds the site's optimum anew
+                self._has_warned = True
+                _logger.warning(
+                    "an update has undone what the other sites had added to %r. If the script keeps master copies of the "
+                    "weights, the sites learn nothing from each other: update the model's own parameters instead",
+                    name,
+                )
+        return None
+
+
+class _Sample(NamedTuple):
+    """Runs of a weight on the host. Those of a GPU are there once their copy has `arrived`."""
+
+    runs: Tensor
+    arrived: torch.cuda.Event | None
+
+
+class _Step(NamedTuple):
+    """A weight after an update, and after what the site has then written."""
+
+    updated: _Sample
+    written: _Sample
+
+
+class _Watch:
+    """Of one `weight`."""
+
+    def __init__(self, weight: Tensor) -> None:
+        self._weight = weight
+        self._steps: collections.deque[_Step] = collections.deque()
+        self._num_survived = self._num_judged = 0
+
+    @property
+    def is_done(self) -> bool:
+        return self._num_survived >= _MAX_SURVIVED or self._num_judged >= _MAX_JUDGED
+
+    def note_written(self) -> None:
+        if self._steps:
+            self._steps[-1] = _Step(self._steps[-1].updated, self._sample())
+
+    def after_update(self) -> int | None:
+        """If an update is now known to have erased a write, returns a run that this update has moved."""
+        steps = self._steps
+        steps.append(_Step(sample := self._sample(), sample))
+        while len(steps) >= 3 and ((arrived := steps[2].updated.arrived) is None or arrived.query()):  # type: ignore[no-untyped-call]
+            if (moved_run := self._judge(steps.popleft(), steps[0], steps[1].updated.runs)) is not None:
+                return moved_run
+        return None
+
+    def _judge(self, earlier: _Step, step: _Step, later: Tensor) -> int | None:
+        """A master copy goes on from where the weight was before the write, as if there had been none. So does a sound
+        script near its equilibrium if the site writes at every step, which is why the `earlier` step must have no write."""
+        updated, written = step.updated.runs, step.written.runs
+        if torch.equal(updated, written) or not torch.equal(earlier.updated.runs, earlier.written.runs):
+            return None
+        here = updated.double()
+        write, last_move, move = (
+            written.double() - here,
+            here - earlier.updated.runs.double(),
+            later.double() - here,
+        )
+        if not write.norm() > last_move.norm():  # one update hides it
+            return None
+        self._num_judged += 1
+        self._num_survived += bool(2 * (move - write).norm() < move.norm())
+        is_back = (
+            0 < 2 * move.norm() < (move - write).norm() and move.norm() <= _MAX_PACE_RATIO * last_move.norm()
+        )
+        kept_share = ((move - last_move) * write).sum() / write.square().sum()
+        return int((move != 0).sum(dim=1).argmax()) if is_back and abs(kept_share) < _MAX_KEPT_SHARE else None
+
+    def has_copy(self, run: int) -> bool:
+        """Whether another tensor of this process has the numbers of this `run`, perhaps with more bits."""
+        sought = self._runs()[run]
+        samples = (sample.runs for step in self._steps for sample in step)
+        own = {each.untyped_storage().data_ptr() for each in (sought, *samples)}
+        return any(
+            tensor.untyped_storage().data_ptr() not in own and contains(tensor, sought)
+            for tensor in _readable(each for each in gc.get_objects() if issubclass(type(each), Tensor))
+        )
+
+    def _runs(self) -> Tensor:
+        flat = own_part(self._weight).detach().reshape(-1)
+        num_runs = max(1, min(_NUM_RUNS, len(flat) // _RUN))
+        return flat.as_strided((num_runs, min(_RUN, len(flat))), (len(flat) // num_runs, 1))
+
+    def _sample(self) -> _Sample:
+        runs = self._runs().clone(memory_format=torch.contiguous_format)
+        if not runs.is_cuda:
+            return _Sample(runs.cpu(), None)
+        on_host = runs.to("cpu", non_blocking=True)
+        return _Sample(on_host, torch.cuda.current_stream(runs.device).record_event())
+
+
+def _is_readable(tensor: Tensor) -> bool:
+    """Whether it has plain numbers, one after the other. FSDP2 frees the memory of tensors that it keeps."""
+    if type(tensor) is not Tensor or tensor.layout != torch.strided or not (tensor.is_cpu or tensor.is_cuda):
+        return False
+    has_memory = (
+        tensor.untyped_storage().nbytes() >= (tensor.storage_offset() + tensor.numel()) * tensor.itemsize
+    )
+    return tensor.is_floating_point() and tensor.is_contiguous() and has_memory
+
+
+def _readable(tensors: Iterable[Tensor]) -> Iterator[Tensor]:
+    for tensor in tensors:
+        with contextlib.suppress(
+            RuntimeError, ValueError
+        ):  # those of compilers and of lazy modules have no numbers
+            if _is_readable(own := own_part(tensor).detach()):
+                yield own

@@ -1,0 +1,139 @@
+"""Master weights are found by their effect, whatever updates them; scripts that only resemble them train on, unchanged."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.codistill.erased_writes import ErasedWrites
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.simulation.board import MemoryBoard
+
+RATE, INTERVAL_STEPS, NUM_STEPS = 0.05, 8, 40
+Script = Callable[[Tensor], Iterator[None]]
+"""Makes one update of a weight whenever it is resumed."""
+
+
+def masters(weight: Tensor) -> Iterator[None]:
+    master = weight.detach().float().clone()
+    while True:
+        weight.data.copy_(master.sub_(weight.grad.float(), alpha=RATE))
+        yield
+
+
+def flat_masters(weight: Tensor) -> Iterator[None]:
+    flat = torch.cat([torch.ones(5), weight.detach().float().view(-1)])  # as in ZeRO, but out of place
+    while True:
+        flat = flat - RATE * nn.functional.pad(weight.grad.float().view(-1), (5, 0))
+        weight.data = flat[5:].view_as(weight).to(weight.dtype, copy=True)
+        yield
+
+
+def masters_swapped_in(weight: Tensor) -> Iterator[None]:
+    master, optimizer = weight.detach().clone(), torch.optim.SGD([weight], RATE)
+    while True:
+        weight.data.copy_(master)
+        optimizer.step()
+        master.copy_(weight.data)
+        yield
+
+
+def masters_that_follow(weight: Tensor) -> Iterator[None]:
+    master, last = weight.detach().float().clone(), weight.detach().clone()
+    while True:
+        master += weight.data.float() - last.float()
+        last.copy_(weight.data.copy_(master.sub_(weight.grad.float(), alpha=RATE)))
+        yield
+
+
+def copy_after_update(weight: Tensor) -> Iterator[None]:
+    optimizer, best = torch.optim.Adam([weight], RATE), weight.detach().clone()
+    while True:
+        optimizer.step()
+        best.copy_(weight.data)
+        yield
+
+
+def nearly_a_solver(weight: Tensor) -> Iterator[None]:
+    while True:
+        moved = weight.data - 0.8 * weight.grad
+        weight.data.copy_(moved)
+        yield
+
+
+def solver(weight: Tensor) -> Iterator[None]:
+    while True:
+        weight.data.sub_(weight.grad)
+        yield
+
+
+def train(script: Script, dtype: torch.dtype, *, noise: float = 0.0, **options: Any) -> list[Tensor]:
+    """Two sites pull one weight towards different goals. Returns the weights with which they end."""
+    board, sites, generator = MemoryBoard(), [], torch.Generator().manual_seed(0)
+    for name, other in ("ab", "ba"):
+        torch.manual_seed(0)
+        model = nn.Linear(40, 40, bias=False, dtype=dtype)
+        codistiller = make_codistiller(
+            model,
+            CodistillationConfig(**{"exchange_interval_steps": INTERVAL_STEPS} | options),
+            exchange=board.exchange(name, "ab"),
+            teachers=[{other: 1.0}],
+            site=name,
+            global_model=GlobalModelConfig(wait_s=0.0),
+            outputs="none",
+            weight=1,
+        )
+        sites.append(
+            (model.weight, script(model.weight), torch.randn(40, 40, generator=generator), codistiller)
+        )
+    for _ in range(NUM_STEPS):
+        for weight, updates, goal, codistiller in sites:
+            codistiller.wait()
+            weight.grad = (weight.detach() - goal + noise * torch.randn(40, 40, generator=generator)).to(
+                dtype
+            )
+            next(updates)
+            codistiller.step()
+    return [weight.detach() for weight, *_ in sites]
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("script", [masters, flat_masters, masters_swapped_in])
+def test_master_weights_are_refused_once_they_have_erased_a_correction(
+    script: Script, dtype: torch.dtype
+) -> None:
+    with pytest.raises(ConfigError, match="'weight' from master copies"):
+        train(script, dtype, noise=0.5)
+
+
+@pytest.mark.parametrize(("interval_steps", "noise"), [(1, 0.0), (2, 0.0), (INTERVAL_STEPS, 0.1)])
+@pytest.mark.parametrize("script", [masters_that_follow, copy_after_update, nearly_a_solver])
+def test_sound_scripts_end_with_the_bits_that_they_have_without_the_check(
+    script: Script,
+    interval_steps: int,
+    noise: float,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    checked = train(script, torch.float32, noise=noise, exchange_interval_steps=interval_steps)
+    monkeypatch.setattr(ErasedWrites, "after_update", lambda _: None)
+    assert all(
+        map(
+            torch.equal,
+            checked,
+            train(script, torch.float32, noise=noise, exchange_interval_steps=interval_steps),
+        )
+    )
+    assert "undone" not in caplog.text
+
+
+def test_a_solver_without_a_copy_is_only_warned_once(caplog: pytest.LogCaptureFixture) -> None:
+    train(solver, torch.float32, noise=0.05)
+    assert caplog.text.count("'weight'") == 2, "at each site"
