@@ -10,6 +10,7 @@ from benchmarks import large_exchange
 from benchmarks.gpu_check import global_model, values
 from benchmarks.gpu_check.__main__ import CHECKS
 from benchmarks.gpu_check.student import TINY
+from p2pcodistill.core.codistill import erased_writes
 from p2pcodistill.federated.global_model import vectors
 
 
@@ -34,6 +35,7 @@ def test_a_check_passes(name, gpu, monkeypatch):
 
 def test_a_large_member_copies_on_a_stream_of_its_own_and_never_waits_for_that(gpu, monkeypatch, tmp_path):
     monkeypatch.setattr(vectors, "LARGE", 0)
+    monkeypatch.setattr(erased_writes, "_MIN_NUMBERS", 10_000)  # its samples would outweigh so small a model
     copy, waits, streams = gpu.copy, [], set()
 
     def noted(source, target, *, non_blocking):

@@ -49,7 +49,7 @@ class ScriptWatch:
         main = threading.main_thread()
         frame = sys._current_frames().get(main.ident or 0)
         counts = {
-            name: count
+            str(name): count
             for group, name in self._names.items()
             if group not in _beside_training and (count := _num_collectives(group)) is not None
         }
