@@ -6,7 +6,8 @@ A site of one rank and two sites of four gloo ranks exchange with one other memb
 replicas, as under DDP, or FSDP2's shards. Their weights take a random walk in place of training, so there are no gradients.
 The walk is the same at all three sites, because the codec's time depends on the numbers.
 The other member's frames are the site's own, offered under another name. There is no node, so sending and storing them does
-not count. Each site writes a training checkpoint on the way, finishes, and is then launched again from that checkpoint.
+not count. Each site writes a training checkpoint on the way, finishes, and is then launched again from that checkpoint,
+twice: going on with its chain of frames, and beginning a new chain with keyframes. The fuller launch counts.
 
 Memory is the peak of anonymous memory, less that before the site joins, and is read every 20 ms. Pages of mapped files do
 not count, since the kernel can drop them. Processor time is that of all threads, less the random walk and the
@@ -18,7 +19,9 @@ computes, and the bare collectives and subtractions by which each tensor reaches
 
 from __future__ import annotations
 
+import collections
 import contextlib
+import enum
 import functools
 import json
 import multiprocessing
@@ -44,8 +47,9 @@ from p2pcodistill.core.checkpoint.shards import own_part
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 
 INTERVAL_STEPS = 8
-SAVED_STEP, NUM_STEPS = 2 * INTERVAL_STEPS + 3, 2 * INTERVAL_STEPS + 4
-"""The second interval is timed."""
+NUM_INTERVALS = 4
+"""All but the first are timed, and each rank's median counts: other programs disturb the caches, and make gloo spin."""
+SAVED_STEP, NUM_STEPS = NUM_INTERVALS * INTERVAL_STEPS + 3, NUM_INTERVALS * INTERVAL_STEPS + 4
 _MOVE_RMS = 2e-4
 _IDLE_S = 0.1
 _NUM_BARE_ROUNDS = 5
@@ -80,6 +84,10 @@ def _counting_sent(rank: int, num_ranks: int, sent_bytes: list[tuple[int, int]])
         yield
 
 
+class _Start(enum.Enum):
+    FRESH, OLD_CHAIN, NEW_CHAIN = enum.auto(), enum.auto(), enum.auto()
+
+
 class _Idleness:
     """Shared by the ranks that are forked from now on. They meet without gloo, whose time is measured."""
 
@@ -102,12 +110,11 @@ class _Idleness:
 
 
 def _launch(
-    folder: Path, idleness: _Idleness, num_layers: int, is_sharded: bool, rank: int, *, resumes: bool
+    folder: Path, idleness: _Idleness, num_layers: int, is_sharded: bool, rank: int, *, start: _Start
 ) -> None:
-    model, num_ranks = (
-        make_layers(num_layers, is_sharded=is_sharded),
-        dist.get_world_size() if dist.is_initialized() else 1,
-    )
+    resumes = start is not _Start.FRESH
+    model = make_layers(num_layers, is_sharded=is_sharded)
+    num_ranks = dist.get_world_size() if dist.is_initialized() else 1
     weights = [own_part(each).detach().view(-1) for each in model.parameters()]
     generator = torch.Generator().manual_seed(0)
     noise = torch.randn(2 * WIDTH**2, generator=generator)
@@ -118,6 +125,8 @@ def _launch(
         chain = pickle.loads((folder / "chain").read_bytes())  # noqa: S301
     count_memory_from_now(folder)
     exchange = EchoExchange(folder, rank, chain)
+    if start is _Start.NEW_CHAIN:
+        mock.patch.object(exchange, "continue_chain").start()
     codistiller = make_codistiller(
         model,
         CodistillationConfig(exchange_interval_steps=INTERVAL_STEPS),
@@ -132,23 +141,23 @@ def _launch(
         codistiller.load_state_dict(torch.load(folder / "codistiller", mmap=True))
     codistiller.wait()
     idleness.wait(rank)
-    measured: dict[str, float] = {"seconds": 0.0, "network_s": 0.0, "corrected_bytes": 0, "sent_bytes": 0}
+    intervals = [collections.defaultdict[str, float](float) for _ in range(NUM_INTERVALS + 1)]
     for step in () if resumes else range(1, NUM_STEPS + 1):
         for each in weights:
-            start = int(torch.randint(WIDTH**2, (), generator=generator))
-            start += rank * len(each) if is_sharded else 0
-            each.add_(noise[start : start + len(each)], alpha=_MOVE_RMS)
+            offset = int(torch.randint(WIDTH**2, (), generator=generator))
+            offset += rank * len(each) if is_sharded else 0
+            each.add_(noise[offset : offset + len(each)], alpha=_MOVE_RMS)
         network_s, sent_bytes = _network_seconds(), list[tuple[int, int]]()
         with _counting_sent(rank, num_ranks, sent_bytes):
             start_s = time.process_time()
             codistiller.step(num_tokens=1)
             start_s += idleness.wait(rank)
             seconds = time.process_time() - start_s
-        if INTERVAL_STEPS < step <= 2 * INTERVAL_STEPS:
-            measured["seconds"] += seconds
-            measured["network_s"] += _network_seconds() - network_s
-            measured["corrected_bytes"] += sum(own for own, _ in sent_bytes)
-            measured["sent_bytes"] += sum(sent for _, sent in sent_bytes)
+        measured = intervals[(step - 1) // INTERVAL_STEPS]
+        measured["seconds"] += seconds
+        measured["network_s"] += _network_seconds() - network_s
+        measured["corrected_bytes"] += sum(own for own, _ in sent_bytes)
+        measured["sent_bytes"] += sum(sent for _, sent in sent_bytes)
         if step == SAVED_STEP and (is_sharded or not rank):
             torch.save(weights, weights_path)
         if step == SAVED_STEP and not rank:
@@ -158,7 +167,8 @@ def _launch(
         codistiller.finish()
         if not rank and (codistiller.global_model is None or codistiller.global_model.confirmed != ["other"]):
             raise RuntimeError(f"not all contributions have counted: {codistiller.global_model}")
-        (folder / f"measured-{rank}").write_text(json.dumps(measured))
+        timed = sorted(intervals[1:NUM_INTERVALS], key=lambda each: each["seconds"])
+        (folder / f"measured-{rank}").write_text(json.dumps(timed[len(timed) // 2]))
     codistiller.close()
 
 
@@ -205,14 +215,15 @@ def measure(num_layers: int, num_ranks: int, *, is_sharded: bool, resumes: bool 
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         launch = functools.partial(_launch, folder, _Idleness(num_ranks), num_layers, is_sharded)
-        fullest, together = run_ranks(folder, num_ranks, functools.partial(launch, resumes=False))
+        fullest, together = run_ranks(folder, num_ranks, functools.partial(launch, start=_Start.FRESH))
         ranks = [json.loads(path.read_text()) for path in folder.glob("measured-*")]
-        resuming = run_ranks(folder, num_ranks, functools.partial(launch, resumes=True))[0] if resumes else 0
+        starts = (_Start.OLD_CHAIN, _Start.NEW_CHAIN) if resumes else ()
+        peaks = [run_ranks(folder, num_ranks, functools.partial(launch, start=start))[0] for start in starts]
         frame_bytes = max(path.stat().st_size for path in folder.glob("*.frame"))
     return {
         "fullest": fullest / num_weights,
         "together": together / num_weights,
-        "resuming": resuming / num_weights,
+        "resuming": max(peaks, default=0) / num_weights,
         "seconds": max(rank["seconds"] for rank in ranks),
         "own_seconds": max(rank["seconds"] - rank["network_s"] for rank in ranks),
         "sent": sum(rank["sent_bytes"] for rank in ranks)
@@ -256,9 +267,7 @@ def main(arguments: Sequence[str]) -> None:
         print_figure(
             "owner_correction", round(found["sent"], 2), "of the weights in float32", on=on, case=case
         )
-    print_figure(
-        "owner_frame", round(found["frame_bytes"] / 1e6, 1), "MB", on=on
-    )  # the launch again has keyframes
+    print_figure("owner_frame", round(found["frame_bytes"] / 1e6, 1), "MB", on=on)
 
 
 if __name__ == "__main__":
