@@ -116,13 +116,15 @@ class _Watch:
         updated, written = step.updated.runs, step.written.runs
         if torch.equal(updated, written) or not torch.equal(earlier.updated.runs, earlier.written.runs):
             return None
+        # Clipping and pruning also undo a write, wherever they hold a number at a bound or at zero.
+        is_free = (later.min() < later) & (later < later.max()) & (later != 0)
         here = updated.double()
         write, last_move, move = (
-            written.double() - here,
-            here - earlier.updated.runs.double(),
-            later.double() - here,
+            is_free * (written.double() - here),
+            is_free * (here - earlier.updated.runs.double()),
+            is_free * (later.double() - here),
         )
-        if not write.norm() > last_move.norm():  # one update hides it
+        if is_free.sum() < _MIN_NUMBERS or not write.norm() > last_move.norm():  # one update hides it
             return None
         self._num_judged += 1
         self._num_survived += bool(2 * (move - write).norm() < move.norm())

@@ -61,6 +61,13 @@ def copy_after_update(weight: Tensor) -> Iterator[None]:
         yield
 
 
+def clipped_and_copied(weight: Tensor) -> Iterator[None]:
+    best = weight.detach().clone()
+    while True:  # as in a Wasserstein GAN, whose weights gather at the bounds
+        best.copy_(weight.data.sub_(weight.grad.sign(), alpha=0.02).clamp_(-0.01, 0.01))
+        yield
+
+
 def nearly_a_solver(weight: Tensor) -> Iterator[None]:
     while True:
         moved = weight.data - 0.8 * weight.grad
@@ -114,7 +121,9 @@ def test_master_weights_are_refused_once_they_have_erased_a_correction(
 
 
 @pytest.mark.parametrize(("interval_steps", "noise"), [(1, 0.0), (2, 0.0), (INTERVAL_STEPS, 0.1)])
-@pytest.mark.parametrize("script", [masters_that_follow, copy_after_update, nearly_a_solver])
+@pytest.mark.parametrize(
+    "script", [masters_that_follow, copy_after_update, clipped_and_copied, nearly_a_solver]
+)
 def test_sound_scripts_end_with_the_bits_that_they_have_without_the_check(
     script: Script,
     interval_steps: int,
