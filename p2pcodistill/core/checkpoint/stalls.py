@@ -11,6 +11,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Sequence
+from types import FrameType
 from typing import NamedTuple
 
 import torch.distributed as dist
@@ -33,7 +34,7 @@ class ScriptState(NamedTuple):
     instruction: tuple[int, int]
     """The frame of the main thread, and its place in the code. It stays the same while the script waits."""
     num_collectives: dict[str, int]
-    """By the name of the process group."""
+    """By the name of the process group. Groups in which a running script cannot be waiting now are left out."""
 
 
 class ScriptWatch:
@@ -48,14 +49,23 @@ class ScriptWatch:
         self._names.update(dist.distributed_c10d._world.pg_names.copy())
         main = threading.main_thread()
         frame = sys._current_frames().get(main.ident or 0)
+        has_ended = is_closed and not main.is_alive()
         counts = {
             str(name): count
             for group, name in self._names.items()
-            if group not in _beside_training and (count := _num_collectives(group)) is not None
+            if group not in _beside_training
+            and (has_ended or _may_wait_in(group, frame))
+            and (count := _num_collectives(group)) is not None
         }
-        has_ended = is_closed and not main.is_alive()
         instruction = (0, 0) if has_ended or frame is None else (id(frame), frame.f_lasti)
         return ScriptState(has_ended, instruction, counts)
+
+
+def _may_wait_in(group: dist.ProcessGroup, frame: FrameType | None) -> bool:
+    """Gloo also counts messages between two ranks, as those of `monitored_barrier`, so its counts may differ for good. But
+    it only blocks the code that calls it, whereas any line of a script can wait for a GPU."""
+    package = "" if frame is None else str(frame.f_globals.get("__name__")).partition(".")[0]
+    return group.name() != "gloo" or package in ("torch", "p2pcodistill")
 
 
 def _num_collectives(group: dist.ProcessGroup) -> int | None:
@@ -66,8 +76,8 @@ def _num_collectives(group: dist.ProcessGroup) -> int | None:
 
 
 def awaited_in_vain(states: Sequence[ScriptState]) -> list[int]:
-    """The ranks whose scripts have ended before a collective that another rank has begun. Gloo also counts messages
-    between two ranks, so this only shows a stall if the `states` stay the same for a while."""
+    """The ranks whose scripts have ended before a collective that another rank has begun. This only shows a stall if
+    the `states` stay the same for a while."""
     running = [state.num_collectives for state in states if not state.has_ended]
     return [
         rank

@@ -71,6 +71,14 @@ def unclosed_rank_answers(rank: int, calls: rpc.RankRpc, store: dist.Store) -> N
         assert calls.each(reverse, b"ab") == [b"ba"] * 2
 
 
+def rank_zero_has_counted_more(rank: int, calls: rpc.RankRpc, store: dist.Store) -> None:
+    atexit.register(calls.close)
+    if not rank:
+        dist.irecv(torch.ones(1), 1)  # with three ranks, `monitored_barrier` has the same effect
+        await_looks(2)
+        assert calls.each(reverse, b"ab") == [b"ba"] * 2
+
+
 def rank_exits_alone(rank: int, calls: rpc.RankRpc, store: dist.Store) -> None:
     atexit.register(calls.close)
     if rank:
@@ -132,6 +140,7 @@ CASES: dict[Callable[[int, rpc.RankRpc, dist.Store], None], list[int]] = {
     # How the two ranks end.
     closed_rank_answers: [0, 0],
     unclosed_rank_answers: [0, 0],
+    rank_zero_has_counted_more: [0, 0],
     rank_exits_alone: [0, FAILED],
     rank_closes_alone: [0, 0],
     rank_freezes_in_call: [0, -signal.SIGKILL],
