@@ -233,7 +233,9 @@ class Publishing:
             # After a restored backup, the peer may hold frames that this site has lost, even under the same versions.
             spans_launches = path[0].version.incarnation < newest.version.incarnation
             is_doubted = request.afresh and spans_launches and not at_any_price
-            return None if is_doubted or bypasses(path, request.held) else path
+            # Once training is over, no keyframe will come. The peer then drops what it holds, and follows the path.
+            is_bypassed = bypasses(path, request.held) and self._statement is None
+            return None if is_doubted or is_bypassed else path
         if path is None or at_any_price or newest.part is not Part.WHOLE:
             return path
         if request.afresh:

@@ -191,6 +191,22 @@ def test_members_that_hold_what_a_restored_site_has_lost_come_to_hold_its_new_fr
     assert (ChecksumError.reason in reasons) == is_relaunched
 
 
+def test_a_restored_site_that_has_finished_alone_still_passes_on_its_frames() -> None:
+    consortium = Consortium({"a": 400, "b": 200}, wait_s=2.0)
+    consortium.start("ab")
+    consortium.wait(4.0)
+    restore = back_up(consortium, "b")
+    consortium.wait(5.0)
+    restore()
+    consortium.kill("a")
+    consortium.start("b")
+    consortium.wait(9.0)
+    consortium.kill("b")
+    consortium.run("b").start("a")
+    consortium.wait(3.0)
+    assert consortium.nodes["a"].store.held("b") == consortium.nodes["b"].store.held("b")
+
+
 def test_a_node_that_turns_the_delta_down_gets_the_same_version_as_a_keyframe(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
