@@ -6,6 +6,7 @@ frames, and goes on from there. The run ends at all sites when the tokens of all
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 SILENCE_S = 60.0
 """At the start and at the end, a member is awaited until it has been silent for this long, or for three rounds if these
 take longer."""
-_SILENT_ROUNDS = 3
+_SILENT_ROUNDS = _NUM_TIMED_ROUNDS = 3
 
 
 class ElasticMember(Member):
@@ -56,6 +57,7 @@ class ElasticMember(Member):
         self._progress = 0.0
         self._launched_s = self._exchanged_s = clock()
         self._round_s = 0.0
+        self._step_times_s: deque[float] = deque(maxlen=_NUM_TIMED_ROUNDS)
         self._heard_s: dict[str, float] = {}
         self._needed_rounds: dict[str, int] = {}
         self._first_versions: dict[str, Version] | None = None
@@ -86,8 +88,15 @@ class ElasticMember(Member):
         changed, name = super()._take(offer, arrived), offer.teacher
         self._heard_s[name] = self.clock()
         if name in self.others and name not in self.vetting.refused:
-            self._rounds.take(name, self._round_of(name, offer.step), self._interval.num_steps)
+            told_s = self.others[name].work.lateness_ms / 1000
+            told_steps = round(told_s / self._step_s) if self._step_s else 0
+            self._rounds.take(name, self._round_of(name, offer.step), self._interval.num_steps, told_steps)
         return changed
+
+    @property
+    def _step_s(self) -> float:
+        """The time of a step, without the pauses that some rounds have for evaluations; 0 before the first exchange."""
+        return min(self._step_times_s, default=0.0)
 
     def _is_early(self, offer: Offer, metadata: Metadata) -> bool:
         return 0 < self._round_of(offer.teacher, offer.step) - self._rounds.own <= self.owners.num_turns
@@ -191,12 +200,17 @@ class ElasticMember(Member):
         is_final: bool,
     ) -> None:
         self._last_turns = turns
+        if interval.num_steps:
+            self._step_times_s.append((self.clock() - self._exchanged_s) / interval.num_steps)
         super().contribute(progress_N, interval, turns, buffers, exponents_N, is_final=is_final)
         self._report_progress()
 
     def _count(self, interval: Interval, *, is_final: bool) -> Work:
         is_spent = is_final and self.progress(interval) >= 1
         work = super()._count(interval, is_final=is_final)
+        # A site only looks between steps. Without the step that this may add, a slow site would seem to have a slow link.
+        lateness_s = max(0, self._rounds.lateness_steps - 1) * self._step_s
+        work = replace(work, lateness_ms=round(1000 * lateness_s))
         return replace(work, spent_tokens=self._budget_tokens) if is_spent else work
 
     def _end_interval(self, interval: Interval) -> None:

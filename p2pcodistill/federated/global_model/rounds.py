@@ -5,7 +5,9 @@ and the other members then exchange, too, however few steps they have made. So t
 and each site learns from the whole round when the last of them is in. Frames are numbered by round times interval, so that
 an announcement tells the round.
 
-An outer step on frames that are a whole interval late overshoots. So if the links are slow, the interval grows.
+An outer step on frames that are a whole interval late overshoots. So if the links are slow, the interval grows. Only a
+receiver sees how late a frame is, and any member can begin a round. So each member tells what it has seen, and all
+heed the worst.
 
 If the fragments of a model take turns, each turn is a round, and the limits below count for all turns together.
 """
@@ -14,6 +16,7 @@ from __future__ import annotations
 
 import math
 import statistics
+from collections import deque
 from collections.abc import Collection, Mapping
 
 MAX_MISSED_ROUNDS = 2
@@ -45,7 +48,8 @@ class Rounds:
         self._silent: set[str] = set()
         self._earlier_steps = 0  # of all intervals before the present one
         self._announced_steps: dict[str, int] = {}  # when each frame that is on its way was announced
-        self._lateness_steps: dict[int, int] = {}  # the worst of each of the site's last rounds
+        self._lateness_steps: dict[str, deque[int]] = {}  # of each member's last frames
+        self._told_steps: dict[str, int] = {}  # the `lateness_steps` of the others, in this site's steps
 
     @property
     def newest(self) -> int:
@@ -58,10 +62,16 @@ class Rounds:
         return self.newest > self.own + self.max_missed
 
     @property
+    def lateness_steps(self) -> int:
+        """How late the frames of the slowest present member reach this site. A single late frame does not change that."""
+        seen = (steps for name, steps in self._lateness_steps.items() if self.is_present(name))
+        return max(map(statistics.median_high, seen), default=0)
+
+    @property
     def interval_steps(self) -> int:
-        """The length of the present round. A single late round does not change it."""
-        lateness_steps = statistics.median_high([*self._lateness_steps.values()] or [0])
-        needed_steps = math.ceil(INTERVAL_TO_LATENESS / self._num_turns) * lateness_steps
+        """The length of the present round."""
+        told = (steps for name, steps in self._told_steps.items() if self.is_present(name))
+        needed_steps = math.ceil(INTERVAL_TO_LATENESS / self._num_turns) * max([self.lateness_steps, *told])
         return max(self.usual_steps, min(MAX_STRETCH * self.usual_steps, needed_steps))
 
     @property
@@ -85,16 +95,14 @@ class Rounds:
             if its_round > self.taken.get(name, 0)
         }
 
-    def take(self, name: str, its_round: int, num_steps: int) -> None:
-        """A frame of `name` has arrived. It is as late as it was long on the way, whenever its sender began it."""
-        self.taken[name] = its_round
+    def take(self, name: str, its_round: int, num_steps: int, told_steps: int = 0) -> None:
+        """A frame of `name` has arrived. It is as late as it was long on the way, whenever its sender began it. That member
+        has told that frames reach it `told_steps` late."""
+        self.taken[name], self._told_steps[name] = its_round, told_steps
         self._silent.discard(name)
         if (announced_steps := self._announced_steps.pop(name, None)) is not None:
-            worst_steps = max(
-                self._earlier_steps + num_steps - announced_steps, self._lateness_steps.get(self.own, 0)
-            )
-            recent = self._lateness_steps | {self.own: worst_steps}
-            self._lateness_steps = dict([*recent.items()][-_NUM_REMEMBERED:])
+            recent = self._lateness_steps.setdefault(name, deque(maxlen=_NUM_REMEMBERED))
+            recent.append(self._earlier_steps + num_steps - announced_steps)
 
     def is_due(self, num_steps: int) -> bool:
         """Whether the site exchanges now."""

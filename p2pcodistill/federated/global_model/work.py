@@ -55,6 +55,8 @@ class Work:
     """The updates of its last interval; 0 before the first interval of a launch."""
     spent_tokens: _Count = 0
     """The budget that it has found spent, and so has ended; 0 before that."""
+    lateness_ms: _Count = 0
+    """With a budget: how late the other members' frames reach it; see `rounds`."""
     first: FirstUpdates | None = None
     """None before its first exchange, after a restart, and at a private site."""
 

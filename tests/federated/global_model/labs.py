@@ -18,6 +18,7 @@ from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.scenario.faults import FaultConfig
+from p2pcodistill.simulation.virtual.run import Shapes
 
 NAMES = ("a", "b", "c")
 BATCH_ROWS = 16
@@ -129,6 +130,7 @@ def train(
     names: Sequence[str] = NAMES,
     topology: str = "full",
     late_steps: float = 0,
+    shapes: Shapes | None = None,
     step_time_s: Mapping[str, float] | None = None,
     batch_rows: Mapping[str, int] | None = None,
     faults: Sequence[Mapping[str, Any]] = (),
@@ -150,7 +152,7 @@ def train(
         codistillation=CodistillationConfig(exchange_interval_steps=interval_steps),
         global_model=GlobalModelConfig(**{"outer_optimizer": "orthogonal"} | table),
         step_time_s=dict.fromkeys(names, STEP_S) | {**(step_time_s or {})},
-        shapes=late_links(names, STEP_S * late_steps) if topology == "full" else None,
+        shapes=shapes or (late_links(names, STEP_S * late_steps) if topology == "full" else None),
         faults=[FaultConfig(**fault) for fault in faults],
         on_event=lambda time_s, name, event: run.events.append((time_s, name, event)),
         forget=lambda name: disks[name].clear(),

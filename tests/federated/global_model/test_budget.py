@@ -4,12 +4,22 @@ import contextlib
 from typing import Any
 
 import pytest
-from federated.global_model.labs import BATCH_ROWS, BUDGET, INTERVAL_STEPS, NUM_STEPS, STEP_S, Run, train
+from federated.global_model.labs import (
+    BATCH_ROWS,
+    BUDGET,
+    INTERVAL_STEPS,
+    NAMES,
+    NUM_STEPS,
+    STEP_S,
+    Run,
+    train,
+)
 
 from benchmarks.as_if_large import as_if_large
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.events import BudgetSpent, GlobalModelFinished, MembersAwaited
 from p2pcodistill.federated.global_model.rounds import Rounds
+from p2pcodistill.simulation.link_shape import LinkShape
 
 
 def fault(kind: str, at_s: float) -> dict[str, Any]:
@@ -115,6 +125,26 @@ def test_on_a_link_that_is_too_slow_the_interval_grows_and_the_site_says_so(calm
     assert len(run.of(BudgetSpent, "a")) < 0.6 * len(calm.of(BudgetSpent, "a"))
     assert len(run.of(WorkerWarned, "a")) == 1
     assert run.loss() < 1.3 * calm.loss()
+
+
+@pytest.mark.parametrize("direction", [1, -1], ids=["upload", "download"])
+def test_if_one_site_has_one_slow_direction_all_sites_lengthen_the_interval(direction: int) -> None:
+    one_way = (LinkShape(bandwidth_mbit=0.008), LinkShape())[::direction]
+    run = with_budget(shapes={("a", "b"): one_way, ("a", "c"): one_way}, num_tokens=2 * BUDGET)
+
+    assert run.differ() == []
+    assert sum(map(run.num_updates, NAMES)) * BATCH_ROWS == pytest.approx(2 * BUDGET, rel=0.03)
+    for name in NAMES:
+        (before_s, _), (last_s, _) = run.timed(BudgetSpent, name)[-4:-2]
+        assert last_s - before_s > 3 * INTERVAL_STEPS * STEP_S
+        assert len(run.of(WorkerWarned, name)) == 1
+
+
+def test_a_very_slow_site_does_not_lengthen_the_interval_of_the_others() -> None:
+    run = with_budget(step_time_s={"c": 8 * STEP_S}, late_steps=1, num_tokens=BUDGET // 2)
+
+    assert run.num_updates("a") < 1.2 * INTERVAL_STEPS * len(run.of(BudgetSpent, "a"))
+    assert run.of(WorkerWarned, "a") == []
 
 
 def test_frames_are_passed_on_along_a_ring() -> None:
