@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.node_events import NodeStarted
+from p2pcodistill.core.telemetry.node_events import FramePublished, NodeStarted
 from p2pcodistill.core.telemetry.state.site import CoreState, Shortfall
+from p2pcodistill.core.telemetry.training_events import TrainingStarted
 from p2pcodistill.federated.global_model.budget_status import BudgetState
 from p2pcodistill.federated.global_model.events import (
     BudgetSpent,
@@ -66,6 +67,7 @@ class GlobalModelStatus(CoreState):
     expects_global_model: bool = False
     """Whether the site's file asks for a global model, which is known before the workers have joined."""
     budget: BudgetState = field(default_factory=BudgetState)
+    _num_trained: int = field(default=0, init=False, repr=False)
 
     def take(self, event: Event) -> None:
         """See `CoreState`."""
@@ -73,6 +75,8 @@ class GlobalModelStatus(CoreState):
         match event:
             case NodeStarted():
                 self.expects_global_model = event.has_global_model
+            case TrainingStarted():
+                self._num_trained = event.num_parameters - event.num_frozen
             case BudgetSpent():
                 self.budget.update(event, self.time_s)
             case GlobalModelJoined():
@@ -81,6 +85,12 @@ class GlobalModelStatus(CoreState):
                 self.global_model.update(event)
                 if isinstance(event, GlobalModelFinished):  # frames that only confirm the model are no steps
                     self.step = event.step
+
+    def plain_bytes(self, published: FramePublished) -> int:
+        """The size of a contribution also counts a byte of importance for each weight."""
+        if self.global_model is None or not self._num_trained:
+            return super().plain_bytes(published)
+        return min(published.num_fp16_bytes, 2 * self._num_trained)
 
     @property
     def has_global_model(self) -> bool:

@@ -240,13 +240,17 @@ class CoreState:
                 self.num_published += 1
                 self.published_s = self.time_s
                 self.unpublished = None
-                self.num_fp16_bytes = event.num_fp16_bytes
+                self.num_fp16_bytes = self.plain_bytes(event)
             case Evaluated():
                 self.val_loss = event.val_loss
                 self.scores.update(event)
             case _:
                 self.take(event)
         return event
+
+    def plain_bytes(self, published: FramePublished) -> int:
+        """The size of the 16-bit weights with which the views compare the frames."""
+        return published.num_fp16_bytes
 
     def take(self, event: Event) -> None:
         """Take any but the most frequent events into account. An override calls this method first."""
