@@ -49,6 +49,7 @@ class Rounds:
         self._earlier_steps = 0  # of all intervals before the present one
         self._announced_steps: dict[str, int] = {}  # when each frame that is on its way was announced
         self._lateness_steps: dict[str, deque[int]] = {}  # of each member's last frames
+        self._queued_steps: dict[str, int] = {}  # how late a frame on its way was when the next was announced
         self._told_steps: dict[str, int] = {}  # the `lateness_steps` of the others, in this site's steps
 
     @property
@@ -63,9 +64,11 @@ class Rounds:
 
     @property
     def lateness_steps(self) -> int:
-        """How late the frames of the slowest present member reach this site. A single late frame does not change that."""
-        seen = (steps for name, steps in self._lateness_steps.items() if self.is_present(name))
-        return max(map(statistics.median_high, seen), default=0)
+        """How late the frames of the slowest present member reach this site. A single late frame does not change that,
+        unless others queue up behind it."""
+        usual = ((name, statistics.median_high(steps)) for name, steps in self._lateness_steps.items())
+        seen = (*usual, *self._queued_steps.items())
+        return max((steps for name, steps in seen if self.is_present(name)), default=0)
 
     @property
     def interval_steps(self) -> int:
@@ -88,7 +91,11 @@ class Rounds:
 
     def hear(self, announced: Mapping[str, int], num_steps: int) -> None:
         """These are the rounds of the members' newest announcements."""
-        self.announced, now_steps = announced, self._earlier_steps + num_steps
+        now_steps = self._earlier_steps + num_steps
+        for name, since_steps in self._announced_steps.items():
+            if announced.get(name, 0) > self.announced[name]:
+                self._queued_steps[name] = now_steps - since_steps
+        self.announced = announced
         self._announced_steps = {
             name: self._announced_steps.get(name, now_steps)
             for name, its_round in announced.items()
@@ -100,6 +107,7 @@ class Rounds:
         has told that frames reach it `told_steps` late."""
         self.taken[name], self._told_steps[name] = its_round, told_steps
         self._silent.discard(name)
+        self._queued_steps.pop(name, None)
         if (announced_steps := self._announced_steps.pop(name, None)) is not None:
             recent = self._lateness_steps.setdefault(name, deque(maxlen=_NUM_REMEMBERED))
             recent.append(self._earlier_steps + num_steps - announced_steps)
@@ -123,3 +131,4 @@ class Rounds:
         """The site goes on from the model of this round, without having exchanged in it."""
         self.own = max(self.own, present_round)
         self._expected, self._announced_steps, self._lateness_steps = set(), {}, {}
+        self._queued_steps = {}

@@ -165,6 +165,19 @@ def test_one_late_round_does_not_stretch_the_interval() -> None:
     assert intervals == [10, 10, 10, 10, 27, 27]
 
 
+def test_frames_that_queue_up_stretch_the_interval_before_any_has_arrived_but_a_lost_frame_does_not() -> None:
+    rounds = Rounds(10)
+    rounds.take("b", 0, 0)
+    rounds.exchange(10, ["b"])
+    rounds.hear({"b": 1}, 0)
+    rounds.hear({"b": 1}, 14)
+    assert rounds.interval_steps == 10
+
+    rounds.hear({"b": 2}, 15)
+    rounds.hear({"b": 2}, 500)
+    assert rounds.interval_steps == 45
+
+
 def test_a_finished_run_goes_on_in_silence_when_all_raise_the_budget() -> None:
     run = with_budget(num_tokens=BUDGET // 5)
     num_updates, copies = run.num_updates("a"), run.copies
