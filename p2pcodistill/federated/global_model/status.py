@@ -67,7 +67,7 @@ class GlobalModelStatus(CoreState):
     expects_global_model: bool = False
     """Whether the site's file asks for a global model, which is known before the workers have joined."""
     budget: BudgetState = field(default_factory=BudgetState)
-    _num_trained: int = field(default=0, init=False, repr=False)
+    _num_trained: int = 0
 
     def take(self, event: Event) -> None:
         """See `CoreState`."""
