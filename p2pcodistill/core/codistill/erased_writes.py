@@ -1,16 +1,18 @@
 """Finds master weights that no optimizer shows, by what they do: the next update erases what the site has written.
 
-A sample of a weight is taken after each update, and again once the site has done its part of the step. Nothing is written
-for the sake of this check, and it never waits for a GPU unless a write has been erased.
+A sample of a weight is taken after each update, and again once the site has done its part of the step. The site's first
+write may be a long interval away. So a script that keeps a copy of its updated weights gets a *probe*: a small write into
+the sample, which is taken back after one update. Nothing is written into any other script's weights.
 """
 
 from __future__ import annotations
 
 import collections
 import contextlib
+import enum
 import gc
 import logging
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 import torch
@@ -27,8 +29,16 @@ _MAX_PACE_RATIO, _MAX_KEPT_SHARE = 3.0, 0.05
 """An update that erases a write is about as long as the update before it, and keeps no part of the write."""
 _MAX_SURVIVED, _MAX_JUDGED = 2, 32
 """A weight is no longer watched once so many writes have survived, or have been judged."""
+_PROBE_UPDATES = 8.0
+"""A probe moves each number as far as so many updates would, but by no more than the size of the weights."""
 
 _logger = logging.getLogger("p2pcodistill")
+
+
+class Suspicion(enum.IntEnum):
+    """Whether a probe is needed. The highest value among the ranks counts."""
+
+    NONE, UNDECIDED, COPY = range(3)
 
 
 class ErasedWrites:
@@ -45,6 +55,20 @@ class ErasedWrites:
         chosen = [names[0], names[len(names) // 2], names[-1]] if names else []
         self._watches = {name: _Watch(parameters[name]) for name in chosen}
         self._has_warned = False
+
+    def suspicion(self, is_updated_directly: Callable[[Tensor], bool]) -> Suspicion:
+        """After an update: whether this process holds a copy of a weight as that update has left it. Weights that an
+        optimizer updates directly are above suspicion. For any other weight, this waits for its GPU."""
+        suspects = [watch for watch in self._watches.values() if not is_updated_directly(watch.weight)]
+        for watch in suspects:
+            if (move := watch.plain_move()) is not None:
+                return Suspicion.COPY if watch.has_copy(_most_moved(move)) else Suspicion.NONE
+        return Suspicion.UNDECIDED if suspects else Suspicion.NONE
+
+    def probe(self) -> None:
+        """Right before `before_update`. Ranks that hold the same weights write the same."""
+        for watch in self._watches.values():
+            watch.probe()
 
     def before_update(self) -> None:
         """Call it whenever the site may have written into the weights."""
@@ -85,11 +109,19 @@ class _Step(NamedTuple):
     written: _Sample
 
 
+class _Probe(NamedTuple):
+    """The runs of a weight before a probe, and what the probe has added to them."""
+
+    before: Tensor
+    added: Tensor
+
+
 class _Watch:
     """Of one `weight`."""
 
     def __init__(self, weight: Tensor) -> None:
-        self._weight = weight
+        self.weight = weight
+        self._probe: _Probe | None = None
         self._steps: collections.deque[_Step] = collections.deque()
         self._num_survived = self._num_judged = 0
 
@@ -105,10 +137,37 @@ class _Watch:
         """If an update is now known to have erased a write, returns a run that this update has moved."""
         steps = self._steps
         steps.append(_Step(sample := self._sample(), sample))
+        self._take_probe_back()
         while len(steps) >= 3 and ((arrived := steps[2].updated.arrived) is None or arrived.query()):  # type: ignore[no-untyped-call]
             if (moved_run := self._judge(steps.popleft(), steps[0], steps[1].updated.runs)) is not None:
                 return moved_run
         return None
+
+    def plain_move(self) -> Tensor | None:
+        """What the last update has added to the runs, if a write after that update could be judged."""
+        if len(self._steps) < 2:
+            return None
+        earlier, last = self._steps[-2], self._steps[-1].updated
+        if last.arrived is not None:
+            last.arrived.synchronize()
+        move = last.runs.double() - earlier.updated.runs.double()
+        has_moved = move.count_nonzero() >= _MIN_NUMBERS and move.isfinite().all()
+        return move if has_moved and torch.equal(earlier.updated.runs, earlier.written.runs) else None
+
+    def probe(self) -> None:
+        if (move := self.plain_move()) is not None:
+            runs, weights = self._runs(), self._steps[-1].updated.runs.double()
+            size = min(_PROBE_UPDATES * _rms(move[move != 0]), _rms(weights))
+            # Not at random, which would use up the script's random numbers.
+            signs = torch.arange(runs.numel(), device="cpu").view_as(move) % 2 * 2 - 1
+            before = runs.clone()
+            self._probe = _Probe(before, runs.add_((size * signs).to(runs)) - before)
+
+    def _take_probe_back(self) -> None:
+        """From those numbers in which it has survived: a script may clip or prune its weights."""
+        if self._probe is not None:
+            (before, added), runs, self._probe = self._probe, self._runs(), None
+            runs.sub_(added * ((runs - before - added).abs() < (runs - before).abs()))
 
     def _judge(self, earlier: _Step, step: _Step, later: Tensor) -> int | None:
         """A master copy goes on from where the weight was before the write, as if there had been none. So does a sound
@@ -132,7 +191,7 @@ class _Watch:
             0 < 2 * move.norm() < (move - write).norm() and move.norm() <= _MAX_PACE_RATIO * last_move.norm()
         )
         kept_share = ((move - last_move) * write).sum() / write.square().sum()
-        return int((move != 0).sum(dim=1).argmax()) if is_back and abs(kept_share) < _MAX_KEPT_SHARE else None
+        return _most_moved(move) if is_back and abs(kept_share) < _MAX_KEPT_SHARE else None
 
     def has_copy(self, run: int) -> bool:
         """Whether another tensor of this process has the numbers of this `run`, perhaps with more bits."""
@@ -145,7 +204,7 @@ class _Watch:
         )
 
     def _runs(self) -> Tensor:
-        flat = own_part(self._weight).detach().reshape(-1)
+        flat = own_part(self.weight).detach().reshape(-1)
         num_runs = max(1, min(_NUM_RUNS, len(flat) // _RUN))
         return flat.as_strided((num_runs, min(_RUN, len(flat))), (len(flat) // num_runs, 1))
 
@@ -155,6 +214,15 @@ class _Watch:
             return _Sample(runs.cpu(), None)
         on_host = runs.to("cpu", non_blocking=True)
         return _Sample(on_host, torch.cuda.current_stream(runs.device).record_event())
+
+
+def _rms(numbers: Tensor) -> float:
+    return float(numbers.square().mean().sqrt())
+
+
+def _most_moved(move: Tensor) -> int:
+    """The run in which most numbers have moved."""
+    return int((move != 0).sum(dim=1).argmax())
 
 
 def _is_readable(tensor: Tensor) -> bool:

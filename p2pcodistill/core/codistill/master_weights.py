@@ -54,7 +54,7 @@ class MasterWeights:
 
     def are_in_use(self, parameters: Collection[Tensor]) -> bool:
         """Whether an optimizer at this rank has master copies of these `parameters`."""
-        optimizers = self._named or Optimizers(_steps().since(self._since))
+        optimizers = self._optimizers()
         own = {id(each) for each in parameters}
         trained = [each for each in parameters if each.requires_grad]
         updated = {id(each): each for group in optimizers.param_groups for each in group["params"]}
@@ -66,6 +66,19 @@ class MasterWeights:
         return any(
             _is_wider_copy(value, weight) for weight in trained for value in states.get(weight, {}).values()
         )
+
+    def updates_directly(self, weight: Tensor) -> bool:
+        """Whether an optimizer has this very `weight`, and nothing hints at a master copy behind it. In half precision,
+        states with more bits do, and so do states that cannot be seen."""
+        optimizers = self._optimizers()
+        if not any(each is weight for group in optimizers.param_groups for each in group["params"]):
+            return False
+        states = optimizers.state.get(weight, {}).values()
+        sizes = [each.itemsize for each in states if isinstance(each, Tensor) and each.shape == weight.shape]
+        return max(sizes, default=torch.float32.itemsize) <= weight.itemsize
+
+    def _optimizers(self) -> Optimizers:
+        return self._named or Optimizers(_steps().since(self._since))
 
     def _stand_for(self, foreign: Collection[Tensor], left_out: Collection[Tensor]) -> bool:
         """Whether the `foreign` tensors of the optimizers take the place of the weights that these have `left_out`."""

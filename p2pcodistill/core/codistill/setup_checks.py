@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.checkpoint.codec.rate import sample_places
 from p2pcodistill.core.checkpoint.shards import is_sharded
-from p2pcodistill.core.codistill.erased_writes import ErasedWrites
+from p2pcodistill.core.codistill.erased_writes import ErasedWrites, Suspicion
 from p2pcodistill.core.codistill.master_weights import MasterWeights
 from p2pcodistill.core.strategies.base import Ranks
 from p2pcodistill.core.strategies.optimizers import Optimizers
@@ -28,7 +28,7 @@ from p2pcodistill.errors import ConfigError
 MAX_WATCHED_UPDATES = 8
 """The weights may not move in the first updates: the learning rate begins at 0, or a `GradScaler` skips them."""
 MAX_UNMOVED_UPDATES = 100
-"""The ranks are compared until their weights move, which in bf16 can take a part of the warm-up."""
+"""Some checks wait until the weights move, which in bf16 can take a part of the warm-up."""
 _NUM_SAMPLES = 64
 _MAX_DRIFT = 0.1
 """Copies may differ between ranks by this share of their movement: not all kernels repeat to the bit."""
@@ -51,6 +51,7 @@ class SetupChecks:
         self._part, self._ranks = part, ranks
         self._masters = MasterWeights(optimizers, ranks.place[1]) if takes_weights else None
         self._writes: ErasedWrites | None = None
+        self._suspicion = Suspicion.UNDECIDED
         self._num_updates = 0
         self._compares_ranks = ranks.place[1] > 1
         self._before: Tensor | None = None
@@ -74,7 +75,7 @@ class SetupChecks:
         if self._num_updates <= MAX_WATCHED_UPDATES:
             self._refuse_masters()
         if self._masters is not None:
-            self._refuse_erased_writes()
+            self._refuse_erased_writes(self._masters)
         if self._gradients is not None:
             gradients, self._gradients = self._gradients.take(), None
             self._refuse_unmarked_shards(gradients)
@@ -83,6 +84,9 @@ class SetupChecks:
 
     def before_update(self) -> None:
         """Call it when nothing else changes the weights before the next update."""
+        if self._writes is not None and self._suspicion is Suspicion.COPY:
+            self._writes.probe()
+            self._suspicion = Suspicion.NONE
         if self._compares_ranks:
             self._before = self._sample()
         if self._writes is not None:
@@ -196,7 +200,7 @@ class SetupChecks:
                 "build the optimizer on the model's own parameters, after moving or sharding the model"
             )
 
-    def _refuse_erased_writes(self) -> None:
+    def _refuse_erased_writes(self, masters: MasterWeights) -> None:
         """Unlike the other checks, this raises at each rank by itself: agreeing on it would make every step wait."""
         self._writes = self._writes or ErasedWrites(self._part.parameters())
         if (name := self._writes.after_update()) is not None:
@@ -205,6 +209,9 @@ class SetupChecks:
                 "had added to it: keep the weights in float32 (with autocast, or a MixedPrecisionPolicy of FSDP2), and "
                 "update the model's own parameters"
             )
+        if self._suspicion is Suspicion.UNDECIDED and self._num_updates <= MAX_UNMOVED_UPDATES:
+            own = self._writes.suspicion(masters.updates_directly)
+            self._suspicion = Suspicion(self._ranks.range_of(own)[1])
 
 
 class _FirstGradients:

@@ -1,9 +1,11 @@
-"""Master weights are found by their effect, whatever updates them; scripts that only resemble them train on, unchanged."""
+"""Master weights are found by their effect, whatever updates them; scripts that only resemble them train on."""
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -45,6 +47,16 @@ def masters_swapped_in(weight: Tensor) -> Iterator[None]:
         yield
 
 
+def masters_in_place_of_the_data(weight: Tensor) -> Iterator[None]:
+    master, optimizer, dtype = weight.detach().float().clone(), torch.optim.Adam([weight], RATE), weight.dtype
+    weight.grad_dtype = None
+    while True:
+        weight.data, weight.grad = master, weight.grad.float()
+        optimizer.step()
+        weight.data = master.to(dtype, copy=True)
+        yield
+
+
 def masters_that_follow(weight: Tensor) -> Iterator[None]:
     master, last = weight.detach().float().clone(), weight.detach().clone()
     while True:
@@ -75,13 +87,21 @@ def nearly_a_solver(weight: Tensor) -> Iterator[None]:
         yield
 
 
+def by_hand(weight: Tensor) -> Iterator[None]:
+    while True:
+        weight.data.sub_(weight.grad, alpha=RATE)
+        yield
+
+
 def solver(weight: Tensor) -> Iterator[None]:
     while True:
         weight.data.sub_(weight.grad)
         yield
 
 
-def train(script: Script, dtype: torch.dtype, *, noise: float = 0.0, **options: Any) -> list[Tensor]:
+def train(
+    script: Script, dtype: torch.dtype, *, noise: float = 0.0, num_steps: int = NUM_STEPS, **options: Any
+) -> list[Tensor]:
     """Two sites pull one weight towards different goals. Returns the weights with which they end."""
     board, sites, generator = MemoryBoard(), [], torch.Generator().manual_seed(0)
     for name, other in ("ab", "ba"):
@@ -100,7 +120,7 @@ def train(script: Script, dtype: torch.dtype, *, noise: float = 0.0, **options: 
         sites.append(
             (model.weight, script(model.weight), torch.randn(40, 40, generator=generator), codistiller)
         )
-    for _ in range(NUM_STEPS):
+    for _ in range(num_steps):
         for weight, updates, goal, codistiller in sites:
             codistiller.wait()
             weight.grad = (weight.detach() - goal + noise * torch.randn(40, 40, generator=generator)).to(
@@ -120,27 +140,57 @@ def test_master_weights_are_refused_once_they_have_erased_a_correction(
         train(script, dtype, noise=0.5)
 
 
-@pytest.mark.parametrize(("interval_steps", "noise"), [(1, 0.0), (2, 0.0), (INTERVAL_STEPS, 0.1)])
 @pytest.mark.parametrize(
-    "script", [masters_that_follow, copy_after_update, clipped_and_copied, nearly_a_solver]
+    ("script", "dtype"),
+    [
+        *itertools.product([masters, flat_masters], [torch.float32, torch.bfloat16]),
+        (masters_in_place_of_the_data, torch.bfloat16),
+    ],
 )
-def test_sound_scripts_end_with_the_bits_that_they_have_without_the_check(
-    script: Script,
-    interval_steps: int,
-    noise: float,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
+def test_master_weights_are_refused_in_the_first_updates_however_long_the_interval(
+    script: Script, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    checked = train(script, torch.float32, noise=noise, exchange_interval_steps=interval_steps)
-    monkeypatch.setattr(ErasedWrites, "after_update", lambda _: None)
-    assert all(
-        map(
-            torch.equal,
-            checked,
-            train(script, torch.float32, noise=noise, exchange_interval_steps=interval_steps),
-        )
-    )
+    monkeypatch.setitem(globals(), "RATE", 0.005)
+    with pytest.raises(ConfigError, match="'weight' from master copies"):
+        train(script, dtype, noise=0.5, num_steps=4, exchange_interval_steps=1000)
+
+
+@pytest.mark.parametrize(("interval_steps", "noise"), [(1, 0.0), (2, 0.0), (INTERVAL_STEPS, 0.1)])
+@pytest.mark.parametrize("script", [masters_that_follow, clipped_and_copied, nearly_a_solver])
+def test_sound_scripts_with_a_copy_pass_their_probe(
+    script: Script, interval_steps: int, noise: float, caplog: pytest.LogCaptureFixture
+) -> None:
+    with mock.patch.object(ErasedWrites, "probe", autospec=True, side_effect=ErasedWrites.probe) as probe:
+        train(script, torch.float32, noise=noise, exchange_interval_steps=interval_steps)
+    assert probe.call_count == 2 or interval_steps == 1, "once at each site"
     assert "undone" not in caplog.text
+
+
+@pytest.mark.parametrize("script", [copy_after_update, by_hand])
+def test_other_scripts_end_with_the_bits_that_they_have_without_the_check(
+    script: Script, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checked = train(script, torch.float32, noise=0.1)
+    monkeypatch.setattr(ErasedWrites, "after_update", lambda _: None)
+    assert all(map(torch.equal, checked, train(script, torch.float32, noise=0.1)))
+
+
+@pytest.mark.parametrize("bound", [0.01, 10.0])
+def test_a_probe_is_taken_back_unless_the_script_has_clipped_it(bound: float) -> None:
+    torch.manual_seed(0)
+    weight, moves = (0.005 * torch.randn(40, 40)).requires_grad_(), 1e-4 * torch.randn(4, 40, 40)
+    writes, unprobed = ErasedWrites({"weight": weight}), weight.detach().clone()
+    for step, move in enumerate(moves):
+        weight.data.add_(move).clamp_(-bound, bound)
+        unprobed.add_(move).clamp_(-bound, bound)
+        assert writes.after_update() is None
+        if step == 1:
+            writes.probe()
+            assert 7e-4 < (weight - unprobed).abs().max() < 9e-4
+        writes.before_update()
+    is_free = unprobed.abs() < bound - 2e-3
+    assert torch.allclose(weight[is_free], unprobed[is_free], atol=1e-8)
+    assert (weight - unprobed).abs().max() < 9e-4
 
 
 def test_a_solver_without_a_copy_is_only_warned_once(caplog: pytest.LogCaptureFixture) -> None:
