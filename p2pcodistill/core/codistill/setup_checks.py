@@ -132,7 +132,9 @@ class SetupChecks:
             return
         # Shards that the site has made equal can get equal gradients for ever. Replicas would get other batches.
         nothing = torch.zeros(_NUM_SAMPLES, dtype=torch.float64, device="cpu")
-        if not self._differing(torch.stack([gradients.get(name, nothing) for name in weights])):
+        own, rank = torch.stack([gradients.get(name, nothing) for name in weights]), self._ranks.place[0]
+        # Under a `GradScaler`, the first gradients often overflow, at all ranks alike.
+        if not self._differing(own.nan_to_num(nan=rank, posinf=rank, neginf=rank)):
             alike = {name for name in self._replaced if gradients.get(name, nothing).any()}
             self._refuse_as_shards(alike - _replicated_by_ddp(weights))
 

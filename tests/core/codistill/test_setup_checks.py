@@ -154,6 +154,10 @@ def rank_main(rank: int, folder: Path) -> None:
     torch.distributed.all_reduce(model.weight.grad)
     torch.optim.SGD([model.weight]).step()
     codistiller.step()
+    codistiller = join(model := nn.Linear(3, 4))
+    codistiller.wait()
+    (torch.inf * model(torch.randn(8, 3)).sum()).backward()  # a `GradScaler` skips such an update
+    codistiller.step()
     wrapped = DistributedDataParallel(model := nn.Linear(8, 8))
     codistiller, best = join(model), torch.empty(8, 8)
     codistiller.wait()
