@@ -40,6 +40,7 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsKept,
 )
 from p2pcodistill.errors import RunFolderError
+from p2pcodistill.federated.global_model.events import BudgetSpent, GlobalModelJoined
 from p2pcodistill.report.terminal.status import show_status
 
 STARTED = NodeStarted("berlin", "run", "", 1, ["tokyo", "lima"], 4711, ["tokyo", "lima"], ["tokyo"], 10)
@@ -207,3 +208,11 @@ def test_a_global_model_has_no_teachers_even_before_the_workers_have_joined(tmp_
     told = stream.getvalue()
     assert "member    tokyo: nothing has arrived yet" in told and "0 contributions" in told
     assert "teacher" not in told and "checkpoint" not in told
+
+
+def test_with_a_budget_the_numbers_of_frames_are_not_shown_as_steps(tmp_path: Path) -> None:
+    joined = (*TRAINING[:3], GlobalModelJoined(["tokyo"], 1.0, False))
+    swapped = (VersionAnnounced("tokyo", 1, 1650, 10), TeacherSwapped(55, "tokyo", 1, 1650))
+
+    assert "1650" in shown(write(tmp_path / "steps", *joined, *swapped))
+    assert "1650" not in shown(write(tmp_path / "budget", *joined, BudgetSpent(0.2, 1000, 100), *swapped))

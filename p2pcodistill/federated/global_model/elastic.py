@@ -20,9 +20,10 @@ from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
-from p2pcodistill.federated.global_model.events import BudgetSpent
+from p2pcodistill.federated.global_model.events import BudgetSpent, MembersGivenUp
 from p2pcodistill.federated.global_model.history import MAX_COUNT, Roster
 from p2pcodistill.federated.global_model.member import Member, Origin
+from p2pcodistill.federated.global_model.pace import Reason, Waiting
 from p2pcodistill.federated.global_model.resuming import Saved
 from p2pcodistill.federated.global_model.rounds import Rounds
 from p2pcodistill.federated.global_model.work import Interval, Work
@@ -49,6 +50,9 @@ class ElasticMember(Member):
         clock: Callable[[], float],
     ) -> None:
         super().__init__(roster, config, origin, saved, exchange, clock)
+        self._gives_up_on_silence = config.wait_s > SILENCE_S
+        if self._gives_up_on_silence:
+            self.waiting = Waiting(config.wait_s, exchange.report, SILENCE_S)
         self._interval_steps = origin.empty.metadata.interval_steps
         self._budget_tokens = origin.empty.metadata.work.budget_tokens
         self._rounds = Rounds(self._interval_steps, self.owners.num_turns)
@@ -149,6 +153,10 @@ class ElasticMember(Member):
                     unheard.add(name)
         return unheard
 
+    @property
+    def _start_reason(self) -> Reason:
+        return "present" if self._rounds.newest else "start"
+
     def must_wait(self, interval: Interval) -> bool:
         """Only until the site has the present model: at the start, and if the run has left it behind."""
         self._interval = interval
@@ -158,6 +166,8 @@ class ElasticMember(Member):
             return False
         if self._waits_at_start(self.own.metadata.step):
             return True
+        if self._gives_up_on_silence and self._start_reason == "start" and (silent := self._unheard()):
+            self._exchange.report(MembersGivenUp(self.own.metadata.step, sorted(silent), "start", SILENCE_S))
         self._join()
         return False
 

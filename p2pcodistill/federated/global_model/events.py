@@ -33,13 +33,16 @@ class BudgetSpent(Event):
 @dataclass(frozen=True, slots=True)
 class MembersAwaited(Event):
     """The site waits at most `wait_s` for these `members`; none: it has stopped waiting. `reason`: `start` (they have not
-    been heard of), `pace` (they are behind) or `end` (they have not finished). Short waits are not reported."""
+    been heard of), `present` (they train, and their newest frames have not arrived), `pace` (they are behind) or `end` (they
+    have not finished). With a budget of tokens, a member is given up once it has been silent for `silence_s`, or for three
+    rounds if these take longer. Short waits are not reported."""
 
     name: ClassVar[str] = "members-awaited"
     step: int
     members: list[str]
     reason: str
     wait_s: float
+    silence_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,7 +33,7 @@ from p2pcodistill.federated.global_model.history import MAX_BRANCHES, Branch
 from p2pcodistill.federated.global_model.history import Roster as Roster
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.pace import Waiting, intervals_ahead
+from p2pcodistill.federated.global_model.pace import Reason, Waiting, intervals_ahead
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.series import (
     Publication,
@@ -420,10 +420,14 @@ class Member:
             return True
         unheard = self.worth_awaiting(self._unheard())
         is_coming = any(map(self.arrivals.is_decoding, {*unheard, *self.roster.retired}))
-        if is_coming or self.waiting.goes_on(unheard, "start", step=step, now_s=self.clock()):
+        if is_coming or self.waiting.goes_on(unheard, self._start_reason, step=step, now_s=self.clock()):
             return True
         self._has_started = True
         return False
+
+    @property
+    def _start_reason(self) -> Reason:
+        return "start"
 
     def _unheard(self) -> set[str]:
         """The members whose frames this site needs before its first update."""

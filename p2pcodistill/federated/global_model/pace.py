@@ -10,7 +10,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import MembersAwaited, MembersGivenUp
 
-Reason: TypeAlias = Literal["start", "pace", "end"]
+Reason: TypeAlias = Literal["start", "present", "pace", "end"]
 QUIET_S = 3.0
 """Shorter waits are not reported: sites that keep pace wait for a moment at many exchanges."""
 
@@ -33,10 +33,13 @@ def intervals_ahead(
 
 
 class Waiting:
-    """Limits every wait to `wait_s`. A member that has let one run out is not waited for again until it is back."""
+    """Limits every wait to `wait_s`. A member that has let one run out is not waited for again until it is back.
+    `silence_s` is only reported; see `MembersAwaited`."""
 
-    def __init__(self, wait_s: float, report: Callable[[Event], None]) -> None:
-        self._wait_s, self._report = wait_s, report
+    def __init__(
+        self, wait_s: float, report: Callable[[Event], None], silence_s: float | None = None
+    ) -> None:
+        self._wait_s, self._report, self._silence_s = wait_s, report, silence_s
         self._given_up: set[str] = set()
         self._heard_s: dict[str, float] = {}
         self._since_s: float | None = None
@@ -69,5 +72,5 @@ class Waiting:
         self._since_s = since_s if awaited else None
         if awaited != self._told and (not awaited or now_s - since_s >= QUIET_S):
             self._told = awaited
-            self._report(MembersAwaited(step, awaited, reason, self._wait_s))
+            self._report(MembersAwaited(step, awaited, reason, self._wait_s, self._silence_s))
         return bool(awaited)

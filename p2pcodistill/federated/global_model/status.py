@@ -31,7 +31,13 @@ GLOBAL_MODEL_EVENTS = (
 )
 _MIN_KEPT_SHARE = 0.5
 """The cap shortens honest contributions a little, too."""
-_WAITS = {"start": "to start", "pace": "to catch up", "end": "to finish", "sum": "to add to a sum"}
+_WAITS = {
+    "start": "to start",
+    "present": "to send the present model",
+    "pace": "to catch up",
+    "end": "to finish",
+    "sum": "to add to a sum",
+}
 
 
 @dataclass(slots=True)
@@ -129,7 +135,10 @@ def event_in_words(event: Event, site: str) -> str | None:
     """What `site` tells its user when one of `GLOBAL_MODEL_EVENTS` happens; None if there is nothing to say."""
     match event:
         case MembersAwaited() if event.members:
-            return f"{wait_in_words(event.members, event.reason)}, for at most {event.wait_s:g} s"
+            silence = (
+                "" if event.silence_s is None else f", or until {event.silence_s:g} s pass without a frame"
+            )
+            return f"{wait_in_words(event.members, event.reason)}, for at most {event.wait_s:g} s{silence}"
         case MembersGivenUp():
             return f"has waited {event.wait_s:g} s for {_listed(event.members)} {_WAITS.get(event.reason, '')}, and goes on"
         case ContributionLeftOut() if event.member == site:

@@ -271,6 +271,8 @@ class SiteStatus:
         if (model := self.state.global_model) is not None:
             if model.finished is not None and name in model.finished.steps:
                 return f"has contributed {model.finished.steps[name]} steps"
+            if not self.state.numbers_frames_by_steps:
+                return f"its contribution is {duration(age_s)} old{resting}"
             held = "its contribution up to step"
         return f"{held} {teacher.in_use[1]}, {duration(age_s)} old, {stale} steps behind its newest{resting}"
 

@@ -17,7 +17,12 @@ from federated.global_model.labs import (
 
 from benchmarks.as_if_large import as_if_large
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
-from p2pcodistill.federated.global_model.events import BudgetSpent, GlobalModelFinished, MembersAwaited
+from p2pcodistill.federated.global_model.events import (
+    BudgetSpent,
+    GlobalModelFinished,
+    MembersAwaited,
+    MembersGivenUp,
+)
 from p2pcodistill.federated.global_model.rounds import Rounds
 from p2pcodistill.simulation.link_shape import LinkShape
 
@@ -82,8 +87,18 @@ def test_a_site_whose_job_is_still_queued_joins_later(calm: Run) -> None:
 
     assert run.differ() == []
     assert run.timed(BudgetSpent, "a")[0][0] < 61, "the others began without it after a minute"
+    assert run.of(MembersAwaited, "a")[0] == MembersAwaited(0, ["c"], "start", 600.0, 60.0)
+    assert run.of(MembersGivenUp, "a") == [MembersGivenUp(0, ["c"], "start", 60.0)]
+    assert run.of(MembersGivenUp, "c") == []
     assert run.launches["c"][0].progresses[0] > 0.25
     assert run.loss() < 1.05 * calm.loss()
+
+
+def test_a_late_site_on_a_slow_link_says_that_it_waits_for_the_present_model() -> None:
+    slow = (LinkShape(bandwidth_mbit=0.02), LinkShape())
+    run = with_budget(faults=[fault("join", 70.0)], shapes={("a", "c"): slow, ("b", "c"): slow})
+
+    assert run.of(MembersAwaited, "c")[0].reason == "present"
 
 
 def test_the_others_spend_the_budget_of_a_site_that_never_comes_back(calm: Run) -> None:
