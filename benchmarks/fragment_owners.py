@@ -1,8 +1,9 @@
 """`fragment_owners`: what the exchange of a large global model costs each rank of a site.
 
-    python -m benchmarks fragment_owners [MILLIONS]      # by default 200, which takes 9 GB
+    python -m benchmarks fragment_owners [MILLIONS]              # by default 200, which takes 9 GB
+    python -m benchmarks fragment_owners MILLIONS orthogonal     # one interval; a quarter of an hour of one core for 200
 
-A site of one rank and two sites of four gloo ranks exchange with one other member, under `nesterov`. The four ranks hold
+A site of one rank and two sites of four gloo ranks exchange with one other member, usually under `nesterov`. The ranks hold
 replicas, as under DDP, or FSDP2's shards. Their weights take a random walk in place of training, so there are no gradients.
 The walk is the same at all three sites, because the codec's time depends on the numbers.
 The other member's frames are the site's own, offered under another name. There is no node, so sending and storing them does
@@ -31,7 +32,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, NamedTuple
 from unittest import mock
 
 import torch
@@ -47,12 +48,22 @@ from p2pcodistill.core.checkpoint.shards import own_part
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 
 INTERVAL_STEPS = 8
-NUM_INTERVALS = 4
-"""All but the first are timed, and each rank's median counts: other programs disturb the caches, and make gloo spin."""
-SAVED_STEP, NUM_STEPS = NUM_INTERVALS * INTERVAL_STEPS + 3, NUM_INTERVALS * INTERVAL_STEPS + 4
 _MOVE_RMS = 2e-4
 _IDLE_S = 0.1
 _NUM_BARE_ROUNDS = 5
+
+
+class _Plan(NamedTuple):
+    """Each rank's median of the `timed` intervals counts: other programs disturb the caches, and make gloo spin. The
+    training checkpoint is written before the last step."""
+
+    outer_optimizer: Literal["nesterov", "orthogonal"]
+    timed: slice
+    num_steps: int
+
+
+_NESTEROV = _Plan("nesterov", slice(1, 4), 4 * INTERVAL_STEPS + 4)
+_ORTHOGONAL = _Plan("orthogonal", slice(0, 1), INTERVAL_STEPS + 1)
 
 
 def _network_seconds() -> float:
@@ -110,7 +121,14 @@ class _Idleness:
 
 
 def _launch(
-    folder: Path, idleness: _Idleness, num_layers: int, is_sharded: bool, rank: int, *, start: _Start
+    folder: Path,
+    idleness: _Idleness,
+    plan: _Plan,
+    num_layers: int,
+    is_sharded: bool,
+    rank: int,
+    *,
+    start: _Start,
 ) -> None:
     resumes = start is not _Start.FRESH
     model = make_layers(num_layers, is_sharded=is_sharded)
@@ -133,16 +151,16 @@ def _launch(
         exchange=exchange,
         teachers=[{"other": 1.0}],
         site="site",
-        global_model=GlobalModelConfig(outer_optimizer="nesterov"),
+        global_model=GlobalModelConfig(outer_optimizer=plan.outer_optimizer),
         outputs="none",
-        num_steps=NUM_STEPS,
+        num_steps=plan.num_steps,
     )
     if resumes:
         codistiller.load_state_dict(torch.load(folder / "codistiller", mmap=True))
     codistiller.wait()
     idleness.wait(rank)
-    intervals = [collections.defaultdict[str, float](float) for _ in range(NUM_INTERVALS + 1)]
-    for step in () if resumes else range(1, NUM_STEPS + 1):
+    intervals = [collections.defaultdict[str, float](float) for _ in range(plan.timed.stop + 1)]
+    for step in () if resumes else range(1, plan.num_steps + 1):
         for each in weights:
             offset = int(torch.randint(WIDTH**2, (), generator=generator))
             offset += rank * len(each) if is_sharded else 0
@@ -158,16 +176,16 @@ def _launch(
         measured["network_s"] += _network_seconds() - network_s
         measured["corrected_bytes"] += sum(own for own, _ in sent_bytes)
         measured["sent_bytes"] += sum(sent for _, sent in sent_bytes)
-        if step == SAVED_STEP and (is_sharded or not rank):
+        if step == plan.num_steps - 1 and (is_sharded or not rank):
             torch.save(weights, weights_path)
-        if step == SAVED_STEP and not rank:
+        if step == plan.num_steps - 1 and not rank:
             torch.save(codistiller.state_dict(), folder / "codistiller")
             (folder / "chain").write_bytes(pickle.dumps(exchange.chain))
     if not resumes:
         codistiller.finish()
         if not rank and (codistiller.global_model is None or codistiller.global_model.confirmed != ["other"]):
             raise RuntimeError(f"not all contributions have counted: {codistiller.global_model}")
-        timed = sorted(intervals[1:NUM_INTERVALS], key=lambda each: each["seconds"])
+        timed = sorted(intervals[plan.timed], key=lambda each: each["seconds"])
         (folder / f"measured-{rank}").write_text(json.dumps(timed[len(timed) // 2]))
     codistiller.close()
 
@@ -209,12 +227,14 @@ def bare_seconds(num_layers: int, num_ranks: int, *, is_sharded: bool) -> list[f
         return [float((folder / f"bare-{rank}").read_text()) for rank in range(num_ranks)]
 
 
-def measure(num_layers: int, num_ranks: int, *, is_sharded: bool, resumes: bool = True) -> dict[str, float]:
+def measure(
+    num_layers: int, num_ranks: int, *, is_sharded: bool, resumes: bool = True, plan: _Plan = _NESTEROV
+) -> dict[str, float]:
     """Memory is in bytes for each weight."""
     num_weights = num_layers * WIDTH**2
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        launch = functools.partial(_launch, folder, _Idleness(num_ranks), num_layers, is_sharded)
+        launch = functools.partial(_launch, folder, _Idleness(num_ranks), plan, num_layers, is_sharded)
         fullest, together = run_ranks(folder, num_ranks, functools.partial(launch, start=_Start.FRESH))
         ranks = [json.loads(path.read_text()) for path in folder.glob("measured-*")]
         starts = (_Start.OLD_CHAIN, _Start.NEW_CHAIN) if resumes else ()
@@ -232,10 +252,22 @@ def measure(num_layers: int, num_ranks: int, *, is_sharded: bool, resumes: bool 
     }
 
 
-def main(arguments: Sequence[str]) -> None:
-    """Print the figures."""
-    (millions,) = [*map(int, arguments)] or [200]
-    num_layers, on = millions * 10**6 // WIDTH**2, f"{millions} million weights, two members"
+def _print_orthogonal(num_layers: int, on: str) -> None:
+    alone_s = measure(num_layers, 1, is_sharded=False, resumes=False, plan=_ORTHOGONAL)["seconds"]
+    for case in ("ddp", "fsdp"):
+        found = measure(num_layers, NUM_RANKS, is_sharded=case == "fsdp", resumes=False, plan=_ORTHOGONAL)
+        print_figure(
+            "owner_time_orthogonal",
+            round(found["seconds"] / alone_s, 2),
+            "of the time of one rank alone",
+            on=on,
+            case=case,
+            alone_s=round(alone_s),
+            memory=round(found["fullest"], 1),
+        )
+
+
+def _print_nesterov(num_layers: int, on: str) -> None:
     alone = measure(num_layers, 1, is_sharded=False, resumes=False)
     print_figure("owner_memory", round(alone["fullest"], 1), "bytes for each weight", on=on, case="alone")
     shares = [_owners_of_layers(num_layers, NUM_RANKS).count(rank) / num_layers for rank in range(NUM_RANKS)]
@@ -268,6 +300,15 @@ def main(arguments: Sequence[str]) -> None:
             "owner_correction", round(found["sent"], 2), "of the weights in float32", on=on, case=case
         )
     print_figure("owner_frame", round(found["frame_bytes"] / 1e6, 1), "MB", on=on)
+
+
+def main(arguments: Sequence[str]) -> None:
+    """Print the figures."""
+    millions, *options = arguments or ["200"]
+    if not millions.isdigit() or options not in ([], ["orthogonal"]):
+        sys.exit("give the millions of weights, and after them `orthogonal` or nothing")
+    print_figures = _print_orthogonal if options else _print_nesterov
+    print_figures(int(millions) * 10**6 // WIDTH**2, f"{millions} million weights, two members")
 
 
 if __name__ == "__main__":
