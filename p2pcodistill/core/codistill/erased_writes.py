@@ -12,7 +12,7 @@ import contextlib
 import enum
 import gc
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import torch
@@ -54,6 +54,7 @@ class ErasedWrites:
         names = [name for name, size in sizes.items() if size >= least]
         chosen = [names[0], names[len(names) // 2], names[-1]] if names else []
         self._watches = {name: _Watch(parameters[name]) for name in chosen}
+        self._trained = [weight for weight in parameters.values() if weight.requires_grad]
         self._has_warned = False
 
     def suspicion(self, is_updated_directly: Callable[[Tensor], bool]) -> Suspicion:
@@ -62,13 +63,19 @@ class ErasedWrites:
         suspects = [watch for watch in self._watches.values() if not is_updated_directly(watch.weight)]
         for watch in suspects:
             if (move := watch.plain_move()) is not None:
-                return Suspicion.COPY if watch.has_copy(_most_moved(move)) else Suspicion.NONE
+                return Suspicion.COPY if self._has_copy(watch, _most_moved(move)) else Suspicion.NONE
         return Suspicion.UNDECIDED if suspects else Suspicion.NONE
 
     def probe(self) -> None:
         """Right before `before_update`. Ranks that hold the same weights write the same."""
         for watch in self._watches.values():
             watch.probe()
+
+    def take_probe_back(self) -> None:
+        """If no update follows."""
+        for watch in self._watches.values():
+            watch.take_probe_back()
+        self.before_update()
 
     def before_update(self) -> None:
         """Call it whenever the site may have written into the weights."""
@@ -81,8 +88,9 @@ class ErasedWrites:
             moved_run = watch.after_update()
             if moved_run is not None or watch.is_done:
                 del self._watches[name]
-            if moved_run is not None and watch.has_copy(moved_run):
+            if moved_run is not None and self._has_copy(watch, moved_run):
                 return name
+            watch.take_probe_back()  # only now: afterwards, the weight may differ from its copy
             if (
                 moved_run is not None and not self._has_warned
             ):  # such as a solver, which finds the site's optimum anew
@@ -93,6 +101,18 @@ class ErasedWrites:
                     name,
                 )
         return None
+
+    def _has_copy(self, watch: _Watch, run: int) -> bool:
+        """Whether another tensor of this process has the numbers of this `run`, perhaps with more bits. Trained weights do
+        not count, since the site writes into them, too."""
+        sought = watch.runs()[run]
+        samples = (sample for each in (watch, *self._watches.values()) for sample in each.samples)
+        own = {_address_of(each) for each in (sought, *samples, *self._trained)}
+        for tensor in (each for each in gc.get_objects() if issubclass(type(each), Tensor)):
+            with contextlib.suppress(RuntimeError):  # nested tensors and packed formats cannot be searched
+                if (address := _address_of(tensor)) and address not in own and contains(tensor, sought):
+                    return True
+        return False
 
 
 class _Sample(NamedTuple):
@@ -129,6 +149,10 @@ class _Watch:
     def is_done(self) -> bool:
         return self._num_survived >= _MAX_SURVIVED or self._num_judged >= _MAX_JUDGED
 
+    @property
+    def samples(self) -> list[Tensor]:
+        return [sample.runs for step in self._steps for sample in step]
+
     def note_written(self) -> None:
         if self._steps:
             self._steps[-1] = _Step(self._steps[-1].updated, self._sample())
@@ -137,7 +161,6 @@ class _Watch:
         """If an update is now known to have erased a write, returns a run that this update has moved."""
         steps = self._steps
         steps.append(_Step(sample := self._sample(), sample))
-        self._take_probe_back()
         while len(steps) >= 3 and ((arrived := steps[2].updated.arrived) is None or arrived.query()):  # type: ignore[no-untyped-call]
             if (moved_run := self._judge(steps.popleft(), steps[0], steps[1].updated.runs)) is not None:
                 return moved_run
@@ -156,17 +179,20 @@ class _Watch:
 
     def probe(self) -> None:
         if (move := self.plain_move()) is not None:
-            runs, weights = self._runs(), self._steps[-1].updated.runs.double()
-            size = min(_PROBE_UPDATES * _rms(move[move != 0]), _rms(weights))
+            runs, weights = self.runs(), self._steps[-1].updated.runs.double()
+            # A script may rely on weights that stay zero or positive, also once the probe has been taken back.
+            sizes = (weights != 0) * min(_PROBE_UPDATES * _rms(move[move != 0]), _rms(weights))
+            if weights.min() >= 0:
+                sizes = sizes.minimum(weights / 2)
             # Not at random, which would use up the script's random numbers.
             signs = torch.arange(runs.numel(), device="cpu").view_as(move) % 2 * 2 - 1
             before = runs.clone()
-            self._probe = _Probe(before, runs.add_((size * signs).to(runs)) - before)
+            self._probe = _Probe(before, runs.add_((sizes * signs).to(runs)) - before)
 
-    def _take_probe_back(self) -> None:
+    def take_probe_back(self) -> None:
         """From those numbers in which it has survived: a script may clip or prune its weights."""
         if self._probe is not None:
-            (before, added), runs, self._probe = self._probe, self._runs(), None
+            (before, added), runs, self._probe = self._probe, self.runs(), None
             runs.sub_(added * ((runs - before - added).abs() < (runs - before).abs()))
 
     def _judge(self, earlier: _Step, step: _Step, later: Tensor) -> int | None:
@@ -193,23 +219,13 @@ class _Watch:
         kept_share = ((move - last_move) * write).sum() / write.square().sum()
         return _most_moved(move) if is_back and abs(kept_share) < _MAX_KEPT_SHARE else None
 
-    def has_copy(self, run: int) -> bool:
-        """Whether another tensor of this process has the numbers of this `run`, perhaps with more bits."""
-        sought = self._runs()[run]
-        samples = (sample.runs for step in self._steps for sample in step)
-        own = {each.untyped_storage().data_ptr() for each in (sought, *samples)}
-        return any(
-            tensor.untyped_storage().data_ptr() not in own and contains(tensor, sought)
-            for tensor in _readable(each for each in gc.get_objects() if issubclass(type(each), Tensor))
-        )
-
-    def _runs(self) -> Tensor:
+    def runs(self) -> Tensor:
         flat = own_part(self.weight).detach().reshape(-1)
         num_runs = max(1, min(_NUM_RUNS, len(flat) // _RUN))
         return flat.as_strided((num_runs, min(_RUN, len(flat))), (len(flat) // num_runs, 1))
 
     def _sample(self) -> _Sample:
-        runs = self._runs().clone(memory_format=torch.contiguous_format)
+        runs = self.runs().clone(memory_format=torch.contiguous_format)
         if not runs.is_cuda:
             return _Sample(runs.cpu(), None)
         on_host = runs.to("cpu", non_blocking=True)
@@ -235,10 +251,10 @@ def _is_readable(tensor: Tensor) -> bool:
     return tensor.is_floating_point() and tensor.is_contiguous() and has_memory
 
 
-def _readable(tensors: Iterable[Tensor]) -> Iterator[Tensor]:
-    for tensor in tensors:
-        with contextlib.suppress(
-            RuntimeError, ValueError
-        ):  # those of compilers and of lazy modules have no numbers
-            if _is_readable(own := own_part(tensor).detach()):
-                yield own
+def _address_of(tensor: Tensor) -> int | None:
+    """Of the memory in which this rank has its numbers. Tensors of compilers and of lazy modules have none, and outputs of
+    a CUDA graph lose theirs."""
+    with contextlib.suppress(RuntimeError, ValueError):
+        if _is_readable(own := own_part(tensor).detach()):
+            return own.untyped_storage().data_ptr()
+    return None

@@ -82,15 +82,21 @@ class SetupChecks:
         if self._compares_ranks and (self._have_moved_alike() or self._num_updates == MAX_UNMOVED_UPDATES):
             self._compares_ranks = False
 
-    def before_update(self) -> None:
-        """Call it when nothing else changes the weights before the next update."""
-        if self._writes is not None and self._suspicion is Suspicion.COPY:
+    def before_update(self, *, may_end: bool = False) -> None:
+        """Call it when nothing else changes the weights before the next update. If training `may_end` instead, no probe is
+        made, since nothing would take it back."""
+        if self._writes is not None and self._suspicion is Suspicion.COPY and not may_end:
             self._writes.probe()
             self._suspicion = Suspicion.NONE
         if self._compares_ranks:
             self._before = self._sample()
         if self._writes is not None:
             self._writes.before_update()
+
+    def end(self) -> None:
+        """Call it after the last update, before the weights are published."""
+        if self._writes is not None:
+            self._writes.take_probe_back()
 
     @contextlib.contextmanager
     def polling(self) -> Iterator[None]:

@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.codistill.erased_writes import ErasedWrites
@@ -191,6 +192,104 @@ def test_a_probe_is_taken_back_unless_the_script_has_clipped_it(bound: float) ->
     is_free = unprobed.abs() < bound - 2e-3
     assert torch.allclose(weight[is_free], unprobed[is_free], atol=1e-8)
     assert (weight - unprobed).abs().max() < 9e-4
+
+
+def test_masters_are_found_although_some_numbers_move_as_far_as_the_probe() -> None:
+    torch.manual_seed(0)
+    master, moves = torch.randn(40, 40), 1e-3 * torch.randn(3, 40, 40)
+    moves[2].view(-1)[1::100] = 8e-3  # gradients have heavy tails
+    weight, found = master.clone().requires_grad_(), []
+    writes = ErasedWrites({"weight": weight})
+    for step, move in enumerate(moves):
+        weight.data.copy_(master.add_(move))
+        found.append(writes.after_update())
+        if step == 1:
+            writes.probe()
+        writes.before_update()
+    assert found == [None, None, "weight"]
+
+
+def alone(model: nn.Module) -> Codistiller:
+    """A site whose only other member never comes."""
+    codistiller = make_codistiller(
+        model,
+        CodistillationConfig(exchange_interval_steps=1000),
+        exchange=MemoryBoard().exchange("a", "ab"),
+        teachers=[{"b": 1.0}],
+        site="a",
+        global_model=GlobalModelConfig(wait_s=0.0),
+        outputs="none",
+        weight=1,
+    )
+    codistiller.wait()
+    return codistiller
+
+
+def test_a_weight_that_is_copied_from_another_trained_weight_is_no_sign_of_masters() -> None:
+    torch.manual_seed(0)
+    model = nn.ModuleList(nn.Linear(40, 40, bias=False) for _ in range(2))
+    codistiller, optimizer = alone(model), torch.optim.SGD(model[0].parameters(), 1e-3)
+    with mock.patch.object(ErasedWrites, "probe", autospec=True, side_effect=ErasedWrites.probe) as probe:
+        for _ in range(4):  # weights that are tied by hand get the same writes from the site
+            model[0].weight.grad = torch.randn(40, 40)
+            optimizer.step()
+            model[1].weight.data.copy_(model[0].weight.data)
+            codistiller.step()
+    probe.assert_not_called()
+
+
+def test_a_probe_keeps_positive_weights_positive_and_zeros_zero() -> None:
+    torch.manual_seed(0)
+    model = nn.Linear(40, 40, bias=False)
+    is_kept = torch.rand(40, 40) < 0.8
+    model.weight.data.abs_().mul_(is_kept)
+    codistiller, num_probed = alone(model), 0
+    for _ in range(4):  # multiplicative updates, as in a non-negative factorisation
+        updated = model.weight.data * (0.5 + torch.rand(40, 40))
+        model.weight.data.copy_(updated)
+        codistiller.step()
+        num_probed += not torch.equal(model.weight, updated)
+        assert torch.equal(model.weight.sign(), is_kept.float())
+    assert num_probed == 2, "written, and taken back"
+
+
+@pytest.mark.parametrize("ending", ["last", "finish", "stop"])
+def test_no_probe_stays_in_the_weights_when_training_ends(ending: str) -> None:
+    def final_weight() -> Tensor:
+        torch.manual_seed(0)
+        codistiller = alone(model := nn.Linear(40, 40, bias=False))
+        for step in range(2):
+            updated = model.weight.data - 1e-3 * torch.randn(40, 40)
+            model.weight.data.copy_(updated)
+            if step and ending == "stop":
+                codistiller._collaboration.stop()
+            codistiller.step(is_last=bool(step) and ending == "last")
+        if ending == "finish":
+            codistiller.finish()
+        return model.weight.detach()
+
+    checked = final_weight()
+    with mock.patch.object(ErasedWrites, "probe"):
+        assert torch.allclose(checked, final_weight(), atol=1e-5)
+
+
+@pytest.mark.filterwarnings("ignore:.*nested tensors")
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: torch.nested.nested_tensor([torch.zeros(40), torch.zeros(50)]),
+        lambda: torch.zeros(64, dtype=torch.uint8).view(torch.float4_e2m1fn_x2),
+    ],
+    ids=["nested", "float4"],
+)
+def test_the_search_for_a_copy_passes_over_tensors_that_it_cannot_read(make: Callable[[], Tensor]) -> None:
+    unreadable = [make()]
+    try:
+        train(by_hand, torch.float32, num_steps=3)
+        with pytest.raises(ConfigError, match="'weight' from master copies"):
+            train(masters, torch.float32, noise=0.5)
+    finally:
+        unreadable.clear()
 
 
 def test_a_solver_without_a_copy_is_only_warned_once(caplog: pytest.LogCaptureFixture) -> None:
