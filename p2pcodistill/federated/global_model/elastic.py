@@ -166,7 +166,9 @@ class ElasticMember(Member):
             return False
         if self._waits_at_start(self.own.metadata.step):
             return True
-        if self._gives_up_on_silence and self._start_reason == "start" and (silent := self._unheard()):
+        unheard = self._unheard()
+        silent = {*super().worth_awaiting(unheard)} - {*self.worth_awaiting(unheard)}
+        if self._gives_up_on_silence and self._start_reason == "start" and silent:
             self._exchange.report(MembersGivenUp(self.own.metadata.step, sorted(silent), "start", SILENCE_S))
         self._join()
         return False
@@ -198,6 +200,11 @@ class ElasticMember(Member):
         if not (self._has_started and rounds.is_due(interval.num_steps) and self.progress(interval) < 1):
             return frozenset()
         return turns_between(rounds.own, max(rounds.own + 1, rounds.newest), self.owners.num_turns)
+
+    def catch_up(self) -> bool:
+        if has_caught_up := super().catch_up():
+            self._step_times_s.clear()  # an earlier launch has made these steps, so they seemed to take no time
+        return has_caught_up
 
     def contribute(
         self,

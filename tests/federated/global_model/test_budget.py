@@ -1,9 +1,11 @@
 """A run with one budget of tokens: nobody waits for a slow or absent site, and all follow the same progress."""
 
 import contextlib
+import itertools
 from typing import Any
 
 import pytest
+from federated.global_model import labs
 from federated.global_model.labs import (
     BATCH_ROWS,
     BUDGET,
@@ -16,7 +18,9 @@ from federated.global_model.labs import (
 )
 
 from benchmarks.as_if_large import as_if_large
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.core.telemetry.training_events import TeacherRefused, WorkerWarned
+from p2pcodistill.federated.global_model import strategy
+from p2pcodistill.federated.global_model.elastic import ElasticMember
 from p2pcodistill.federated.global_model.events import (
     BudgetSpent,
     GlobalModelFinished,
@@ -80,6 +84,33 @@ def test_a_site_that_comes_back_joins_at_the_present(calm: Run, kind: str) -> No
     assert waiting_share(run, "a") < 0.02
     assert run.loss() < 1.05 * calm.loss()
     assert run.of(WorkerWarned, "a") == [], "its old frames do not count as late"
+
+
+def test_progress_from_a_training_checkpoint_does_not_make_a_site_take_its_link_for_slow(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def with_running_clock(*arguments: Any) -> ElasticMember:
+        *others, clock = arguments
+        ticks = itertools.count()  # virtual time stands still within a step
+        return ElasticMember(*others, lambda: clock() + 1e-6 * next(ticks))
+
+    monkeypatch.setattr(strategy, "ElasticMember", with_running_clock)
+    faults = [fault("kill", 3.7), fault("restart", 3.8)]  # after a checkpoint, and before the next exchange
+    run = with_budget(num_tokens=BUDGET // 2, late_steps=2.5, faults=faults)
+
+    assert labs.CHECKPOINT_STEPS < len(run.launches["c"][0].progresses) < 3 * INTERVAL_STEPS
+    assert run.of(WorkerWarned, "c") == []
+
+
+def test_a_member_whose_start_is_refused_is_not_said_to_have_been_silent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    seeds, make_model = iter([0, 0, 1]), labs.make_model
+    monkeypatch.setattr(labs, "make_model", lambda: make_model(next(seeds)))
+    run = with_budget(num_tokens=BUDGET // 10)
+
+    assert run.of(TeacherRefused, "a")
+    assert run.of(MembersGivenUp, "a") == []
 
 
 def test_a_site_whose_job_is_still_queued_joins_later(calm: Run) -> None:
