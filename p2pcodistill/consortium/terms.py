@@ -33,7 +33,9 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
     )
     yield (
         "until",
-        "it is stopped" if config.last_day is None else f"the end of {config.last_day} (UTC) at the latest",
+        "it has finished or is stopped"
+        if config.last_day is None
+        else f"the end of {config.last_day} (UTC) at the latest",
     )
     if config.only_relays:
         yield (

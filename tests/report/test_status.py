@@ -115,6 +115,7 @@ def test_workers_that_make_no_step_are_told_until_they_do(tmp_path):
 def test_a_node_that_was_killed_is_not_said_to_train(tmp_path):
     folder = write(tmp_path, *TRAINING)
     assert "killed (its node is not running)" in shown(folder)
+    assert "same command" in shown(folder)
     assert as_json(folder)["state"] == "killed"
 
 

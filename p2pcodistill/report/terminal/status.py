@@ -173,6 +173,8 @@ class SiteStatus:
             "state",
             f"{state.state_in_words} ({about}{f', last heard {duration(silent_s)} ago' if self.is_running else ''})",
         )
+        if state.state == "killed":
+            yield "", "run the same command again to go on"
         if state.lacking_in_words:
             yield "warning", state.lacking_in_words
         of = "" if state.num_steps is None else f" of {state.num_steps}"
@@ -303,7 +305,9 @@ def show_status(folder: Path, *, as_json: bool, stream: TextIO) -> int:
     Raises RunFolderError if nothing has run in `folder`.
     """
     if not folder.exists():
-        raise RunFolderError(f"no such run folder: {folder}")
+        raise RunFolderError(
+            f"no such run folder: {folder}. By default, it is runs/RUN-SITE beside the site's file"
+        )
     if folder.is_file():
         raise RunFolderError(
             f"{folder} is a file: give the site's run folder, by default runs/RUN-SITE beside its file"
