@@ -218,7 +218,9 @@ class ElasticMember(Member):
     ) -> None:
         self._last_turns = turns
         if interval.num_steps:
-            self._step_times_s.append((self.clock() - self._exchanged_s) / interval.num_steps)
+            now_s = self.clock()  # before the outer step, beside which a large model trains on
+            self._round_s, self._exchanged_s = now_s - self._exchanged_s, now_s
+            self._step_times_s.append(self._round_s / interval.num_steps)
         super().contribute(progress_N, interval, turns, buffers, exponents_N, is_final=is_final)
         self._report_progress()
 
@@ -240,8 +242,7 @@ class ElasticMember(Member):
             )
             self._exchange.report(WorkerWarned(warning))
         self._rounds.exchange(interval.num_steps, {*self.roster.others} - {*self.absent})
-        now_s = self.clock()
-        self._interval, self._round_s, self._exchanged_s = Interval(), now_s - self._exchanged_s, now_s
+        self._interval = Interval()
 
     @property
     def _least_number(self) -> int:

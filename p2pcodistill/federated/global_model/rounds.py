@@ -66,7 +66,7 @@ class Rounds:
     def lateness_steps(self) -> int:
         """How late the frames of the slowest present member reach this site. A single late frame does not change that,
         unless others queue up behind it."""
-        usual = ((name, statistics.median_high(steps)) for name, steps in self._lateness_steps.items())
+        usual = ((name, statistics.median_low(steps)) for name, steps in self._lateness_steps.items())
         seen = (*usual, *self._queued_steps.items())
         return max((steps for name, steps in seen if self.is_present(name)), default=0)
 
@@ -109,7 +109,7 @@ class Rounds:
         self._silent.discard(name)
         self._queued_steps.pop(name, None)
         if (announced_steps := self._announced_steps.pop(name, None)) is not None:
-            recent = self._lateness_steps.setdefault(name, deque(maxlen=_NUM_REMEMBERED))
+            recent = self._lateness_steps.setdefault(name, deque([0], maxlen=_NUM_REMEMBERED))
             recent.append(self._earlier_steps + num_steps - announced_steps)
 
     def is_due(self, num_steps: int) -> bool:

@@ -200,15 +200,19 @@ def test_frames_are_passed_on_along_a_ring() -> None:
     assert sum(map(run.num_updates, "abcde")) * BATCH_ROWS == pytest.approx(BUDGET, rel=0.03)
 
 
-def test_one_late_round_does_not_stretch_the_interval() -> None:
+@pytest.mark.parametrize(
+    ("latenesses", "expected"),
+    [([1, 1, 9, 1, 9, 9], [10, 10, 10, 10, 27, 27]), ([9, 1, 1], [10, 10, 10]), ([9, 9], [10, 27])],
+)
+def test_one_late_round_does_not_stretch_the_interval(latenesses: list[int], expected: list[int]) -> None:
     rounds, intervals = Rounds(10), []
-    for its_round, late_steps in enumerate([1, 1, 9, 1, 9, 9], start=1):
+    for its_round, late_steps in enumerate(latenesses, start=1):
         rounds.exchange(10, ["b"])
         rounds.hear({"b": its_round}, 0)
         rounds.take("b", its_round, late_steps)
         intervals.append(rounds.interval_steps)
 
-    assert intervals == [10, 10, 10, 10, 27, 27]
+    assert intervals == expected
 
 
 def test_frames_that_queue_up_stretch_the_interval_before_any_has_arrived_but_a_lost_frame_does_not() -> None:
