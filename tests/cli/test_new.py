@@ -98,23 +98,3 @@ def test_the_check_says_if_unlike_batches_would_go_unnoticed(
     Path("north.toml").write_text(f'{head}\n{peer}\n[group]\nscript = "train.py"\n[global_model]\n{keys}')
     assert main(["keygen", "north"]) == 0 == main(["node", "north.toml", "--check"])
     assert ("tells_batch_size" in "".join(capsys.readouterr())) == advises
-
-
-@pytest.mark.parametrize(
-    ("assignments", "interval_steps"),
-    [
-        ([], None),
-        (["global_model.num_tokens=9000"], 25),
-        (["global_model.num_tokens=9000", "codistillation.exchange_interval_steps=80"], 80),
-    ],
-)
-def test_a_new_language_model_gets_an_outer_optimizer_and_with_a_budget_a_short_interval(
-    assignments: list[str], interval_steps: int | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    Path("text.txt").write_text("some words\n" * 1000)
-    task = ["--task", "language-model", "--data", "text.txt", *(f"--set={each}" for each in assignments)]
-    assert main(["new", "trial", "--lead", "north", *task]) == 0
-    settings = RunFile.read(Path("trial/trial.run.toml")).settings
-    assert settings["global_model"]["outer_optimizer"] == "orthogonal"
-    assert settings.get("codistillation", {}).get("exchange_interval_steps") == interval_steps

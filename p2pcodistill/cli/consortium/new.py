@@ -96,9 +96,6 @@ learning_rate = 1e-3
 learning_rate_schedule = "wsd"
 warmup_steps = 100
 
-[codistillation]
-exchange_interval_steps = 25        # grows by itself if the links are too slow for it
-
 [global_model]
 outer_optimizer = "orthogonal"
 num_tokens = 1_000_000_000          # for all sites together
@@ -117,8 +114,6 @@ KINDS = tuple(_KINDS)
 """What the sites of a new run can train."""
 
 _OF_PRETRAINING = {"outer_optimizer": "orthogonal"}
-_WITH_A_BUDGET = {"exchange_interval_steps": 25}
-"""With longer intervals, sites learn later to copy from their context. Only a budget lets a slow link lengthen it."""
 _WITH_A_LEAD = ("task", "classes", "steps", "topology", "last_day", "no_global_model", "address", *OWN_FLAGS)
 
 
@@ -152,10 +147,6 @@ def _write_run(options: argparse.Namespace) -> None:
     told = table.pop("consortium", {})
     if _is_pretraining(table) and not options.no_global_model:
         table["global_model"] = _OF_PRETRAINING | table.get("global_model", {})
-        if "num_tokens" in table["global_model"] and isinstance(
-            given := table.get("codistillation", {}), dict
-        ):
-            table["codistillation"] = _WITH_A_BUDGET | given
     # Keys of a table, such as `penalty`, may need the sums that are only added below.
     is_table = isinstance(table.get("task"), dict) and table["task"].get("name") == "table"
     config = parse_model(NodeConfig, ({"sums": {}} if is_table else {}) | table, source=source)
