@@ -11,7 +11,7 @@ whoever holds the same versions holds the same model. At each exchange, site i d
 
 Its own progress stands in for that of the others until their frames are in. Its weights then become the global model plus
 what it has learnt meanwhile. For training from scratch, `outer` takes a step on the progress before it is added, and with
-`elastic`, the members share one budget of tokens instead of keeping pace. `coordinator` says when there is no stand-in.
+`elastic`, the members share one budget of tokens instead of keeping pace.
 
 With equal timing and without importance, this is FedAvg (McMahan et al. 2017). Importance is the root of Adam's second
 moment, as in Fisher merging (Matena and Raffel 2022). Label shift is corrected by logit adjustment (Menon et al. 2021).

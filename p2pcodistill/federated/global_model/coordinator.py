@@ -98,10 +98,9 @@ class Coordinator:
         self.head_members: frozenset[str] = frozenset()
         """The members to whose rows the head of the start has been fitted."""
         self._changed: set[str] = set()
-        self._exchanged: frozenset[int] = frozenset()
-        """The turns that have been exchanged, and not yet corrected by the others' frames of that exchange."""
-        self._is_step_due = False
-        """Whether the weights have yet to give up their last progress for the site's outer step; see `_steps_at_once`."""
+        self._standing_in: frozenset[int] = (
+            frozenset()
+        )  # the turns whose weights hold all their last progress
         self._far_ahead: list[str] = []
         self._teaching: dict[str, float] = {}
         """The members that teach instead of training along, each with its share in that."""
@@ -160,8 +159,7 @@ class Coordinator:
         if self.mismatches is not None:
             self.mismatches.note_interval(progress_N, interval, turns)
         member.contribute(progress_N, interval, turns, buffers, exponents_N, is_final=is_final)
-        self._exchanged |= turns
-        self._is_step_due = self._steps_at_once()
+        self._standing_in |= turns
         if member.has_diverged:
             correction.replace()
         self._changed.add(member.roster.site)
@@ -206,12 +204,10 @@ class Coordinator:
         if orders.loads_teacher or orders.replaces:
             corrected = member.owners.all_turns
         elif may_correct and not is_held:
-            pending = correction.excess | self._exchanged | member.news
+            pending = correction.excess | self._standing_in | member.news
             corrected |= {turn for turn in pending if not self._holds_back(turn, interval)}
         orders.subtracts = correction.excess & corrected
-        if self._is_step_due and (corrected or (may_correct and not is_held)):
-            orders.subtracts, self._is_step_due = correction.excess, False
-        self._exchanged -= corrected
+        self._standing_in -= corrected
         member.news -= corrected
         metadata_of = member.vetting.metadata_of
         pooled = [(name, metadata.history.stage, metadata.weight) for name, metadata in metadata_of.items()]
@@ -234,19 +230,10 @@ class Coordinator:
             member.config.corrects_label_shift is None and fits_all and not (member.absent or self._far_ahead)
         )
 
-    def _steps_at_once(self) -> bool:
-        """Whether the weights become the global model right after an exchange, although that lacks the others' frames.
-
-        Otherwise, the site's progress stands in for those frames, so that it does not learn again what they will bring. But
-        `orthogonal` drops most of the strongest directions of that progress, so steps from there would start from a point
-        that the global model never comes near. Fragments are only late by a turn, and are spared the second correction.
-        """
-        return self.member.config.outer_optimizer == "orthogonal" and self.member.owners.num_turns == 1
-
     def _holds_back(self, turn: int, interval: Interval) -> bool:
-        """Whether the correction of a `turn` waits: until all late frames of its last exchange are in, or, if nothing but
-        early frames have come, for the site's own exchange."""
-        if turn in self._exchanged:
+        """Whether the correction of a `turn` waits: for the late frames for which the site's own progress stands in, or, if
+        nothing but early frames have come, for the site's own exchange."""
+        if turn in self._standing_in:
             return bool(self.member.late(turn))
         has_progress = interval.num_steps > 0 or self.member.owners.num_turns > 1
         return has_progress and turn not in self.member.news

@@ -6,9 +6,8 @@ from dataclasses import replace
 import pytest
 import torch
 from federated.global_model import hospitals
-from federated.global_model.labs import INTERVAL_STEPS, NAMES, STEP_S, Lab, Run, make_model, train
+from federated.global_model.labs import INTERVAL_STEPS, NAMES, STEP_S, Run, make_model, train
 from torch import Tensor
-from torch.nn.utils import parameters_to_vector
 
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import MalformedError
@@ -122,29 +121,6 @@ def test_late_frames_cost_little_and_the_outer_optimizer_gains_a_lot() -> None:
     assert plain_late.differ() == outer_late.differ() == []
     assert plain_late.loss() < 1.05 * plain.loss()
     assert outer_late.loss() < 0.8 * plain.loss()
-
-
-@pytest.mark.parametrize(
-    ("outer_optimizer", "stands_in"), [("none", True), ("nesterov", True), ("orthogonal", False)]
-)
-def test_progress_stands_in_for_late_frames_unless_it_is_evened_out(
-    outer_optimizer: str, stands_in: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    distances, update = [], Lab.update
-
-    def observed(lab: Lab) -> bool:
-        goes_on = update(lab)
-        if goes_on and lab.codistiller.num_steps == 2 * INTERVAL_STEPS:
-            own_N = parameters_to_vector(lab.model.parameters())
-            with lab.codistiller.global_weights():
-                distances.append((own_N - parameters_to_vector(lab.model.parameters())).abs().max().item())
-        return goes_on
-
-    monkeypatch.setattr(Lab, "update", observed)
-    run = train(outer_optimizer=outer_optimizer, late_steps=1.5, num_steps=4 * INTERVAL_STEPS)
-
-    assert [distance > 1e-5 for distance in distances] == [stands_in] * len(NAMES)
-    assert run.differ() == []
 
 
 def test_late_frames_do_not_harm_sites_with_skewed_labels() -> None:
