@@ -9,11 +9,14 @@ kills any processes that it has left behind, and exits with the command's status
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import os
 import select
 import signal
 import subprocess
 import sys
+import termios
 
 from p2pcodistill.core.group.orphans import adopt_orphans, die_with_parent, kill_descendants
 from p2pcodistill.errors import MachineError
@@ -29,6 +32,9 @@ def main(command: list[str]) -> int:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     # So that a lost terminal is the node's concern, too. A single rank inherits this; torchrun sets a handler of its own.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    # With a terminal, a script that asks for a password would be stopped in silence, instead of failing.
+    with contextlib.suppress(OSError), open(os.ctermid(), "rb") as terminal:
+        fcntl.ioctl(terminal, termios.TIOCNOTTY)
     wake_read, wake_write = os.pipe()
     os.set_blocking(wake_write, False)
     signal.set_wakeup_fd(wake_write)

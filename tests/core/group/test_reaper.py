@@ -103,3 +103,15 @@ def test_kill_9_of_node_or_guard_ends_the_leader(victim):
         os.kill(pids[victim], signal.SIGKILL)
         assert_gone({name: pid for name, pid in pids.items() if name != "node"})
         node.wait(GENEROUS_S)
+
+
+def test_a_command_cannot_reach_the_terminal_of_the_node() -> None:
+    node = """
+import os, subprocess, sys
+os.login_tty(os.openpty()[1])
+open("/dev/tty").close()
+asks = "import os\\ntry: os.open('/dev/tty', os.O_RDWR)\\nexcept OSError: raise SystemExit(7)"
+guard = [sys.executable, "-m", "p2pcodistill.core.group.reaper", sys.executable, "-c", asks]
+sys.exit(subprocess.Popen(guard, stdin=os.pipe()[0], process_group=0).wait())
+"""
+    assert subprocess.run([sys.executable, "-c", node], timeout=GENEROUS_S, check=False).returncode == 7

@@ -106,7 +106,9 @@ class Group:
                 stdout=log,
                 stderr=log,
                 env=environment,
-                start_new_session=True,
+                # Not a session of their own: Linux would share the processor by sessions. Nodes that one shell has started
+                # would then get one share together, against one for each site's workers, and their frames would be late.
+                process_group=0,
             )
         return cls(process, log_path, log_offset_bytes)
 
