@@ -17,6 +17,7 @@ import signal
 import subprocess
 import sys
 import termios
+from pathlib import Path
 
 from p2pcodistill.core.group.orphans import adopt_orphans, die_with_parent, kill_descendants
 from p2pcodistill.errors import MachineError
@@ -33,7 +34,7 @@ def main(command: list[str]) -> int:
     # So that a lost terminal is the node's concern, too. A single rank inherits this; torchrun sets a handler of its own.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     # With a terminal, a script that asks for a password would be stopped in silence, instead of failing.
-    with contextlib.suppress(OSError), open(os.ctermid(), "rb") as terminal:
+    with contextlib.suppress(OSError), Path(os.ctermid()).open("rb") as terminal:
         fcntl.ioctl(terminal, termios.TIOCNOTTY)
     wake_read, wake_write = os.pipe()
     os.set_blocking(wake_write, False)

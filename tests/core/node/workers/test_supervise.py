@@ -348,3 +348,15 @@ async def test_workers_that_begin_again_have_not_crashed_unless_they_come_back_w
         with pytest.raises(GroupError, match="revoked"):
             await running
     assert len(begun) == len(reasons)
+
+
+async def test_workers_share_the_session_of_their_node_but_not_its_interrupts(tmp_path: Path) -> None:
+    from lone_sites import spec_of
+
+    script, log = tmp_path / "train.py", tmp_path / "group.log"
+    script.write_text("import os; print(os.getsid(0), os.getpgid(0))")
+    spec = spec_of({}, tmp_path).model_copy(update={"group": GroupConfig(script=script)})
+    assert await (await Group.start(spec, tmp_path / "group.json", log)).wait() == 0
+    session, group = map(int, log.read_text().splitlines()[-1].split())
+    assert session == os.getsid(0)
+    assert group != os.getpgid(0)
