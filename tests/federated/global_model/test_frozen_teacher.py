@@ -40,16 +40,15 @@ class Site:
         return model(inputs), None
 
     def train(self, num_steps: int) -> Site:
+        optimizer = torch.optim.SGD(self.model.parameters(), 0.02)
         for _ in range(num_steps):
             inputs = torch.randn(16, 8)
             logits, targets = self.model(inputs), inputs[:, :4].argmax(1)
             (
                 functional.cross_entropy(logits, targets) + self.codistiller.loss(logits, inputs, targets)
             ).backward()
-            with torch.no_grad():
-                for weight in self.model.parameters():
-                    weight -= 0.02 * weight.grad
-                    weight.grad = None
+            optimizer.step()
+            optimizer.zero_grad()
             self.codistiller.step()
         return self
 
