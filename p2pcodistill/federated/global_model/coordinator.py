@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from typing import TYPE_CHECKING, cast
 
 from torch import Tensor
 
@@ -19,15 +18,9 @@ from p2pcodistill.federated.global_model.mismatches import Mismatches
 from p2pcodistill.federated.global_model.shares import label_shift
 from p2pcodistill.federated.global_model.work import Interval
 
-if TYPE_CHECKING:
-    from p2pcodistill.core.codistill.exchange import MemberExchange
-
 MAX_LISTENING_S = 2.0
 """How long the background goes on taking in frames, before what it has so far reaches the weights."""
 _DECODING_POLL_S = 0.02
-_MAX_DECODING_WAIT_S = 0.05
-"""With an outer optimizer, each step by which frames are late costs loss. So a step waits this long for a small model's
-frames to be decoded, instead of leaving them to the next step."""
 
 
 @dataclass(slots=True)
@@ -104,8 +97,6 @@ class Coordinator:
         """Whether the training loop shows its batches, on which a teacher could run."""
         self.head_members: frozenset[str] = frozenset()
         """The members to whose rows the head of the start has been fitted."""
-        is_real_time = cast("MemberExchange", context.exchange).folder is not None
-        self._awaits_decoding = is_real_time and member.config.outer_optimizer != "none"
         self._changed: set[str] = set()
         self._standing_in: frozenset[int] = (
             frozenset()
@@ -137,10 +128,6 @@ class Coordinator:
         """Take in what has arrived. If that `is_beside` training, return the job that does it, if one is needed."""
         if not is_beside:
             self._changed |= self.member.listen()
-            if self._standing_in and self._awaits_decoding:
-                end_s = time.monotonic() + _MAX_DECODING_WAIT_S
-                while (left_s := end_s - time.monotonic()) > 0 and self.member.arrivals.wait(left_s):
-                    self._changed |= self.member.listen()
         elif self.member.read_inbox():
             return self._listen_for_a_while
         return None
