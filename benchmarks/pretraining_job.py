@@ -33,7 +33,7 @@ _WEIGHT_DECAY = 0.05
 
 @dataclass(frozen=True)
 class Job:
-    """The settings of one run. `pieces` is the file that `write_pieces` has written; only torchft reads `outer`."""
+    """The settings of one run. `pieces` is the file that `write_pieces` has written; `outer` is for Nesterov's arms."""
 
     pieces: str
     learning_rate: float

@@ -4,15 +4,16 @@
 
     python -m benchmarks versus_torchft FOLDER [ARM ...]
 
-The arms are `alone`, `adamw` and `muon` (both data-parallel), `torchft` and `nodes`; `pretraining_job.py` has what they
-train. Each arm searches its learning rate on validation text with the first of three seeds. The loss on test text
-counts. torchft also searches its outer settings. The nodes keep their defaults, and run once more with
+The arms are `alone`, `adamw` and `muon` (both data-parallel), `torchft`, `nesterov` (nodes with torchft's outer optimizer)
+and `nodes` (with `orthogonal`); `pretraining_job.py` has what they train.
+Each arm searches its learning rate on validation text with the first of three seeds. The loss on test text
+counts. `torchft` and `nesterov` also search their outer settings. `nodes` keeps its defaults, and runs once more with
 2 Mbit/s at the rate that was best on loopback. Run them on an idle machine: the slower a step is, the fewer
 steps late a frame comes.
 
 Bytes are TCP payload. For the nodes, relays between them count all of it, with encryption and control messages. For torchft,
 the kernel counts what the sites receive from other processes, which leaves out what they send to the lighthouse.
-All arms take about 50 minutes of one core. With `--store`, arms that are run one by one add up in the summary.
+All arms take about 70 minutes of one core. With `--store`, arms that are run one by one add up in the summary.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ TORCHFT = Path(os.environ.get("TORCHFT_FOLDER", ROOT / ".venv-peers" / "torchft"
 SEEDS = (0, 1, 2)
 FIRST_RATE = 8e-3
 OUTER_SETTINGS = ((1.0, 0.6), (0.7, 0.9), (0.7, 0.8))
-"""The outer rates and momenta that torchft tries: the nodes' defaults for `nesterov`, the paper's, and a pair between."""
+"""The outer rates and momenta that `torchft` and `nesterov` try. The second pair is the DiLoCo paper's."""
 WEAK_LINK_MBIT = 2
 _MAX_RATES = 6
 _TIMEOUT_S = 3600
@@ -75,7 +76,7 @@ def main(arguments: list[str]) -> None:
         for name in names:
             first = Job(str(pieces), FIRST_RATE, SEEDS[0])
             arm = cache(ARMS[name])  # the search's best run is also that of the first seed
-            job, trials = search(arm, first, OUTER_SETTINGS if name == "torchft" else [()])
+            job, trials = search(arm, first, OUTER_SETTINGS if name in ("torchft", "nesterov") else [()])
             measured[name] = _measure(name, arm, job, text=text, trials=trials)
             if name == "nodes":
                 weak = partial(run_nodes, settings={"max_upload_mbit": WEAK_LINK_MBIT})
@@ -197,6 +198,13 @@ def run_nodes(job: Job, *, settings: Mapping[str, Any] | None = None) -> Outcome
         return asyncio.run(_run_through_relays(folder))
 
 
+def run_nesterov(job: Job) -> Outcome:
+    """Four nodes with DiLoCo's outer optimizer, which tells the system's effect from that of `orthogonal`."""
+    rate, momentum = job.outer
+    table = {"outer_optimizer": "nesterov", "outer_rate": rate, "outer_momentum": momentum}
+    return run_nodes(job, settings={"global_model": table})
+
+
 async def _run_through_relays(folder: Path) -> Outcome:
     links = []
     async with AsyncExitStack() as stack:
@@ -242,6 +250,7 @@ ARMS: dict[str, Arm] = {
     "adamw": partial(run_in_one_place, sites=SITES),
     "muon": partial(run_in_one_place, sites=SITES, uses_muon=True),
     "torchft": run_torchft,
+    "nesterov": run_nesterov,
     "nodes": run_nodes,
 }
 
