@@ -190,7 +190,9 @@ def _row_of_function(name: str, found: ast.FunctionDef | ast.ClassDef) -> str:
     docstring = ast.get_docstring(found)
     assert docstring, f"{name} has no docstring"
     called = (_defined("__init__", found) or found) if isinstance(found, ast.ClassDef) else found
-    if isinstance(called, ast.ClassDef):  # a dataclass
+    if isinstance(called, ast.ClassDef) and not (called.decorator_list or called.bases):
+        name += "()"  # its annotated attributes are no arguments
+    elif isinstance(called, ast.ClassDef):  # a dataclass or a named tuple
         fields = [field for field in called.body if isinstance(field, ast.AnnAssign)]
         shown = [ast.unparse(of.target) + (f"={ast.unparse(of.value)}" if of.value else "") for of in fields]
         name += f"({', '.join(shown)})"
