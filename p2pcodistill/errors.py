@@ -99,7 +99,7 @@ class BeginAgainError(GroupError):
 
     def __init__(self, why: str) -> None:
         super().__init__(
-            f"{why}, so training cannot go on from where it is: delete the training checkpoints that the script has "
+            f"{why}, so training cannot go on from where it is: move away the training checkpoints that the script has "
             "written, and start it again"
         )
 

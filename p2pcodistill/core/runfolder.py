@@ -12,6 +12,7 @@
   outbox/            encoded frames on their way from rank 0 to the node
   store/             signed frames of this site and its teachers (checkpoint/store.py)
   training/          training checkpoints, from which restarted workers resume
+    set-aside/       what training had left whenever it began again; only the user deletes this
   model.safetensors  the final model
   model/             the final model instead, if a pretrained one was fine-tuned: a folder for `from_pretrained`
   global-model.json  which contributions went into a global model; inside of model/ if there is that folder
@@ -29,12 +30,14 @@ import errno
 import fcntl
 import json
 import os
+import shutil
+import tempfile
 import time
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any
 
-from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.files.atomic import sync, write_durably
 from p2pcodistill.errors import DataError, DeviceError, FolderInUseError, MachineError, RunFolderError
 
 BASELINE_FOLDER = "baseline"
@@ -47,6 +50,7 @@ GLOBAL_MODEL_FILE = "global-model.json"
 RECOMMENDATION_FILE = "recommendation.json"
 PREDICTIONS_FILE = "predictions.safetensors"
 _TRAINING = "training"
+_SAVED_MODELS = ("model", "model.safetensors", GLOBAL_MODEL_FILE, "own-model*")
 _OF_A_LONGER_RUN = ("members", "stage", "task.data", "task.held_out", "training.num_steps")
 _FORMER_DEFAULTS = {"task.max_tokens": 256}
 """Of keys that are now left open by default. A run that has begun with such a value keeps it without the key."""
@@ -129,7 +133,36 @@ class RunPaths:
         self.outbox = path / "outbox"
         self.store = path / "store"
         self.training = path / _TRAINING
+        self.aside = self.training / "set-aside"
         self.model = path / "model.safetensors"
+
+    def set_aside(self, *also: Path) -> None:
+        """Move the training checkpoints, and `also` these paths, into a new folder of `aside`. The saved models stay in
+        use until new ones replace them, so they are linked there. Raises OSError."""
+        moved = [*sorted(self.training.glob("step-*")), self.training / OWN_PROGRESS_FOLDER, *also]
+        linked = [path for pattern in _SAVED_MODELS for path in self.path.glob(pattern)]
+        if not (found := [path for path in (*linked, *moved) if path.exists()]):
+            return
+        self.aside.mkdir(parents=True, exist_ok=True)
+        folder = Path(tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=self.aside))
+        (folder / _TRAINING).mkdir()
+        for path in found:
+            target = folder / path.relative_to(self.path)
+            if path in moved:
+                shutil.move(path, target)
+            elif path.is_dir():
+                shutil.copytree(path, target, copy_function=_link)
+            else:
+                _link(path, target)
+        for changed in (folder / _TRAINING, folder, self.aside, self.training):
+            sync(changed)
+
+
+def _link(source: Path | str, target: Path | str) -> None:
+    try:
+        os.link(source, target)
+    except OSError:  # not every file system has hard links
+        shutil.copy2(source, target)
 
 
 class RunFolder(RunPaths):

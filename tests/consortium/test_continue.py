@@ -101,6 +101,25 @@ def test_training_checkpoints_go_once_for_each_stage(tmp_path: Path) -> None:
     assert Attempts(paths).number == 1
 
 
+def test_beginning_again_deletes_nothing(tmp_path: Path) -> None:
+    paths = RunPaths(tmp_path)
+    names = [
+        "training/step-00000250/shared.pt",
+        "baseline/model/weights",
+        "model/weights",
+        "model.safetensors",
+    ]
+    for stage in (2, 3):
+        for file in map(tmp_path.joinpath, names):
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.unlink(missing_ok=True)
+            file.write_text(str(stage))
+        Attempts(paths).enter(stage)
+    assert paths.model.exists()
+    for name in names:
+        assert sorted(file.read_text() for file in paths.aside.glob(f"*/{name}")) == ["2", "3"]
+
+
 def test_a_new_stage_does_not_resume_the_baseline_of_the_last(tmp_path: Path) -> None:
     paths = RunPaths(tmp_path)
     lone, own = paths.training / "baseline/step-00000250", paths.training / "own-model"

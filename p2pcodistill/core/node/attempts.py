@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
-import shutil
+from pathlib import Path
 
-from p2pcodistill.core.files.atomic import sync, write_durably
-from p2pcodistill.core.runfolder import BASELINE_FOLDER, OWN_PROGRESS_FOLDER, RunPaths
+from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths
 from p2pcodistill.errors import RunFolderError
 
 _FILE = "attempt.json"
@@ -24,22 +24,17 @@ class Attempts:
             self._stage, self.number = 1, 0
         except (ValueError, KeyError, TypeError):
             raise RunFolderError(
-                f"{self._path} is damaged: delete the folder {folder.training}. What the site has published is kept"
+                f"{self._path} is damaged: move the folder {folder.training} away. What the site has published is kept"
             ) from None
 
     def enter(self, stage: int) -> None:
         """Begin again if `stage` is a later one than the folder has seen. Raises OSError."""
         if stage > self._stage:
-            for folder in (self._folder.path, self._folder.training):  # the model, and its checkpoints
-                shutil.rmtree(folder / BASELINE_FOLDER, ignore_errors=True)
             self._stage = stage
-            self.begin_again()
+            self.begin_again(self._folder.path / BASELINE_FOLDER, self._folder.training / BASELINE_FOLDER)
 
-    def begin_again(self) -> None:
-        """Delete the training checkpoints. Saved models stay until new ones replace them. Raises OSError."""
-        for checkpoint in self._folder.training.glob("step-*"):
-            shutil.rmtree(checkpoint)
-        shutil.rmtree(self._folder.training / OWN_PROGRESS_FOLDER, ignore_errors=True)
-        sync(self._folder.training)
+    def begin_again(self, *also: Path) -> None:
+        """Set aside what training has left, and `also` these paths. Raises OSError."""
+        self._folder.set_aside(*also)
         self.number += 1
         write_durably(self._path, json.dumps({"stage": self._stage, "number": self.number}).encode() + b"\n")
