@@ -11,6 +11,7 @@
   link               symbolic link to the private folder with the node's socket, while a node is running
   outbox/            encoded frames on their way from rank 0 to the node
   store/             signed frames of this site and its teachers (checkpoint/store.py)
+  checkpoints/       checkpoints of the global model
   training/          training checkpoints, from which restarted workers resume
     set-aside/       what training had left whenever it began again; only the user deletes this
   model.safetensors  the final model
@@ -131,6 +132,7 @@ class RunPaths:
         self.job_finished = path / "job-finished"
         self.link_pointer = path / "link"
         self.outbox = path / "outbox"
+        self.checkpoints = path / "checkpoints"
         self.store = path / "store"
         self.training = path / _TRAINING
         self.aside = self.training / "set-aside"

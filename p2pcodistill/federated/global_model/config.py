@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
-from p2pcodistill.core.config.strict import NonNegativeFloat, StrictModel
+from p2pcodistill.core.config.strict import NonNegativeFloat, SiteName, StrictModel
 from p2pcodistill.errors import ConfigError
 
 MAX_MEMBERS = 64
@@ -16,6 +16,19 @@ MAX_STAGE = 1000
 MAX_BUDGET_TOKENS = 10**17
 _OUTER_SETTINGS = {"none": (1.0, 0.0), "nesterov": (0.7, 0.5), "orthogonal": (1.5, 0.6)}
 """The default rate and momentum of each outer optimizer."""
+DIGEST_PATTERN = "^[0-9a-f]{32}$"
+
+CheckpointDigest = Annotated[str, Field(pattern=DIGEST_PATTERN)]
+RollbackNumber = Annotated[int, Field(ge=0, le=MAX_STAGE)]
+RateFactor = Annotated[float, Field(gt=0, le=1)]
+
+
+class Rollback(StrictModel):
+    """The keys of `[global_model]` that a rollback sets. With a lead, they travel in its list of members."""
+
+    rollback: RollbackNumber = 0
+    checkpoint: CheckpointDigest | None = None
+    rate_factor: RateFactor = 1.0
 
 
 class GlobalModelConfig(StrictModel):
@@ -27,6 +40,19 @@ class GlobalModelConfig(StrictModel):
     stage: Annotated[int, Field(ge=1, le=MAX_STAGE)] = 1
     """Raise this at all sites to go on from the last model, with new rows, more steps or new members. `p2pcodistill
     continue` does that."""
+    rollback: RollbackNumber = 0
+    """How often the run has been rolled back. `p2pcodistill continue --from` sets this key and the next two."""
+    checkpoint: CheckpointDigest | None = None
+    """The digest of the checkpoint to which it was last rolled back; none: the initial weights."""
+    rate_factor: RateFactor = 1.0
+    """This multiplies the learning rates of the site's optimizers."""
+    max_checkpoints_gb: NonNegativeFloat | None = None
+    """The disk space under which checkpoints of the global model are thinned out. none: a fifth of what would be free
+    without them. 0: write none."""
+    initial_weights_from: SiteName | None = None
+    """The member whose initial weights all others fetch; the same at all sites. none: each site builds the same ones."""
+    shares_initial_weights: bool = False
+    """That member allows it with this key, in its own file."""
     outer_optimizer: Literal["none", "nesterov", "orthogonal"] = "none"
     """The step that each site takes on its progress before it contributes that; the same at all sites. `orthogonal` is for
     training from scratch, `nesterov` is DiLoCo, and `none` is for fine-tuning. With an outer optimizer, shares go by the
@@ -70,6 +96,10 @@ class GlobalModelConfig(StrictModel):
 
     @model_validator(mode="after")
     def _check(self) -> Self:
+        if self.checkpoint and not self.rollback:
+            raise ConfigError(
+                "checkpoint needs the number of its rollback: let `p2pcodistill continue --from` set both"
+            )
         if self.has_outer_optimizer:
             if "own_model_share" not in self.model_fields_set:
                 self.__dict__["own_model_share"] = 0.0

@@ -7,7 +7,7 @@ from p2pcodistill.core.group.job.messages import JOB_LINK_VERSION, JobMessage
 from p2pcodistill.core.group.link_messages import NodeMessage, RankMessage, ServiceAnswer, ServiceRequest
 from p2pcodistill.federated.sums.asking import SumAnswered, SumAsked
 
-OF_VERSION_4 = [
+OF_VERSION_5 = [
     "Attach version token host pid num_ranks",
     "TurnedAway why",
     "Attached spec",
@@ -48,4 +48,4 @@ def test_other_messages_need_another_version():
         " ".join([kind.__name__, *(field.name for field in dataclasses.fields(kind))])
         for kind in (carried.get(kind, kind) for kind in kinds)
     ]
-    assert (JOB_LINK_VERSION, messages) == (4, OF_VERSION_4)
+    assert (JOB_LINK_VERSION, messages) == (5, OF_VERSION_5)
