@@ -44,7 +44,7 @@ from benchmarks.forked_ranks import NUM_RANKS, WIDTH, count_memory_from_now, mak
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.fragments import cut, fragment_sizes, owners_of
-from p2pcodistill.core.checkpoint.shards import own_part
+from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 
 INTERVAL_STEPS = 8
@@ -133,7 +133,7 @@ def _launch(
     resumes = start is not _Start.FRESH
     model = make_layers(num_layers, is_sharded=is_sharded)
     num_ranks = dist.get_world_size() if dist.is_initialized() else 1
-    weights = [own_part(each).detach().view(-1) for each in model.parameters()]
+    weights = [to_local(each).detach().view(-1) for each in model.parameters()]
     generator = torch.Generator().manual_seed(0)
     noise = torch.randn(2 * WIDTH**2, generator=generator)
     weights_path, chain = folder / f"weights-{rank if is_sharded else 0}", []

@@ -30,7 +30,7 @@ from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.core.checkpoint.shards import own_part
+from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.group.exchange import RankExchange
 from p2pcodistill.core.group.link_messages import FrameOffered, FrameReady, FrameTaken
 from p2pcodistill.core.group.receiving import FrameReceiver
@@ -112,7 +112,7 @@ def _launch(folder: Path, num_layers: int, is_sharded: bool, rank: int) -> None:
     count_memory_from_now(folder)
     for _ in range(NUM_EXCHANGES):
         for weight in model.parameters():
-            own, start = own_part(weight).detach().view(-1), int(torch.randint(WIDTH**2, ()))
+            own, start = to_local(weight).detach().view(-1), int(torch.randint(WIDTH**2, ()))
             own.add_(noise[start : start + len(own)], alpha=_MOVE_RMS)
         codistiller.step()
         take_echo(codistiller, exchange)

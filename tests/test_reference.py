@@ -55,7 +55,7 @@ def test_each_function_lists_its_arguments_and_its_result() -> None:
         "CoreCodistiller.loss",
         "Codistiller.sum",
         "Comparison.load",
-        "Ranks.add_up",
+        "Ranks.all_reduce",
         "OwnModel",
     }
     assert {name: what for name, what in found.items() if what} == {}

@@ -31,11 +31,11 @@ from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.core.checkpoint.shards import own_part, whole
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
-from p2pcodistill.core.codistill import preemption
 from p2pcodistill.core.codistill.exchange import Inbox
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
+from p2pcodistill.core.distributed import preemption
+from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.teachers.head_logits import computed
 from p2pcodistill.core.teachers.part import ModelPart
@@ -211,7 +211,7 @@ class _Site:
     def weights(self) -> Tensor:
         """All weights, on the CPU."""
         tensors = ModelPart.of(self.model).parameters().values()
-        return torch.cat([whole(tensor.detach()).flatten().cpu() for tensor in tensors])
+        return torch.cat([full_tensor(tensor.detach()).flatten().cpu() for tensor in tensors])
 
 
 def at_any_rank(number: float, job: Job) -> float:
@@ -290,7 +290,7 @@ def teachers_on_ranks(job: Job) -> Iterator[Finding]:
         if way == "FSDP2":
             teacher = site.codistiller.teacher_models["tokyo"]
             shares = {
-                "on its device": sum(own_part(weight).numel() for weight in teacher.parameters())
+                "on its device": sum(to_local(weight).numel() for weight in teacher.parameters())
                 / num_weights,
                 "on the host": exchange.num_host_bytes / (2 * num_weights) if dist.get_rank() else 0.0,
             }

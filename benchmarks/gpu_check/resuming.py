@@ -28,7 +28,7 @@ from benchmarks.gpu_check.student import Finding
 from p2pcodistill.assembly.config import CodistillationConfig, ExchangeSpec, FramesConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.offer import ChainFile
-from p2pcodistill.core.checkpoint.shards import own_part
+from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.group.capacity import largest_frame_bytes
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -84,7 +84,7 @@ def _optimizer_with_gradients(model: nn.Module) -> torch.optim.Optimizer:
 def _step_at_random(optimizer: torch.optim.Optimizer) -> None:
     """Noise compresses worse than any training. All ranks have the same seed, so replicas stay alike."""
     for weight in optimizer.param_groups[0]["params"]:
-        own_part(weight.grad).uniform_(-1, 1)
+        to_local(weight.grad).uniform_(-1, 1)
     optimizer.step()
 
 

@@ -45,7 +45,7 @@ class Codistiller(CoreCodistiller):
         super().__init__(model, config, **options)
         self._global = self._collaboration if isinstance(self._collaboration, GlobalCollaboration) else None
         self._has_global_weights = False
-        self.sums = Sums(sums, self._agreement, self.hears_stop if self.is_connected else None, self._sleep)
+        self.sums = Sums(sums, self._ranks, self.hears_stop if self.is_connected else None, self._sleep)
         """Masked sums across members, in the form that does not block; see `sum`."""
         self.own_model_share = own_model_share
         """That key of `[global_model]`; 0 without the table."""

@@ -30,7 +30,7 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Manifest, Part, Version, digest_chunks
 from p2pcodistill.core.checkpoint.snapshot import METADATA, dtype_name
 from p2pcodistill.core.checkpoint.store.frame_files import read_manifest
-from p2pcodistill.core.checkpoint.teacher_series import SeriesReader
+from p2pcodistill.core.series.teachers import SeriesReader
 from p2pcodistill.errors import RefusedError, UserError
 
 _SPARE_BYTES = 1 << 30

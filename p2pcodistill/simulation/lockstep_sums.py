@@ -5,24 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
-from torch import Tensor
-
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.federated.sums import masks
 from p2pcodistill.federated.sums.asking import Joiner, SumAnswered, SumAsked, SumLink
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.summing import Steps, Sums, SumSetup
 
 _T = TypeVar("_T")
-
-
-class _OneRank:
-    place = (0, 1)
-
-    def repeat(self, numbers: Tensor) -> None:
-        """There is no other rank."""
-
-    def add_up(self, numbers: Tensor) -> None:
-        """There is no other rank."""
 
 
 def sum_in_lockstep(sites: Mapping[str, tuple[SumsConfig, Callable[[Sums], Steps[_T]]]]) -> dict[str, _T]:
@@ -40,7 +29,7 @@ def sum_in_lockstep(sites: Mapping[str, tuple[SumsConfig, Callable[[Sums], Steps
 
     links = {site: link_of(site) for site in sites}
     running = {
-        site: work(Sums(SumSetup(config, links[site]), _OneRank(), lambda: False, None))
+        site: work(Sums(SumSetup(config, links[site]), Ranks(), lambda: False, None))
         for site, (config, work) in sites.items()
     }
     results: dict[str, _T] = {}

@@ -45,9 +45,9 @@ class TokenCount:
         """On every rank: the tokens of all ranks since the last call. Without a budget, an estimate does."""
         ranks, num_tokens, self._num_tokens = codistiller.context.ranks, int(self._num_tokens), 0
         if not codistiller.has_budget:
-            return num_tokens * ranks.place[1] // self._num_sharing_ranks
+            return num_tokens * ranks.world_size // self._num_sharing_ranks
         total = torch.tensor([num_tokens], device="cpu")
-        ranks.add_up(total)
+        ranks.all_reduce(total)
         return int(total) // self._num_sharing_ranks
 
 

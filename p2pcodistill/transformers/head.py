@@ -48,7 +48,7 @@ class TrainerHead:
         if codistiller.exchanging is not None:
             codistiller.exchanging.take_start(head.fitted_to)
         codistiller.report(TaskDescribed([head.in_words]))
-        if codistiller.sums.ranks.place[0] == 0:
+        if codistiller.sums.ranks.rank == 0:
             _logger.log(logging.INFO if head.members else logging.WARNING, "%s", head.in_words)
 
     def _rows_of(self, dataset: Any) -> Rows:

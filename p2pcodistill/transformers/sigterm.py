@@ -1,4 +1,4 @@
-"""What keeps a `Trainer` from stopping in order at SIGTERM (see `codistill.preemption`), and is changed under a node."""
+"""What keeps a `Trainer` from stopping in order at SIGTERM (see `distributed.preemption`), and is changed under a node."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import signal
 from collections.abc import Callable
 from typing import Any
 
-from p2pcodistill.core.codistill.preemption import outlast_sigterm
+from p2pcodistill.core.distributed.preemption import outlast_sigterm
 
 
 def replace_jit_checkpoint(trainer: Any) -> None:

@@ -25,7 +25,7 @@ from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.joining import check_options, find_site, join
 from p2pcodistill.assembly.updates import Updates, describe_site
 from p2pcodistill.core.checkpoint.snapshot import unwrap
-from p2pcodistill.core.codistill import preemption
+from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.core.teachers.part import Published
 from p2pcodistill.errors import ConfigError, GroupError

@@ -15,7 +15,7 @@ import torch.nn.functional as F
 
 import p2pcodistill
 from p2pcodistill.core.checkpoint import fragments
-from p2pcodistill.core.checkpoint.shards import whole
+from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.group.link_messages import FrameTaken
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.federated.global_model import vectors
@@ -74,7 +74,7 @@ while codistiller.skip_published_steps() < num_steps:
         (folder / "saving.pt").rename(folder / "saved.pt")
 codistiller.finish()
 with torch.no_grad():
-    state = {name: whole(tensor) for name, tensor in inner.state_dict().items()}
+    state = {name: full_tensor(tensor) for name, tensor in inner.state_dict().items()}
     state["predictions"] = model(centres).argmax(1)
 torch.save(state, folder / f"rank-{rank}.pt")
 codistiller.close()

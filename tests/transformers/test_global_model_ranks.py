@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from transformers import Trainer, TrainerCallback
 
-from p2pcodistill.core.checkpoint.shards import is_sharded, whole
+from p2pcodistill.core.distributed.shards import full_tensor, is_sharded
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.transformers import trainer as integration
 from tests.transformers.test_global_model import (
@@ -93,7 +93,7 @@ def train_two_sites(
     late, again = train("tokyo", resumes=True), train("berlin", resumes=True)
     assert late.state.log_history[4]["distillation_loss"] > 0
     weights, of_late = (
-        {name: whole(tensor) for name, tensor in trainer.model.state_dict().items()}
+        {name: full_tensor(tensor) for name, tensor in trainer.model.state_dict().items()}
         for trainer in (again, late)
     )
     assert are_equal(weights, of_late)

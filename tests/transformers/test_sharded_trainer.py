@@ -20,7 +20,7 @@ from ranks import ranks_environment
 from torch import Tensor, nn
 from transformers import AutoTokenizer, Trainer, TrainingArguments
 
-from p2pcodistill.core.checkpoint.shards import is_sharded, whole
+from p2pcodistill.core.distributed.shards import full_tensor, is_sharded
 from p2pcodistill.transformers import trainer as integration
 from tests.transformers.test_trainer import DEFAULTS, KL, LENGTH, Site, llama, second_half, texts, varied
 
@@ -85,7 +85,7 @@ def weights_after(trainer: Trainer, teacher: nn.Module, *, shards: bool, **optio
     assert trainer.codistiller.last_distillation_loss > 0 and trainer.codistiller.num_steps == 3
     weights = trainer.model.state_dict()
     assert any(map(is_sharded, weights.values())) == shards
-    return {name: whole(tensor) for name, tensor in weights.items()}
+    return {name: full_tensor(tensor) for name, tensor in weights.items()}
 
 
 def rank_main(folder: Path) -> None:

@@ -21,8 +21,8 @@ from torch import Tensor, nn
 from transformers import LlamaForCausalLM, Trainer, TrainingArguments
 from transformers.distributed import DistributedConfig
 
-from p2pcodistill.core.checkpoint.shards import is_sharded, whole
 from p2pcodistill.core.checkpoint.snapshot import own_state
+from p2pcodistill.core.distributed.shards import full_tensor, is_sharded
 from p2pcodistill.transformers import trainer as integration
 from tests.transformers.test_global_model import Members
 from tests.transformers.test_sharded_trainer import OPTIONS, rows_with_a_gap, turn_on_fsdp2
@@ -66,7 +66,7 @@ def taught(trainer: Trainer, **options: Any) -> dict[str, Tensor]:
     integration.codistil(trainer, **options)
     trainer.train()
     assert trainer.codistiller.last_distillation_loss > 0
-    return {name: whole(tensor) for name, tensor in own_state(trainer.model).items()}
+    return {name: full_tensor(tensor) for name, tensor in own_state(trainer.model).items()}
 
 
 def rank_main(rank: int, folder: Path) -> None:

@@ -13,8 +13,8 @@ from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, encode_refe
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import ChainFile
-from p2pcodistill.core.checkpoint.shards import Cut
 from p2pcodistill.core.checkpoint.snapshot import Schema
+from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.errors import MalformedError
 
 MAX_DELTAS = MAX_CHAIN_FRAMES // 2

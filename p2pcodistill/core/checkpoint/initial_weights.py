@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.rate import MIN_SAMPLES, sample_places
-from p2pcodistill.core.checkpoint.shards import values_at
 from p2pcodistill.core.checkpoint.snapshot import MAX_TOLD_SAMPLES, START, Snapshot
+from p2pcodistill.core.distributed.shards import values_at
 
 MAX_HIDDEN_SHARE = 0.25
 """The error (rms) that students' copies may have, relative to the change since the start. The target for frames, which is

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
-from p2pcodistill.core.checkpoint.shards import is_sharded, own_part, whole
+from p2pcodistill.core.distributed.shards import full_tensor, is_sharded, to_local
 from p2pcodistill.errors import ConfigError, OtherColumnsError, SchemaMismatchError
 
 START = "p2pcodistill.start"
@@ -256,7 +256,7 @@ def copy_state(state: Snapshot, *, on_device: bool = False) -> Snapshot:
     tensors: dict[str, Tensor] = {}
     gpus: set[torch.device] = set()
     for name, own in state.tensors.items():
-        tensor = whole(own)  # one at a time: all of them may not fit on one device
+        tensor = full_tensor(own)  # one at a time: all of them may not fit on one device
         tensors[name] = tensor.to(
             tensor.device if on_device else "cpu",
             copy=True,
@@ -324,11 +324,11 @@ def _require_plain(name: str, value: Any) -> None:
         why = "is not in memory, but offloaded: load the model without device_map or offloading"
     elif value.layout != torch.strided:
         why = "is sparse, and only dense tensors can be published: register it with persistent=False"
-    elif hasattr(own_part(value), "fsdp_pre_all_gather") and "Float8" in type(own_part(value)).__name__:
+    elif hasattr(to_local(value), "fsdp_pre_all_gather") and "Float8" in type(to_local(value)).__name__:
         why = "is gathered in FP8, and only plain tensors can be published: set enable_fsdp_float8_all_gather=False"
-    elif type(own_part(value).data) is not Tensor:
+    elif type(to_local(value).data) is not Tensor:
         why = (
-            f"is packed as {type(own_part(value).data).__name__}, and only plain tensors can be published: freeze it, "
+            f"is packed as {type(to_local(value).data).__name__}, and only plain tensors can be published: freeze it, "
             'and call p2pcodistill.join with published="trained"'
         )
     elif any(size > 1 and stride == 0 for size, stride in zip(value.shape, value.stride(), strict=True)):
@@ -388,7 +388,7 @@ _Identity: TypeAlias = tuple[int, int, torch.dtype, torch.Size, tuple[int, ...]]
 def _identity(tensor: Tensor) -> _Identity:
     """Equal for tensors that view the same memory in the same way; `state_dict` makes new tensor objects."""
     if is_sharded(tensor):  # an empty part has no address
-        part = own_part(tensor)
+        part = to_local(tensor)
         return (
             part.untyped_storage()._cdata,
             int(part.storage_offset()),

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.core.checkpoint.offer import Offer
-from p2pcodistill.core.codistill.consensus import Vote
 from p2pcodistill.core.codistill.exchange import Exchange
+from p2pcodistill.core.distributed.consensus import Vote
 
 
 @dataclass(slots=True)

@@ -17,7 +17,6 @@ import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
-from datetime import timedelta
 from types import MappingProxyType
 from typing import Any, Self, cast
 
@@ -27,9 +26,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.codistill import preemption
 from p2pcodistill.core.codistill.calling import needs_targets
-from p2pcodistill.core.codistill.consensus import Agreement
 from p2pcodistill.core.codistill.exchange import Exchange
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.schedule import Schedule, follower_of
@@ -38,6 +35,8 @@ from p2pcodistill.core.codistill.setup_checks import SetupChecks
 from p2pcodistill.core.codistill.training_log import Number, TrainingLog, to_float
 from p2pcodistill.core.codistill.with_teachers import WithTeachers
 from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.distributed import preemption
+from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.strategies.base import Batch, Context, Evaluate, Strategy, Teaching, unmeasured
 from p2pcodistill.core.strategies.checks.opacus import refuse_opacus
 from p2pcodistill.core.strategies.collaboration import CollaboratingStrategy, Collaboration
@@ -45,7 +44,6 @@ from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
 from p2pcodistill.core.teachers.bank import Forward, TeacherBank, forward_stateless
 from p2pcodistill.core.teachers.criterion import Criterion
 from p2pcodistill.core.teachers.gate import Gate
-from p2pcodistill.core.teachers.gate_stats import NUM_COLUMNS
 from p2pcodistill.core.teachers.head_logits import HeadLogits, gather_logits
 from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
 from p2pcodistill.core.teachers.part import ModelPart, Published
@@ -54,8 +52,6 @@ from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.errors import ConfigError, GroupError
 
-COLLECTIVE_TIMEOUT = timedelta(hours=3)
-"""How long the other ranks wait while rank 0 evaluates. If a rank dies, torchrun notices immediately."""
 POLL_S = 0.01
 """How often a site that waits for other members looks for their contributions."""
 
@@ -122,9 +118,8 @@ class CoreCodistiller:
         optimizer: GivenOptimizers | None = None,
     ) -> None:
         self._progress, self._optimizers = progress or Progress(), Optimizers.of(optimizer)
-        has_ranks = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
-        if process_group is None and has_ranks and (exchange is not None or self._progress.budget_tokens):
-            process_group = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT)
+        if process_group is None and (exchange is not None or self._progress.budget_tokens):
+            process_group = new_gloo_group()
         added, strategies = strategies, select_strategies(config, shared, strategies, collaboration)
         self._strategies = strategies
         self._has_own_strategies = bool(added)
@@ -143,23 +138,19 @@ class CoreCodistiller:
         if exchange is not None:
             _check_teacher_models(teacher_models, names, has_predictions=stand_in is not None)
         tries_means = bool(names) and mixes_weights
-        self._agreement = Agreement(
-            names, process_group, num_columns=NUM_COLUMNS, num_rows=len(names) + tries_means
-        )
+        self._ranks = Ranks(process_group)
         part = ModelPart.of(model, published) if stand_in is None else stand_in.part
         if stand_in is None and make_teacher is not None:
             part = replace(part, make_copy=make_teacher)
         # Ranks may join before DDP has given them all the same weights.
-        part = part.with_digest_of(self._agreement.repeat)
+        part = part.with_digest_of(self._ranks.broadcast)
         self._model = part.module if stand_in is None else stand_in.student
         if exchange is not None and has_shards(self._model):
             _check_for_shards(config, has_predictions=stand_in is not None)
         self._setup_checks = None
         if exchange is not None and stand_in is None:
             takes_weights = mixes_weights or collaboration is not None
-            self._setup_checks = SetupChecks(
-                part, self._agreement, self._optimizers, takes_weights=takes_weights
-            )
+            self._setup_checks = SetupChecks(part, self._ranks, self._optimizers, takes_weights=takes_weights)
         self._config = config
         self._run, self._clock = run, clock
         self._exchange = exchange
@@ -186,7 +177,7 @@ class CoreCodistiller:
         if exchange is not None and collaboration is None:
             with_teachers = WithTeachers(
                 exchange,
-                *(config, strategies, self._agreement, self._bank, self._gate, self._ages, self._limits),
+                *(config, strategies, self._ranks, self._bank, self._gate, self._ages, self._limits),
                 has_students=num_students > 0,
                 snapshots_on_device=snapshots_on_device,
                 tells_start=stand_in is None and (published == "trained" or mixes_weights),
@@ -208,7 +199,7 @@ class CoreCodistiller:
             teachers=self._bank,
             gate=self._gate,
             limits=self._limits,
-            ranks=self._agreement,
+            ranks=self._ranks,
             link=with_teachers,
             clock=clock,
             report=self.report,
@@ -437,7 +428,7 @@ class CoreCodistiller:
         if self._setup_checks is not None:
             self._setup_checks.after_update()
         start_s = time.perf_counter()
-        num_tokens = self._progress.end_update(num_tokens, self._agreement)
+        num_tokens = self._progress.end_update(num_tokens, self._ranks)
         self._collaboration.count_tokens(num_tokens)
         for strategy in self._strategies:
             strategy.after_update(self._num_steps)
@@ -673,7 +664,7 @@ class CoreCodistiller:
             )
         if val_loss is not None and self._gate.criterion is None:
             self.note_held_out_loss(val_loss)
-        if self._exchange is not None and self._agreement.place[0] == 0:
+        if self._exchange is not None and self._ranks.rank == 0:
             self._log.add(
                 self._num_steps,
                 loss=loss,
@@ -721,7 +712,7 @@ class CoreCodistiller:
             ValueError: A later step has already been published: students accept nothing older than what they have.
         """
         published_step = self._collaboration.earliest_resumed_step
-        _check_resumed_steps(*self._agreement.range_of(state["num_steps"]), published_step=published_step)
+        _check_resumed_steps(*self._ranks.min_max(state["num_steps"]), published_step=published_step)
         self.exchange_s, self._progress.num_tokens = state["exchange_s"], state.get("num_tokens", 0)
         self._count_from(state["num_steps"])
         # In another run, the versions of other sites start again.

@@ -18,8 +18,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.shards import own_part
 from p2pcodistill.core.codistill.master_weights import contains
+from p2pcodistill.core.distributed.shards import to_local
 
 _NUM_RUNS, _RUN = 16, 32
 """A sample has so many runs of so many neighbouring numbers."""
@@ -48,7 +48,7 @@ class ErasedWrites:
         sizes = {
             name: own.numel()
             for name, weight in sorted(parameters.items())
-            if weight.requires_grad and _is_readable(own := own_part(weight).detach())
+            if weight.requires_grad and _is_readable(own := to_local(weight).detach())
         }
         least = max(_MIN_NUMBERS, min(_NUM_RUNS * _RUN, max(sizes.values(), default=0)))
         names = [name for name, size in sizes.items() if size >= least]
@@ -220,7 +220,7 @@ class _Watch:
         return _most_moved(move) if is_back and abs(kept_share) < _MAX_KEPT_SHARE else None
 
     def runs(self) -> Tensor:
-        flat = own_part(self.weight).detach().reshape(-1)
+        flat = to_local(self.weight).detach().reshape(-1)
         num_runs = max(1, min(_NUM_RUNS, len(flat) // _RUN))
         return flat.as_strided((num_runs, min(_RUN, len(flat))), (len(flat) // num_runs, 1))
 
@@ -255,6 +255,6 @@ def _address_of(tensor: Tensor) -> int | None:
     """Of the memory in which this rank has its numbers. Tensors of compilers and of lazy modules have none, and outputs of
     a CUDA graph lose theirs."""
     with contextlib.suppress(RuntimeError, ValueError):
-        if _is_readable(own := own_part(tensor).detach()):
+        if _is_readable(own := to_local(tensor).detach()):
             return own.untyped_storage().data_ptr()
     return None

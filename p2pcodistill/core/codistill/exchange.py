@@ -12,9 +12,9 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import Follower
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import Offer
-from p2pcodistill.core.checkpoint.series import Series
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.checkpoint.teacher_series import TeacherFragments
+from p2pcodistill.core.series.base import Series
+from p2pcodistill.core.series.teachers import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
 
 NO_VERSION = Version(2**63 - 1, 2**63 - 1)

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from p2pcodistill.core.checkpoint.shards import own_part
+from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.strategies.optimizers import Optimizers
 
 _NUM_SOUGHT = 16
@@ -84,7 +84,7 @@ class MasterWeights:
         """Whether the `foreign` tensors of the optimizers take the place of the weights that these have `left_out`."""
         if self._named is None:  # they may train another model, such as a discriminator
             weight = max(left_out, key=torch.numel)
-            sought = own_part(weight).detach().reshape(-1)[:_NUM_SOUGHT]
+            sought = to_local(weight).detach().reshape(-1)[:_NUM_SOUGHT]
             return bool((sought != sought[:1]).any()) and any(
                 contains(each, sought) for each in foreign if not _is_of_second_model(each, weight)
             )
@@ -100,7 +100,7 @@ def _is_of_second_model(tensor: Tensor, weight: Tensor) -> bool:
 
 def contains(tensor: Tensor, sought: Tensor) -> bool:
     """Whether `tensor`, rounded like `sought`, has these numbers in a row. It may join many weights."""
-    own = own_part(tensor).detach()
+    own = to_local(tensor).detach()
     if type(own) is not Tensor or not own.is_floating_point() or own.is_meta:
         return False
     flat, sought = own.reshape(-1), sought.to(own.device)
@@ -118,7 +118,7 @@ def _is_wider_copy(value: object, weight: Tensor) -> bool:
     """Whether this entry of an optimizer's state is the weight, with more bits than that has."""
     if not (isinstance(value, Tensor) and value.shape == weight.shape and value.itemsize > weight.itemsize):
         return False
-    wide, own = own_part(value), own_part(weight).detach()
+    wide, own = to_local(value), to_local(weight).detach()
     if type(wide) is not Tensor or wide.device != own.device:
         return False
     rounded = wide.to(own.dtype)

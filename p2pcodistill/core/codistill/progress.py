@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.strategies.base import Ranks
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS, steps_of, tokens_of
 from p2pcodistill.errors import ConfigError
 
@@ -57,7 +57,7 @@ class Progress:
         ):  # ranks that counted differently would not end at the same step
             own_tokens = num_predicted if told_tokens is None else num_tokens if rank == 0 else 0
             total = torch.tensor([own_tokens], device="cpu")
-            ranks.add_up(total)
+            ranks.all_reduce(total)
             num_tokens = int(total)
         self.num_tokens += num_tokens
         self.counts_sequences |= told_tokens is not None

@@ -12,19 +12,19 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import Start
-from p2pcodistill.core.checkpoint.rpc import RankRpc
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state
-from p2pcodistill.core.checkpoint.teacher_series import (
+from p2pcodistill.core.codistill.ema import MovingAverage
+from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
+from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.rpc import RankRpc
+from p2pcodistill.core.distributed.transfers import Transfers
+from p2pcodistill.core.series.teachers import (
     OwnFragments,
     TeacherEncoder,
     TeacherLayout,
     TeacherSeries,
 )
-from p2pcodistill.core.codistill.ema import MovingAverage
-from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
-from p2pcodistill.core.codistill.transfers import Transfers
-from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.strategies.base import Ranks
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.schedule import averaging_is_due
@@ -190,7 +190,7 @@ class FragmentPublisher(Publisher):
 
     def _publish_together(self, num_steps: int, *, is_last: bool, is_declined: bool) -> None:
         told = torch.tensor([not is_declined and self._is_due(num_steps), self._skipped_step], device="cpu")
-        self._ranks.repeat(told)
+        self._ranks.broadcast(told)
         is_due, skipped_step = told.tolist()
         self._own.drop(skipped_step)
         if not is_due:
@@ -198,14 +198,14 @@ class FragmentPublisher(Publisher):
         with self._source() as part:
             state = part.read(num_steps)
             self._own.keep(self._copy_own(state))
-        self._ranks.range_of(0)  # all owners have their part before rank 0 asks for a frame
+        self._ranks.barrier()  # all owners have their part before rank 0 asks for a frame
         self._hand_over(state, is_last=is_last)
 
     def _copy_own(self, state: Snapshot) -> Snapshot:
         copies = []
         for name, owner in self._layout.owners.items():
             tensor = state.tensors[name]
-            gathered = self._transfers.gather(name, tensor, owner) if self._rpc.num_ranks > 1 else tensor
+            gathered = self._transfers.gather(name, tensor, owner) if self._rpc.world_size > 1 else tensor
             if owner == self._rpc.rank and gathered is not None:
                 copies.append(copy_state(replace(state, tensors={name: gathered}), on_device=self.on_device))
         tensors = {name: tensor for each in copies for name, tensor in each.tensors.items()}
@@ -218,7 +218,7 @@ class FragmentPublisher(Publisher):
             return
         with self._source() as part:
             state = part.read(num_steps)
-            if self._rpc.num_ranks > 1:
+            if self._rpc.world_size > 1:
                 try:
                     self._rpc.each(self._own.drop, self._skipped_step)
                     self._encoder.ship(num_steps, state.tensors)
@@ -227,7 +227,7 @@ class FragmentPublisher(Publisher):
                         "the other ranks have ended, so rank 0 publishes its checkpoint alone, as keyframes"
                     )
                     self._spread(TeacherLayout(self._schema), RankRpc())
-            if self._rpc.num_ranks == 1:
+            if self._rpc.world_size == 1:
                 self._own.keep(self._copy_own(state))
         self._hand_over(state, is_last=is_last)
 

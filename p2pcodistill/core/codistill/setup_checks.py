@@ -17,10 +17,10 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.checkpoint.codec.rate import sample_places
-from p2pcodistill.core.checkpoint.shards import is_sharded
 from p2pcodistill.core.codistill.erased_writes import ErasedWrites, Suspicion
 from p2pcodistill.core.codistill.master_weights import MasterWeights
-from p2pcodistill.core.strategies.base import Ranks
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.shards import is_sharded
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError
@@ -49,11 +49,11 @@ class SetupChecks:
         self, part: ModelPart, ranks: Ranks, optimizers: Optimizers | None, *, takes_weights: bool
     ) -> None:
         self._part, self._ranks = part, ranks
-        self._masters = MasterWeights(optimizers, ranks.place[1]) if takes_weights else None
+        self._masters = MasterWeights(optimizers, ranks.world_size) if takes_weights else None
         self._writes: ErasedWrites | None = None
         self._suspicion = Suspicion.UNDECIDED
         self._num_updates = 0
-        self._compares_ranks = ranks.place[1] > 1
+        self._compares_ranks = ranks.world_size > 1
         self._before: Tensor | None = None
         self._gradients: _FirstGradients | None = None
         self._replaced: set[str] | None = None
@@ -118,7 +118,7 @@ class SetupChecks:
 
     def _require_same_tensors(self) -> None:
         shapes = [(name, tuple(weight.shape)) for name, weight in self._part.parameters().items()]
-        lowest, highest = self._ranks.range_of(
+        lowest, highest = self._ranks.min_max(
             int.from_bytes(hashlib.sha256(repr(shapes).encode()).digest()[:7])
         )
         if lowest != highest:
@@ -127,7 +127,7 @@ class SetupChecks:
     def _refuse_marked_shards(self) -> None:
         """Ranks may join before DDP has given them the same weights. So different values alone prove nothing yet."""
         marked = {name for name, weight in self._plain_weights().items() if _is_marked_as_shard(weight)}
-        if self._ranks.range_of(bool(marked))[1]:
+        if self._ranks.min_max(bool(marked))[1]:
             self._refuse_as_shards(marked.intersection(self._differing(self._joined_with)))
 
     def _refuse_unmarked_shards(self, gradients: dict[str, Tensor]) -> None:
@@ -138,7 +138,7 @@ class SetupChecks:
             return
         # Shards that the site has made equal can get equal gradients for ever. Replicas would get other batches.
         nothing = torch.zeros(_NUM_SAMPLES, dtype=torch.float64, device="cpu")
-        own, rank = torch.stack([gradients.get(name, nothing) for name in weights]), self._ranks.place[0]
+        own, rank = torch.stack([gradients.get(name, nothing) for name in weights]), self._ranks.rank
         # Under a `GradScaler`, the first gradients often overflow, at all ranks alike.
         if not self._differing(own.nan_to_num(nan=rank, posinf=rank, neginf=rank)):
             alike = {name for name in self._replaced if gradients.get(name, nothing).any()}
@@ -154,7 +154,7 @@ class SetupChecks:
     def _differing(self, sample: Tensor, tolerance: float = 0.0) -> list[str]:
         """The weights in whose row of a `sample` some rank differs from rank 0, by more than this share of its size."""
         of_rank_zero = sample.clone()
-        self._ranks.repeat(of_rank_zero)
+        self._ranks.broadcast(of_rank_zero)
         return self._at_any_rank(
             ((sample - of_rank_zero).norm(dim=1) > tolerance * of_rank_zero.norm(dim=1)).tolist()
         )
@@ -162,7 +162,7 @@ class SetupChecks:
     def _at_any_rank(self, flags: list[bool]) -> list[str]:
         """The plain weights whose flag is set at any rank."""
         counts = torch.tensor(flags, dtype=torch.int64, device="cpu")
-        self._ranks.add_up(counts)
+        self._ranks.all_reduce(counts)
         return [name for name, count in zip(self._plain_weights(), counts.tolist(), strict=True) if count]
 
     def _sample(self) -> Tensor:
@@ -179,7 +179,7 @@ class SetupChecks:
         if not len(own):
             return True
         of_rank_zero = torch.stack([own, own if self._before is None else self._before])
-        self._ranks.repeat(of_rank_zero)
+        self._ranks.broadcast(of_rank_zero)
         now, before = of_rank_zero
         moved = (now - before).norm(dim=1)
         rounding = _FIRST_DRIFT if self._before is None else _ROUNDING
@@ -201,7 +201,7 @@ class SetupChecks:
     def _refuse_masters(self) -> None:
         if self._masters is None:
             return
-        if self._ranks.range_of(self._masters.are_in_use(self._part.parameters().values()))[1]:
+        if self._ranks.min_max(self._masters.are_in_use(self._part.parameters().values()))[1]:
             raise ConfigError(
                 "the optimizer updates master copies of the weights, and each step would erase what the other sites have "
                 "added to the model: keep the weights in float32 (with autocast, or a MixedPrecisionPolicy of FSDP2), and "
@@ -219,7 +219,7 @@ class SetupChecks:
             )
         if self._suspicion is Suspicion.UNDECIDED and self._num_updates <= MAX_UNMOVED_UPDATES:
             own = self._writes.suspicion(masters.updates_directly)
-            self._suspicion = Suspicion(self._ranks.range_of(own)[1])
+            self._suspicion = Suspicion(self._ranks.min_max(own)[1])
 
 
 class _FirstGradients:

@@ -13,13 +13,13 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.rpc import RankRpc
-from p2pcodistill.core.checkpoint.teacher_series import TeacherFragments, TeacherLayout
-from p2pcodistill.core.codistill.consensus import Agreement
 from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
 from p2pcodistill.core.codistill.publishing import FragmentPublisher, Publisher
-from p2pcodistill.core.codistill.sync import Sync
+from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
 from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.rpc import RankRpc
+from p2pcodistill.core.series.teachers import TeacherFragments, TeacherLayout
 from p2pcodistill.core.strategies.base import Strategy
 from p2pcodistill.core.strategies.collaboration import Collaboration
 from p2pcodistill.core.teachers.bank import TeacherBank
@@ -42,7 +42,7 @@ class WithTeachers(Collaboration):
         exchange: Exchange,
         config: CodistillationConfig,
         strategies: Sequence[Strategy],
-        agreement: Agreement,
+        ranks: Ranks,
         bank: TeacherBank,
         gate: Gate,
         ages: AgeClock,
@@ -54,23 +54,23 @@ class WithTeachers(Collaboration):
     ) -> None:
         self._exchange, self._config = exchange, config
         self._bank, self._strategies = bank, strategies
-        is_rank_zero = agreement.place[0] == 0
+        is_rank_zero = ranks.rank == 0
         self.start = Start(bank.student.read())
         """The weights that the student began with."""
-        self.start.take_over(agreement.repeat)
+        self.start.take_over(ranks.broadcast)
         self._compares_on_host = any(
             strategy.stand_in is not None or (strategy.tries_weights and bank.teachers)
             for strategy in strategies
         )
         self._publisher: Publisher | None = None
-        own_layout, rpc = _deal_fragments(exchange, bank, agreement, has_students=has_students)
+        own_layout, rpc = _deal_fragments(exchange, bank, ranks, has_students=has_students)
         if own_layout is not None and isinstance(exchange, SeriesExchange):
             self._publisher = FragmentPublisher(
                 bank.student,
                 config,
                 exchange,
                 own_layout,
-                agreement,
+                ranks,
                 rpc,
                 on_device=snapshots_on_device,
                 start=self.start,
@@ -86,11 +86,9 @@ class WithTeachers(Collaboration):
                 tells_start=tells_start,
                 is_rank_zero=is_rank_zero,
             )
-        if rpc.num_ranks > 1:
-            agreement.range_of(0)  # rank 0 may call the others from now on
-        self.rounds = Sync(
-            exchange, agreement, bank, gate, ages, limits, strategies, is_rank_zero=is_rank_zero
-        )
+        if rpc.world_size > 1:
+            ranks.barrier()  # rank 0 may call the others from now on
+        self.rounds = TeacherRounds(exchange, ranks, bank, gate, ages, limits, strategies)
 
     @property
     def newest(self) -> Mapping[str, Version]:
@@ -232,13 +230,13 @@ class WithTeachers(Collaboration):
 
 
 def _deal_fragments(
-    exchange: Exchange, bank: TeacherBank, ranks: Agreement, *, has_students: bool
+    exchange: Exchange, bank: TeacherBank, ranks: Ranks, *, has_students: bool
 ) -> tuple[TeacherLayout | None, RankRpc]:
     """On all ranks: let the `exchange` expect large teachers in fragments. Returns the student's layout if its owners
     publish it in fragments, and the way to the owners."""
     if not isinstance(exchange, SeriesExchange):
         return None, RankRpc()
-    num_ranks = ranks.place[1]
+    num_ranks = ranks.world_size
     of_kinds = {
         id(bank.teachers[name].kind): TeacherLayout(bank.teachers[name].kind.schema, num_ranks)
         for name in bank.kinds

@@ -18,13 +18,13 @@ from p2pcodistill.core.checkpoint.fragments import (
     owned_weights,
 )
 from p2pcodistill.core.checkpoint.manifest import MAX_FRAME_BYTES
-from p2pcodistill.core.checkpoint.shards import own_part
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.checkpoint.store import room
-from p2pcodistill.core.checkpoint.teacher_series import TeacherLayout
-from p2pcodistill.core.codistill.consensus import Agreement
 from p2pcodistill.core.config.site import CoreSpec
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.group.host_memory import exchange_bytes, require_memory
+from p2pcodistill.core.series.teachers import TeacherLayout
 from p2pcodistill.core.teachers.device_memory import require_device_memory
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError
@@ -94,26 +94,26 @@ def require_store_room(state: Snapshot, others: Mapping[str, Snapshot], spec: Co
 def require_capacity(part: ModelPart, spec: CoreSpec, group: dist.ProcessGroup | None) -> None:
     """On all ranks of the gloo `group`: raise the same ConfigError if frames of `part`, or the memory that their exchange
     takes on any host or device, cannot fit."""
-    state, ranks, refusal = part.read(), Agreement([], group, num_columns=0), ""
+    state, ranks, refusal = part.read(), Ranks(group), ""
     require_frames_fit(state, spec)
     num_others = len({name for table in spec.teachers for name in table})
     num_weights = num_held = sum(_sizes_of(state).values())
     num_local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-    first_rank = ranks.place[0] - int(os.environ.get("LOCAL_RANK", "0"))
-    layout = TeacherLayout(state.schema, ranks.place[1])
+    first_rank = ranks.rank - int(os.environ.get("LOCAL_RANK", "0"))
+    layout = TeacherLayout(state.schema, ranks.world_size)
     if spec.shares_model:
         num_held = sum(
-            owned_weights(_sizes_of(state), ranks.place[1])[first_rank : first_rank + num_local_ranks]
+            owned_weights(_sizes_of(state), ranks.world_size)[first_rank : first_rank + num_local_ranks]
         )
     elif layout.is_cut:
         num_held = layout.num_owned(range(first_rank, first_rank + num_local_ranks))
     num_spared = sum(
-        state.tensors[name].numel() - own_part(state.tensors[name]).numel() for name in part.cuts()
+        state.tensors[name].numel() - to_local(state.tensors[name]).numel() for name in part.cuts()
     )
     per_weight = exchange_bytes(
         num_others=num_others,
         num_ranks=num_local_ranks,
-        has_rank_zero=ranks.place[0] == 0,
+        has_rank_zero=ranks.rank == 0,
         shares_model=spec.shares_model,
         has_momentum=spec.has_momentum,
         encodes_on_host=spec.frames.device != "model",
@@ -137,19 +137,19 @@ def _sizes_of(state: Snapshot) -> dict[str, int]:
 def _bytes_on_host(model: nn.Module) -> int:
     """This rank's weights and their gradients, as far as they are on no other device."""
     return sum(
-        own_part(weight).nbytes * (2 if weight.requires_grad else 1)
+        to_local(weight).nbytes * (2 if weight.requires_grad else 1)
         for weight in model.parameters()
         if weight.is_cpu
     )
 
 
-def _first_of_all(text: str, ranks: Agreement) -> str:
+def _first_of_all(text: str, ranks: Ranks) -> str:
     """On every rank: the text of the first rank that has one; empty if none has."""
     rank, num_ranks = ranks.place
-    first = ranks.range_of(rank if text else num_ranks)[0]
+    first = ranks.min_max(rank if text else num_ranks)[0]
     if first == num_ranks:
         return ""
     data = text.encode() if rank == first else b""
-    numbers = torch.tensor([*data.ljust(ranks.range_of(len(data))[1], b"\0")], device="cpu")
-    ranks.add_up(numbers)
+    numbers = torch.tensor([*data.ljust(ranks.min_max(len(data))[1], b"\0")], device="cpu")
+    ranks.all_reduce(numbers)
     return ("" if first == 0 else f"at rank {first}, ") + bytes(numbers.tolist()).decode()

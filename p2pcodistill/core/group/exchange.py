@@ -28,13 +28,11 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import EarlierChain, Follower
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.core.checkpoint.offer import Offer
-from p2pcodistill.core.checkpoint.series import Series
-from p2pcodistill.core.checkpoint.shards import Cut
 from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
-from p2pcodistill.core.checkpoint.teacher_series import TeacherFragments
-from p2pcodistill.core.codistill import preemption
 from p2pcodistill.core.codistill.exchange import NO_VERSION, Inbox
 from p2pcodistill.core.config.site import CoreSpec, LaunchSpec
+from p2pcodistill.core.distributed import preemption
+from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.core.group.job.attach import Attachment
 from p2pcodistill.core.group.job.broadcast import FrameBroadcast
 from p2pcodistill.core.group.job.link import JobLink
@@ -58,6 +56,8 @@ from p2pcodistill.core.group.link_messages import (
 )
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
+from p2pcodistill.core.series.base import Series
+from p2pcodistill.core.series.teachers import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
 
 CONNECT_TIMEOUT_S = 30.0

@@ -16,12 +16,13 @@ from typing import Any, TypeVar
 import torch.distributed as dist
 from torch import nn
 
-from p2pcodistill.core.codistill import preemption
-from p2pcodistill.core.codistill.codistiller import COLLECTIVE_TIMEOUT, CoreCodistiller
+from p2pcodistill.core.codistill.codistiller import CoreCodistiller
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, CoreSpec, LaunchSpec
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.distributed import preemption
+from p2pcodistill.core.distributed.ranks import new_gloo_group
 from p2pcodistill.core.group.capacity import require_capacity, require_store_room
 from p2pcodistill.core.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
 from p2pcodistill.core.group.job.attach import attach, told_in_one_line
@@ -97,8 +98,7 @@ def join(
     others = {name: part_of(other) for name, other in teacher_models.items()}
     exchange = connect(launch, part, others, is_rank_zero=is_rank_zero, spec_type=extension.spec_type)
     spec = exchange.spec
-    has_ranks = dist.is_initialized() and dist.get_world_size() > 1
-    group = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT) if has_ranks else None
+    group = new_gloo_group()
     try:
         require_store_room(part.read(), {name: other.read() for name, other in others.items()}, spec)
         require_capacity(part, spec, group)

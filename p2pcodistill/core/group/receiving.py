@@ -25,11 +25,11 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import ChainFollower, Follower
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.core.checkpoint.shards import Cut
 from p2pcodistill.core.checkpoint.snapshot import Schema
-from p2pcodistill.core.checkpoint.teacher_series import TeacherFollower, TeacherFragments
+from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.core.group.link_messages import ChainBroken, CopyWanted, ReferenceReady
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
+from p2pcodistill.core.series.teachers import TeacherFollower, TeacherFragments
 from p2pcodistill.errors import MalformedError, OversizedError, RefusedError, SchemaMismatchError
 
 _BLOCK_BYTES = 1 << 20

@@ -23,13 +23,13 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import EarlierChain
 from p2pcodistill.core.checkpoint.fragments import max_whole_bytes
 from p2pcodistill.core.checkpoint.manifest import Part, codec_words
-from p2pcodistill.core.checkpoint.series import Series
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.checkpoint.teacher_series import SnapshotCutter
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group.link_messages import EventHappened, FrameReady, FrameTaken
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
 from p2pcodistill.core.runfolder import FULL_DISK, is_full_disk
+from p2pcodistill.core.series.base import Series
+from p2pcodistill.core.series.teachers import SnapshotCutter
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import SnapshotSkipped

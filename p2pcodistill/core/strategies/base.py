@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.distributed.ranks import Ranks as Ranks
 from p2pcodistill.core.teachers.bank import Forward, TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.part import ModelPart
@@ -51,38 +52,6 @@ class Batch(NamedTuple):
     inputs: Any
     targets: Any
     mask: Tensor | None
-
-
-class Ranks(Protocol):
-    """The ranks of a site. Each method waits for all of them, and takes tensors on the CPU."""
-
-    @property
-    def place(self) -> tuple[int, int]:
-        """This rank, and the number of ranks."""
-
-    def repeat(self, numbers: Tensor) -> None:
-        """Give all ranks the numbers of rank 0.
-
-        Args:
-            numbers: They are replaced in place.
-        """
-
-    def add_up(self, numbers: Tensor) -> None:
-        """Give all ranks the sums of their numbers.
-
-        Args:
-            numbers: They are replaced in place.
-        """
-
-    def range_of(self, number: int) -> tuple[int, int]:
-        """Compare a number between the ranks.
-
-        Args:
-            number: That of this rank.
-
-        Returns:
-            The lowest and the highest.
-        """
 
 
 class Link(Protocol):

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.shards import own_part, whole
 from p2pcodistill.core.checkpoint.snapshot import START, Schema
+from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.gate import MEAN, Verdict
 from p2pcodistill.core.teachers.part import ModelPart
@@ -280,7 +280,7 @@ class TeacherBank:
         state stays."""
         teacher = self.teachers[name or next(iter(self.teachers))]
         logits, _ = self._forward(teacher.module, _own_containers(inputs), None)
-        return whole(logits)
+        return full_tensor(logits)
 
     @torch.no_grad()
     def predict(self, inputs: Any, names: Collection[str]) -> dict[str, Tensor]:
@@ -293,7 +293,7 @@ class TeacherBank:
             if name in names:
                 own_inputs = _own_containers(inputs)
                 predicted, teacher.state = self._forward(teacher.module, own_inputs, teacher.state)
-                logits[name] = whole(predicted)
+                logits[name] = full_tensor(predicted)
             else:
                 teacher.state = None
         return logits
@@ -337,4 +337,4 @@ def _device_of(model: nn.Module) -> torch.device:
 
 
 def _tensors_of(model: nn.Module) -> list[Tensor]:
-    return [own_part(tensor) for tensor in (*model.parameters(), *model.buffers())]
+    return [to_local(tensor) for tensor in (*model.parameters(), *model.buffers())]

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.codec.scan import checksum_tensor
-from p2pcodistill.core.checkpoint.shards import own_part, whole
 from p2pcodistill.core.checkpoint.snapshot import own_names
+from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.errors import ConfigError
 
 _PEFT_SETTINGS = (
@@ -42,7 +42,7 @@ def describe_frozen(module: nn.Module, frozen: Mapping[str, Tensor]) -> tuple[st
             continue
         values = signs = 0
         if isinstance(tensor, nn.Parameter) and _has_plain_floats(name, tensor):
-            rounded = whole(tensor.detach()).to(torch.bfloat16).contiguous()
+            rounded = full_tensor(tensor.detach()).to(torch.bfloat16).contiguous()
             values, signs = checksum_tensor(rounded), checksum_tensor(rounded.signbit().view(torch.uint8))
             is_half |= tensor.dtype == torch.float16
         by_value.append((name, tuple(tensor.shape), values))
@@ -94,5 +94,5 @@ def _has_plain_floats(name: str, tensor: Tensor) -> bool:
         raise ConfigError(
             f"the weights {name!r} are not in memory, but offloaded: load the model without device_map or offloading"
         )
-    is_plain = type(own_part(tensor).data) is Tensor and tensor.layout == torch.strided
+    is_plain = type(to_local(tensor).data) is Tensor and tensor.layout == torch.strided
     return is_plain and tensor.is_floating_point() and tensor.element_size() >= 2

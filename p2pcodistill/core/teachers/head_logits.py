@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from p2pcodistill.core.checkpoint.shards import is_sharded, whole
+from p2pcodistill.core.distributed.shards import full_tensor, is_sharded
 from p2pcodistill.errors import ConfigError
 
 _CHUNKS_PER_MODEL = 24
@@ -108,7 +108,7 @@ class HeadLogits:
         kind = self.hidden.device.type
         dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else self.hidden.dtype
         device = self.device if is_sharded(self.weight) else self.weight.device
-        hidden = whole(self.hidden).to(device, dtype)
+        hidden = full_tensor(self.hidden).to(device, dtype)
         bias = None if self.bias is None else _gather(self.bias, dtype)
         return replace(self, hidden=hidden, weight=_gather(self.weight, dtype), bias=bias)
 
@@ -139,7 +139,7 @@ def as_head_logits(logits: object) -> HeadLogits | None:
 def _gather(weight: Any, dtype: torch.dtype) -> Tensor:
     """All of a weight. The gradient of a sharded one becomes the mean over its ranks, as all others of the model do."""
     if not (is_sharded(weight) and weight.requires_grad and torch.is_grad_enabled()):
-        return whole(weight.to(dtype))
+        return full_tensor(weight.to(dtype))
     from torch.distributed.tensor import Partial
 
     mesh = weight.device_mesh
@@ -156,7 +156,7 @@ def computed(logits: Tensor | HeadLogits) -> Tensor:
 def gather_logits(logits: Any, *, keeps_head: bool) -> Any:
     """Logits that are not sharded. `HeadLogits` are computed, unless whoever takes them `keeps_head`."""
     if not isinstance(logits, HeadLogits):
-        return whole(logits)
+        return full_tensor(logits)
     return logits.gathered() if keeps_head else computed(logits.gathered())
 
 

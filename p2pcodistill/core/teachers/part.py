@@ -21,7 +21,6 @@ from torch.nn.utils.parametrize import ParametrizationList
 
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.codec.decoder import worth_cutting
-from p2pcodistill.core.checkpoint.shards import Cut, cut_like, cut_of, own_part, whole
 from p2pcodistill.core.checkpoint.snapshot import (
     FROZEN,
     Schema,
@@ -33,6 +32,7 @@ from p2pcodistill.core.checkpoint.snapshot import (
     read_state,
     unwrap,
 )
+from p2pcodistill.core.distributed.shards import Cut, cut_like, cut_of, full_tensor, to_local
 from p2pcodistill.core.teachers.copying import copy_frozen
 from p2pcodistill.core.teachers.frozen import describe_frozen
 from p2pcodistill.core.teachers.sharding import copy_sharded, has_shards, make_like, reshard
@@ -124,7 +124,7 @@ class ModelPart:
 
         With `keep_vars`, other parameters are not detached, so they follow the module to another device or dtype.
         """
-        return {name: own_part(tensor) for name, tensor in self._state(keep_vars=keep_vars).items()}
+        return {name: to_local(tensor) for name, tensor in self._state(keep_vars=keep_vars).items()}
 
     def tensors(self) -> dict[str, Tensor]:
         """Like `state` with `keep_vars`, but DTensors stay such. Not between the two passes of a sharded module."""
@@ -141,7 +141,7 @@ class ModelPart:
         """Those of `state` that hold whole numbers. Unlike the others, one rank of FSDP2 may read these alone."""
         tensors = self.state().items() if not self.is_sharded else own_tensors(self.module)
         return {
-            name: own_part(tensor)
+            name: to_local(tensor)
             for name, tensor in tensors
             if not (tensor.is_floating_point() or tensor.is_complex())
             and (self.names is None or name in self.names)
@@ -189,7 +189,7 @@ class ModelPart:
     def help_with_snapshot(self) -> None:
         """What the other ranks do while one takes a snapshot of a sharded model."""
         for tensor in self.read().tensors.values():
-            whole(tensor)
+            full_tensor(tensor)
 
     def schema(self) -> Schema:
         """What another site's part must have in common with this one."""

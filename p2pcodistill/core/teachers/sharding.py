@@ -18,8 +18,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.core.checkpoint.shards import is_sharded, own_part
 from p2pcodistill.core.checkpoint.snapshot import own_state, unwrap
+from p2pcodistill.core.distributed.shards import is_sharded, to_local
 from p2pcodistill.core.teachers.copying import copy_frozen
 from p2pcodistill.errors import ConfigError
 
@@ -109,7 +109,7 @@ def make_like(model: nn.Module, make_teacher: Callable[[], nn.Module]) -> nn.Mod
             )
     with torch.no_grad():
         for name, tensor in theirs.items():
-            own_part(tensor).copy_(own_part(own[name]))
+            to_local(tensor).copy_(to_local(own[name]))
     for module in _fsdp_modules(made):
         module.set_reshard_after_forward(True, recurse=False)
     return _for_inference(made)

@@ -14,7 +14,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import at_owners
+from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.history import Apart
 from p2pcodistill.federated.global_model.owners import Owners
@@ -117,12 +117,12 @@ def _nothing() -> Tensor:
     return torch.zeros((), dtype=torch.float16, device="cpu")
 
 
-@at_owners
+@remote
 def _set_aside(owners: Owners, amounts: Amounts) -> Amounts:
     return amounts.set_aside(owners.folder)
 
 
-@at_owners
+@remote
 def _between(before: Amounts | Tensor, now: Amounts, share: float) -> Amounts:
     """At one rank: this `share` of the way from `before`."""
     before_N = before.expand(len(now)) if isinstance(before, Tensor) else before

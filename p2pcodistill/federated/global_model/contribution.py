@@ -15,10 +15,10 @@ import msgpack
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.fragments import cut
 from p2pcodistill.core.checkpoint.snapshot import MAX_METADATA_BYTES, METADATA, START, Schema, Snapshot
+from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.federated.global_model.config import MAX_WEIGHT
 from p2pcodistill.federated.global_model.history import MAX_COUNT, Heard, History
@@ -310,7 +310,7 @@ def tolerances_of(amounts: Mapping[str, Tensor]) -> dict[str, float]:
     return {name: HIDDEN_SHARE * rms(amount.view(-1)) for name, amount in amounts.items()}
 
 
-@at_owners
+@remote
 def _zeros(owners: Owners, dtype: torch.dtype) -> Tensor:
     return zeros(owners.size, dtype)
 

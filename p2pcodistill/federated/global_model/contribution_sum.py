@@ -11,15 +11,15 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
+from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution import Contribution
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.shares import capped
 from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector, pieces
 
 
-@at_owners
+@remote
 class Term(NamedTuple):
     """What a member adds to the start: its `amounts`, times what a cap leaves of them."""
 
@@ -32,7 +32,7 @@ class Term(NamedTuple):
         return values_P if self.factor == 1 else values_P.mul_(self.factor)
 
 
-@at_owners
+@remote
 class Sum(NamedTuple):
     """The global model at one moment: its start, and the `terms` of all members in the order of their names."""
 
@@ -144,7 +144,7 @@ class ContributionSum:
         return means
 
 
-@at_owners
+@remote
 def _differing_turns(owners: Owners, one: Amounts, other: Amounts) -> list[int]:
     return [
         turn for turn, place in enumerate(owners.turns) if not one.within(place).equals(other.within(place))
@@ -160,12 +160,12 @@ def _length(amounts: Amounts, owners: Owners) -> float:
     return unit * math.isqrt(sum(owners.each(_whole_squares, amounts, unit)))
 
 
-@at_owners
+@remote
 def _largest(amounts: Amounts) -> float:
     return max((float(amounts[piece].abs().max()) for piece in pieces(len(amounts))), default=0.0)
 
 
-@at_owners
+@remote
 def _whole_squares(amounts: Amounts, unit: float) -> int:
     wholes = (amounts[piece].float().div_(unit).round_().long() for piece in pieces(len(amounts)))
     return sum(int(whole_P.square_().sum()) for whole_P in wholes)

@@ -21,14 +21,14 @@ from collections.abc import Callable, Collection
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import at_owners
+from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, Sum, Term
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import pieces
 
 
-@at_owners
+@remote
 class WithoutProgress:
     """A rank's vector that takes no memory: it is computed when it is read, piece by piece within each turn."""
 
@@ -47,7 +47,7 @@ class WithoutProgress:
                 values[piece.start - start : piece.stop - start] = self._compute(piece, turn)
 
 
-@at_owners
+@remote
 class CorrectionVector:
     """A rank's part of the vector, for the tensors that it has `held`, and the arithmetic on it. `wait` returns once no
     device copies from or to `vector_N`."""

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, NoReturn, TypeAlias
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION, RAW_CODES_VERSION
 from p2pcodistill.core.checkpoint.codec.scan import find_largest
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
 from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
 from p2pcodistill.federated.global_model import resuming
@@ -742,12 +742,12 @@ class Member:
 # --- at each owner ---------------------------------------------------------------------------------------------------
 
 
-@at_owners
+@remote
 def _largest(owners: Owners, vector_N: Tensor | Amounts, turns: Collection[int]) -> float:
     return max((find_largest(vector_N[piece]) for piece in owners.pieces(turns)), default=0.0)
 
 
-@at_owners
+@remote
 def _grown(
     owners: Owners, amounts: Amounts, step: _Step, turns: Collection[int], num_intervals: int
 ) -> Amounts:
@@ -764,6 +764,6 @@ def _grown(
     return amounts
 
 
-@at_owners
+@remote
 def _digest_of_turns(owners: Owners, amounts: Amounts, turns: Collection[int]) -> str:
     return digest_of(amounts[piece] for piece in owners.pieces(turns))

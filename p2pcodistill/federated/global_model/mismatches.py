@@ -23,8 +23,8 @@ from dataclasses import replace
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.snapshot import own_names
+from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.member import IMPORTANCE_INTERVALS, Member, Origin
@@ -201,7 +201,7 @@ def _is_uncounted(metadata: Metadata) -> bool:
     return metadata.work.first is not None and metadata.work.last_steps > 0 and not metadata.work.last_tokens
 
 
-@at_owners
+@remote
 def _direction_sums(progress_N: Tensor, owners: Owners) -> list[float]:
     """At one rank: sums over every 31st weight of its fragments."""
     sums_K = torch.zeros(_NUM_DIRECTION_SUMS, dtype=torch.float32, device="cpu")
@@ -303,12 +303,12 @@ def _compare_batches(pair: Mapping[str, Metadata]) -> Iterator[str]:
         )
 
 
-@at_owners
+@remote
 def _sample(importance_N: Tensor | Joined, owners: Owners, stride: int) -> list[int]:
     return [value for place in owners.places.values() for value in importance_N[place][::stride].tolist()]
 
 
-@at_owners
+@remote
 def _num_unmeasured(lacking_N: Tensor | Joined, having_N: Tensor | Joined, layout: Layout) -> int:
     """At one rank: the weights of the tensors that have an importance at one member, and none at all at the other."""
     return sum(

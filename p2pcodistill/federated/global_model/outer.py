@@ -20,7 +20,7 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import at_owners
+from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.vectors import Amounts, pieces, rms, zeros
@@ -34,7 +34,7 @@ _NUM_NEWTON_SCHULZ_STEPS = 5
 
 _logger = logging.getLogger("p2pcodistill")
 
-at_owners(GlobalModelConfig)
+remote(GlobalModelConfig)
 
 
 def orthogonalised(matrix: Tensor) -> Tensor:
@@ -52,7 +52,7 @@ def orthogonalised(matrix: Tensor) -> Tensor:
     return even.mul_(even.view(-1).dot(matrix.reshape(-1)) / even.view(-1).dot(even.view(-1)))
 
 
-@at_owners
+@remote
 class OuterOptimizer:
     """The momentum of one rank, in float32 on the host. N counts the weights of `layout`, which that rank owns."""
 

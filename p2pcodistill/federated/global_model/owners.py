@@ -17,9 +17,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.fragments import owners_of, turns_of
-from p2pcodistill.core.checkpoint.rpc import RankRpc
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector
 
@@ -46,10 +46,10 @@ class Owners:
         rpc = rpc or RankRpc()
         self.each, self.make, self.at, self.pair = rpc.each, rpc.make, rpc.at, rpc.pair
         self.rpc, self.close, self.folder = rpc, rpc.close, folder
-        self.is_spread = rpc.num_ranks > 1
+        self.is_spread = rpc.world_size > 1
         """Whether other ranks than 0 take part."""
         self.num_weights = sum(sizes)
-        self.rank_of, self.turn_of = owners_of(sizes, rpc.num_ranks), turns_of(sizes)
+        self.rank_of, self.turn_of = owners_of(sizes, rpc.world_size), turns_of(sizes)
         """By fragment."""
         self._whole_places = _places(sizes)
         own = [index for index, owner in enumerate(self.rank_of) if owner == rank]
@@ -140,28 +140,28 @@ def _places(sizes: Iterable[int]) -> list[slice]:
     return [slice(*ends) for ends in itertools.pairwise([0, *itertools.accumulate(sizes)])]
 
 
-@at_owners
+@remote
 def _squares(owners: Owners, vector_N: Vector, turns: Sequence[int]) -> float:
     return vectors.sum_of_squares(vector_N[piece] for piece in owners.pieces(turns))
 
 
-@at_owners
+@remote
 def _empty(owners: Owners, dtype: torch.dtype) -> Tensor:
     return vectors.empty(owners.size, dtype)
 
 
-@at_owners
+@remote
 def _set_aside(owners: Owners, vector_N: Tensor) -> Tensor:
     return vectors.set_aside(vector_N, owners.folder)
 
 
-@at_owners
+@remote
 def _read(owners: Owners, vector_N: Vector, index: int, batch: slice) -> NDArray[Any]:
     values_N = vector_N.mapped() if isinstance(vector_N, StoredVector) else vector_N
     start = owners.places[index].start
     return values_N[start + batch.start : start + batch.stop].numpy()
 
 
-@at_owners
+@remote
 def _write(owners: Owners, vector_N: Tensor, index: int, batch: slice, values: NDArray[Any]) -> None:
     vector_N[owners.places[index]][batch].numpy()[:] = values

@@ -1,4 +1,4 @@
-"""The frames of a contribution with many fragments: see `checkpoint.series`.
+"""The frames of a contribution with many fragments: see `series.base`.
 
 A version travels as a frame for each fragment that has changed, and then the record, which also has the metadata and the
 buffers.
@@ -14,14 +14,16 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.frames import FrameHeader
 from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import EarlierChain
-from p2pcodistill.core.checkpoint.series import (
+from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.core.series.base import (
     CHECKSUMS,
     RECORD_SLACK_BYTES,
     ChainEncoder,
@@ -36,8 +38,6 @@ from p2pcodistill.core.checkpoint.series import (
     record_of,
     stride_of,
 )
-from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
-from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.federated.global_model.contribution import (
     IMPORTANCE,
     Contribution,
@@ -146,7 +146,7 @@ class SeriesEncoder(ChainEncoder[Publication]):
         yield chain.record(encoded, 2 * owners.num_weights // owners.num_turns)
 
 
-@at_owners
+@remote
 class _FragmentEncoders:
     """At one rank: an encoder for each of its fragments."""
 
@@ -298,7 +298,7 @@ def _copied(reference: Reference, names: Sequence[str]) -> Reference:
     return replace(reference, tensors=reference.tensors | copies)
 
 
-@at_owners
+@remote
 class _FragmentDecoders(DecodedFragments):
     """At one rank: what the frames of one member's fragments have decoded to."""
 

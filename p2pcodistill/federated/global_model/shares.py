@@ -9,7 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import at_owners
+from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Joined, pieces
@@ -39,7 +39,7 @@ def importance_of(exponents_N: Tensor) -> Tensor:
     return exponents_N.sub(_BIAS).clamp_(*_EXPONENTS)
 
 
-@at_owners
+@remote
 def highest_exponent(owners: Owners, exponents_N: Tensor, turns: Collection[int]) -> float:
     """Among the `root_exponents` of these `turns` at one rank: 0 if nothing is measured, and infinite if a moment is."""
     parts = [exponents_N[owners.turns[turn]].numpy() for turn in turns]
@@ -47,7 +47,7 @@ def highest_exponent(owners: Owners, exponents_N: Tensor, turns: Collection[int]
     return math.inf if lowest < 0 or highest == torch.iinfo(torch.int8).max else float(highest)
 
 
-@at_owners
+@remote
 def with_importance(
     owners: Owners, told_N: Tensor | Joined, exponents_N: Tensor, turns: Collection[int]
 ) -> Joined:
@@ -77,7 +77,7 @@ def capped(masses: Mapping[str, float], max_share: float | None) -> dict[str, fl
     return {name: min(mass, cap) for name, mass in masses.items()}
 
 
-@at_owners
+@remote
 class _Claim(NamedTuple):
     """What a member's shares go by."""
 
@@ -92,7 +92,7 @@ class _Claim(NamedTuple):
         )
 
 
-@at_owners
+@remote
 class Shares:
     """The share of its own progress that a member adds to each weight. Where all members know the same, these add up to 1.
 
@@ -166,7 +166,7 @@ def _median_excess(own: _Claim, other: _Claim, owners: Owners) -> int:
     return _LOWEST_EXCESS + int((2 * counts.cumsum(0) < owners.num_weights).sum())
 
 
-@at_owners
+@remote
 def _count_excess(own: _Claim, other: _Claim) -> list[int]:
     counts = torch.zeros(-2 * _LOWEST_EXCESS, dtype=torch.int64, device="cpu")
     for piece in pieces(len(other.importance_N)):

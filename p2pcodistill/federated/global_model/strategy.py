@@ -16,10 +16,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.fragments import turns_between
 from p2pcodistill.core.checkpoint.initial_weights import Start
-from p2pcodistill.core.checkpoint.rpc import RankRpc
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.strategies.base import Batch, Context, Evaluate, unmeasured
 from p2pcodistill.core.strategies.checks.inference import Inference
 from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS, steps_of
@@ -114,7 +114,7 @@ class GlobalModel(GlobalCollaboration):
         self._context, self._part = context, context.teachers.student
         assert context.exchange is not None, "a student on its own has no such strategy"
         self._link = cast("MemberExchange", context.exchange)
-        self._is_rank_zero = context.ranks.place[0] == 0
+        self._is_rank_zero = context.ranks.rank == 0
         self._inference = Inference(context, distils=self.distils)
         self._layout = Layout(self._part.read())
         self._owners = self._make_owners()
@@ -180,7 +180,7 @@ class GlobalModel(GlobalCollaboration):
                 self._keep_start(kept_N)
 
     def _differ_among_ranks(self, samples: Start) -> bool:
-        lowest, highest = self._context.ranks.range_of(int(digest_of([samples.describe()])[:15], 16))
+        lowest, highest = self._context.ranks.min_max(int(digest_of([samples.describe()])[:15], 16))
         return lowest != highest
 
     def _keep_start(self, start_N: Tensor | vectors.StoredVector) -> None:
@@ -293,7 +293,7 @@ class GlobalModel(GlobalCollaboration):
         context, is_overdue = self._context, bool(ending & self._due)
         self._due |= ending
         is_awaited = self._due or self._orders.is_busy or self._budget_tokens
-        if is_awaited or context.ranks.place[1] == 1 or step % context.config.agreement_interval_steps == 0:
+        if is_awaited or context.ranks.world_size == 1 or step % context.config.agreement_interval_steps == 0:
             self._sync(waits=is_overdue)
         if self._due and not (self._orders.is_busy or self.stop_requested):
             self._exchange(self._due, is_beside=self._background is not None)
@@ -456,7 +456,7 @@ class GlobalModel(GlobalCollaboration):
         coordinator, ranks, job = self._coordinator, self._context.ranks, None
         if coordinator is not None:
             self._orders, job = self._decide(coordinator, waits=waits)
-        if ranks.place[1] > 1:
+        if ranks.world_size > 1:
             self._orders = Orders.from_numbers(self._repeat(self._orders.as_numbers()))
         orders, weights = self._orders, self._weights
         self._due |= orders.due
@@ -479,7 +479,7 @@ class GlobalModel(GlobalCollaboration):
             shift_K = torch.empty(len(self._class_counts), dtype=torch.float32, device="cpu")
             if coordinator is not None and coordinator.shift_K is not None:
                 shift_K = coordinator.shift_K
-            ranks.repeat(shift_K)
+            ranks.broadcast(shift_K)
             self._shift_K = shift_K.to(self._context.teachers.device)
         if job is not None:
             self._start(job)
@@ -520,7 +520,7 @@ class GlobalModel(GlobalCollaboration):
     def _repeat(self, numbers: Sequence[float]) -> list[float]:
         """The numbers of rank 0."""
         tensor = torch.tensor(numbers, dtype=torch.float64, device="cpu")
-        self._context.ranks.repeat(tensor)
+        self._context.ranks.broadcast(tensor)
         repeated: list[float] = tensor.tolist()
         return repeated
 
@@ -564,7 +564,7 @@ class GlobalModel(GlobalCollaboration):
         buffers = self._buffers if result is None else self._buffers | result.buffers
         for tensor in buffers.values():
             if tensor.numel():
-                self._context.ranks.repeat(tensor.reshape(-1).view(torch.uint8))
+                self._context.ranks.broadcast(tensor.reshape(-1).view(torch.uint8))
         self._weights.write(itertools.chain(self._global_model(without), buffers.items()))
         if self._coordinator is not None:
             self._coordinator.correction.clear(self._owners.all_turns)
@@ -686,7 +686,7 @@ class GlobalModel(GlobalCollaboration):
         self._has_begun, self._due, self._orders.is_held = False, frozenset(), True
 
 
-@at_owners
+@remote
 def _without_result(function: Callable[..., object], *arguments: object) -> None:
     function(*arguments)
 
@@ -696,7 +696,7 @@ def _belongs_on_disk(owners: Owners) -> bool:
     return vectors.is_large(owners.num_weights) and owners.size > 0 and owners.folder is not None
 
 
-@at_owners
+@remote
 def _kept(owners: Owners, start_N: Tensor) -> Tensor | vectors.StoredVector:
     """At one rank: its part of the start, on the disk if it belongs there and finds room."""
     with contextlib.suppress(OSError):

@@ -24,7 +24,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import at_owners
+from p2pcodistill.core.distributed.calls import remote
 
 PIECE = 1 << 17
 LARGE = 10_000_000
@@ -155,7 +155,7 @@ class Joined:
         )
 
 
-@at_owners
+@remote
 class Amounts(Joined):
     """What a member adds to each weight, in float16."""
 

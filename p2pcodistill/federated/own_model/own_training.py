@@ -137,7 +137,7 @@ def make_own_model(
                 return loop.measure()
             why = "its weights are not finite"
     except Exception as error:
-        if codistiller.context.ranks.place[1] > 1:
+        if codistiller.context.ranks.world_size > 1:
             error.add_note(
                 "This happened while the own model was made: global_model.own_model_share = 0 leaves that out."
             )
@@ -161,7 +161,7 @@ def recommend_one(
 
 def is_told_to_stop(codistiller: Codistiller) -> bool:
     """Once training is over, on every rank: whether the node has asked to stop; they agree on this."""
-    return bool(codistiller.context.ranks.range_of(codistiller.hears_stop())[1])
+    return bool(codistiller.context.ranks.min_max(codistiller.hears_stop())[1])
 
 
 def _train(
@@ -188,7 +188,7 @@ def _is_finite(codistiller: Codistiller) -> bool:
     part = codistiller.context.teachers.student
     buffers = part.read().buffers
     is_finite = all(bool(own.isfinite().all()) for name, own in part.state().items() if name not in buffers)
-    return bool(codistiller.context.ranks.range_of(is_finite)[0])
+    return bool(codistiller.context.ranks.min_max(is_finite)[0])
 
 
 @contextlib.contextmanager
@@ -222,7 +222,7 @@ class _Progress:
         rank, num_ranks = self._ranks.place
         self._path = folder / f"rank-{rank}-of-{num_ranks}.pt"
         key = torch.tensor([*hashlib.sha256(made_from.encode()).digest()], dtype=torch.uint8, device="cpu")
-        self._ranks.repeat(key)
+        self._ranks.broadcast(key)
         self._key = bytes(key.tolist()).hex()
         self._due_s = time.monotonic() + SAVING_INTERVAL_S
 
@@ -233,7 +233,7 @@ class _Progress:
             step = int(saved["step"]) if saved["key"] == self._key else 0
         except Exception:  # torch raises all kinds for a damaged file
             step = 0
-        lowest, highest = self._ranks.range_of(step)
+        lowest, highest = self._ranks.min_max(step)
         if not lowest or lowest != highest:
             return 0
         _put(self._part, saved["weights"])
@@ -242,7 +242,7 @@ class _Progress:
         return step
 
     def is_due(self) -> bool:
-        return bool(self._ranks.range_of(time.monotonic() >= self._due_s)[1])
+        return bool(self._ranks.min_max(time.monotonic() >= self._due_s)[1])
 
     def save(self, step: int, *, is_last: bool = False) -> None:
         start_s, partial = time.monotonic(), self._path.with_suffix(".part")

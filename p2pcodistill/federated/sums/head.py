@@ -306,7 +306,7 @@ class _HeadFit:
         """The site's people among the kept rows, or their different embeddings if those are fewer."""
         keys_N = torch.zeros_like(training.people_N)
         keys_N[training.own_N] = thresholds.keys_of_features(training.features_ND)
-        self._sums.ranks.add_up(keys_N)
+        self._sums.ranks.all_reduce(keys_N)
         return min(len(torch.unique(each_N[is_kept_N])) for each_N in (keys_N, training.people_N))
 
     def _offsets(self, counts_K: Tensor, count: float) -> Tensor:
@@ -371,7 +371,7 @@ class _HeadFit:
             weight_KD, bias_K = fit.whitened.without_bias(weight_KD, bias_K)
         weight_KD, bias_K = weight_KD.float().contiguous(), bias_K.float().contiguous()
         for tensor in (weight_KD, bias_K):  # machines may differ in the last bits
-            self._sums.ranks.repeat(tensor)
+            self._sums.ranks.broadcast(tensor)
         self._layer.write(weight_KD, bias_K)
 
     def _conclude(self, moments: Moments, summed: SumResult) -> Steps[Head]:

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.core.checkpoint.shards import whole
+from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.teachers.copying import in_eval_mode
 from p2pcodistill.errors import ConfigError
 
@@ -93,6 +93,6 @@ def _places(output: Tensor, logits_BK: Tensor) -> Tensor | None:
     head on all tokens, and then takes the last one."""
     if logits_BK.ndim != 2 or (len(output), output.shape[-1]) != logits_BK.shape:
         return None
-    output_BTK = whole(output).reshape(len(output), -1, output.shape[-1])
+    output_BTK = full_tensor(output).reshape(len(output), -1, output.shape[-1])
     is_same_BT = (output_BTK.float() == logits_BK.float()[:, None]).all(2)
     return is_same_BT.byte().argmax(1) if is_same_BT.any(1).all() else None

@@ -6,13 +6,14 @@ import logging
 import numbers
 from collections.abc import Callable, Collection, Generator, Mapping
 from dataclasses import dataclass, replace
-from typing import Protocol, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
 import msgpack
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.shards import whole
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.sums import numbers as fixed_point
 from p2pcodistill.federated.sums.asking import UNTIL_ENOUGH, SumAnswered, SumAsked, SumLink
@@ -73,20 +74,6 @@ class SumSetup:
     link: SumLink | None
     is_private: bool = False
     num_rows: float | None = None
-
-
-class Ranks(Protocol):
-    """The ranks of a site; see `codistill.consensus.Agreement`."""
-
-    @property
-    def place(self) -> tuple[int, int]:
-        """This rank, and the number of ranks."""
-
-    def repeat(self, numbers: Tensor) -> None:
-        """Replace the numbers by those of rank 0."""
-
-    def add_up(self, numbers: Tensor) -> None:
-        """Replace the numbers by their sums over all ranks."""
 
 
 class Sums:
@@ -173,11 +160,13 @@ class Sums:
             )
         if type(among) is str:
             raise ConfigError(f"among= of the sum {name!r} takes a list of members, not the text {among!r}")
-        part = whole(tensor.detach()).to("cpu", fixed_point.dtype_of_total(tensor), copy=True).contiguous()
+        part = (
+            full_tensor(tensor.detach()).to("cpu", fixed_point.dtype_of_total(tensor), copy=True).contiguous()
+        )
         if adds_ranks:
-            self.ranks.add_up(part)
+            self.ranks.all_reduce(part)
         if self._hears_stop is None:
-            self.ranks.repeat(part)
+            self.ranks.broadcast(part)
             return _at_once(SumResult(part.to(tensor.device), ("",), has_own_part=True, present=("",)))
         if among is not None and not among:
             return _at_once(SumResult(torch.zeros_like(part, device=tensor.device), ()))
@@ -248,7 +237,7 @@ class Sums:
             if error:
                 raise ConfigError(str(error))
             if members is not None:
-                self.ranks.repeat(part)
+                self.ranks.broadcast(part)
                 present, absent = (str(names).split() for names in more[2:])
                 return SumResult(
                     part.to(device),
@@ -283,13 +272,13 @@ class Sums:
 
     def _repeat(self, news: list[object]) -> list[object]:
         """The plain data of rank 0."""
-        if self.ranks.place[1] == 1:
+        if self.ranks.world_size == 1:
             return news
         packed = msgpack.packb(news)
         size = torch.tensor([len(packed)], device="cpu")
-        self.ranks.repeat(size)
+        self.ranks.broadcast(size)
         buffer = torch.frombuffer(bytearray(packed.ljust(int(size), b"\0")), dtype=torch.uint8)
-        self.ranks.repeat(buffer)
+        self.ranks.broadcast(buffer)
         repeated: list[object] = msgpack.unpackb(buffer.numpy().tobytes())
         return repeated
 

@@ -18,8 +18,8 @@ import torch.distributed as dist
 
 from p2pcodistill.assembly.config import MAY_DIVERGE_VARIABLE, GroupSpec
 from p2pcodistill.assembly.joining import read_group_spec
-from p2pcodistill.core.codistill import preemption
-from p2pcodistill.core.codistill.codistiller import COLLECTIVE_TIMEOUT
+from p2pcodistill.core.distributed import preemption
+from p2pcodistill.core.distributed.ranks import COLLECTIVE_TIMEOUT
 from p2pcodistill.core.group.joining import tell_node
 from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.core.runfolder import blame_machine_if_trained

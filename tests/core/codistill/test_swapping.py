@@ -23,7 +23,7 @@ from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.offer import Offer
-from p2pcodistill.core.codistill.consensus import Agreement
+from p2pcodistill.core.distributed.consensus import Agreement
 from p2pcodistill.core.telemetry.training_events import (
     StartTaken,
     TeacherRefused,

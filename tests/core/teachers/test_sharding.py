@@ -30,7 +30,7 @@ from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.initial_weights import Start
-from p2pcodistill.core.checkpoint.shards import own_part, whole
+from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.core.teachers.head_logits import HeadLogits
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged
@@ -164,7 +164,7 @@ class Run:
         self.values += [logits.detach(), psi.detach()]
         is_last = self.codistiller.num_steps == NUM_STEPS - 1
         if is_last:
-            self.values += [whole(own.grad).clone() for own in trained]
+            self.values += [full_tensor(own.grad).clone() for own in trained]
         descend(trained, 0.02)
         if is_last:
             with torch.no_grad():
@@ -185,7 +185,7 @@ usual = functools.cache(Run)  # for the cases that only look at one
 
 def num_bytes(model: nn.Module) -> int:
     """Held by all ranks together, if each holds as much as it should."""
-    total = torch.tensor(sum(own_part(parameter).nbytes for parameter in model.parameters()))
+    total = torch.tensor(sum(to_local(parameter).nbytes for parameter in model.parameters()))
     assert total < 0.6 * sum(parameter.numel() * parameter.itemsize for parameter in model.parameters())
     dist.all_reduce(total)
     return int(total)
@@ -198,7 +198,7 @@ def logits_and_gradients_are_those_of_the_whole_model() -> None:
 
 def snapshots_are_exact() -> None:
     run = usual(shard)
-    weights = {name: whole(tensor) for name, tensor in run.model.state_dict().items()}
+    weights = {name: full_tensor(tensor) for name, tensor in run.model.state_dict().items()}
     if dist.get_rank() == 0:
         snapshot = run.exchange.published[-1]
         assert snapshot.step == NUM_STEPS and snapshot.aliases == {"head.weight": "embedding.weight"}
@@ -297,7 +297,7 @@ def fused_gradients(prepare: Callable[[Model], Model], **options: Any) -> list[T
     loss, hidden = model(tokens)
     (loss + codistiller.loss(HeadLogits(hidden, model.head.weight), tokens)).backward()
     assert codistiller.last_distillation_loss > 0
-    gradients = [whole(own.grad).clone() for own in model.parameters()]
+    gradients = [full_tensor(own.grad).clone() for own in model.parameters()]
     for gradient in gradients:
         dist.all_reduce(gradient.div_(dist.get_world_size()))
     return gradients

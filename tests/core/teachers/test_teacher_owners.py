@@ -19,8 +19,8 @@ from benchmarks.as_if_large import in_fragments
 from benchmarks.teacher_fragments import EchoExchange, take_echo
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
-from p2pcodistill.core.checkpoint.shards import cut_like, own_part, whole
-from p2pcodistill.core.checkpoint.teacher_series import SeriesReader, SpreadTeacher
+from p2pcodistill.core.distributed.shards import cut_like, full_tensor, to_local
+from p2pcodistill.core.series.teachers import SeriesReader, SpreadTeacher
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import MachineError
 
@@ -48,7 +48,7 @@ def make_model() -> nn.Module:
 def walk(model: nn.Module, seed: int) -> None:
     generator = torch.Generator().manual_seed(seed)
     for weight in model.parameters():
-        own_part(weight).add_(cut_like(torch.randn(weight.shape, generator=generator), weight), alpha=0.01)
+        to_local(weight).add_(cut_like(torch.randn(weight.shape, generator=generator), weight), alpha=0.01)
 
 
 def run_case(case: str, folder: Path, rank: int = 0, *, is_sharded: bool = False) -> dict[str, Any]:
@@ -81,7 +81,7 @@ def run_case(case: str, folder: Path, rank: int = 0, *, is_sharded: bool = False
         seen: dict[str, Any] = {"teacher": {name: tensor.clone() for name, tensor in tensors.items()}}
     if is_sharded:
         seen["teacher"] = {
-            name: whole(each) for name, each in codistiller.teacher_models["echo"].state_dict().items()
+            name: full_tensor(each) for name, each in codistiller.teacher_models["echo"].state_dict().items()
         }
     last = references[-1].result()
     seen["held"] = {name: tensor.numel() for name, tensor in last.tensors.items() if not tensor.is_meta}

@@ -19,19 +19,19 @@ from benchmarks.as_if_large import in_fragments
 from benchmarks.teacher_fragments import EchoExchange
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
-from p2pcodistill.core.checkpoint import series
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.fragments import cut_teacher, max_whole_bytes
 from p2pcodistill.core.checkpoint.manifest import Part, Version
-from p2pcodistill.core.checkpoint.rpc import RankRpc
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, schema_of
-from p2pcodistill.core.checkpoint.teacher_series import (
+from p2pcodistill.core.distributed.rpc import RankRpc
+from p2pcodistill.core.group.link_messages import FrameReady
+from p2pcodistill.core.series import base as series
+from p2pcodistill.core.series.teachers import (
     SeriesReader,
     TeacherFollower,
     TeacherFragments,
     TeacherLayout,
 )
-from p2pcodistill.core.group.link_messages import FrameReady
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import FrameFetched, FramePublished, FrameRelayed, Refused
 from p2pcodistill.core.telemetry.training_events import (

@@ -20,7 +20,7 @@ from torch.nn import functional
 from benchmarks.as_if_large import as_if_large, in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.core.checkpoint.shards import whole
+from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.training import weights
 from p2pcodistill.simulation.board import MemoryBoard
@@ -78,9 +78,9 @@ class Loop:
     def finish(self) -> tuple[torch.Tensor, Any]:
         self.codistiller.finish()
         self.codistiller.close()
-        return nn.utils.parameters_to_vector([whole(each.detach()) for each in self.model.parameters()]), (
-            self.codistiller.global_model
-        )
+        return nn.utils.parameters_to_vector(
+            [full_tensor(each.detach()) for each in self.model.parameters()]
+        ), (self.codistiller.global_model)
 
 
 def other_member(board: MemoryBoard, outer: str) -> Loop:
@@ -106,7 +106,7 @@ def launch(name: str, rank: int, folder: Path) -> None:
             if step == 1:
                 broadcast.reset_mock()
             if step == SAVED_STEP and not saved:
-                model = {key: whole(tensor) for key, tensor in site.model.state_dict().items()}
+                model = {key: full_tensor(tensor) for key, tensor in site.model.state_dict().items()}
                 if rank == 0:  # alone, as in the Trainer
                     state = {"model": model, "codistiller": site.codistiller.state_dict(), "board": board}
                     (folder / f"{name}.saved").write_bytes(pickle.dumps(state))

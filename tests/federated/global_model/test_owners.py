@@ -11,7 +11,7 @@ from federated.global_model.labs import held_out_loss, make_model
 from federated.global_model.spread_site import LAUNCHES, NUM_STEPS
 from ranks import run_ranks
 
-from p2pcodistill.core.checkpoint import calls
+from p2pcodistill.core.distributed import calls
 from p2pcodistill.errors import ChecksumError
 from p2pcodistill.federated.global_model.contribution_sum import Term
 from p2pcodistill.federated.global_model.vectors import Amounts

@@ -21,7 +21,7 @@ from torch.optim import lr_scheduler
 import p2pcodistill
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
-from p2pcodistill.core.checkpoint.shards import whole
+from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.training.frozen_teacher import FrozenTeacher
 from p2pcodistill.simulation.board import MemoryBoard
@@ -43,7 +43,7 @@ TOKENS_BT = torch.arange(2 * WINDOW).view(2, WINDOW)
 
 def weights_of(model: nn.Module) -> Tensor:
     state = model.state_dict()
-    return torch.cat([whole(state[name]).flatten() for name in sorted(state)])
+    return torch.cat([full_tensor(state[name]).flatten() for name in sorted(state)])
 
 
 def after_berlin(script: Script, num_steps: int = 2 * INTERVAL_STEPS, **table: Any) -> Site:

@@ -8,8 +8,8 @@ import torch
 from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.series import CHECKSUMS
 from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
+from p2pcodistill.core.series.base import CHECKSUMS
 from p2pcodistill.errors import OversizedError, SchemaMismatchError
 from p2pcodistill.federated.global_model.contribution import Layout, Metadata
 from p2pcodistill.federated.global_model.owners import Owners

@@ -52,8 +52,8 @@ from p2pcodistill.core.checkpoint.codec.scan import (
     scan_tensor,
 )
 from p2pcodistill.core.checkpoint.codec.threads import Job, Threads
-from p2pcodistill.core.checkpoint.shards import Cut
 from p2pcodistill.core.checkpoint.snapshot import Schema
+from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError
 
 _BF16_EXPONENT = 0x7F80

@@ -15,8 +15,8 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.codec.scan import MIX, checksum_each
 from p2pcodistill.core.checkpoint.codec.threads import Threads
-from p2pcodistill.core.checkpoint.shards import Cut
 from p2pcodistill.core.checkpoint.snapshot import START, Schema, dtype_name, num_fp16_bytes
+from p2pcodistill.core.distributed.shards import Cut
 
 
 @dataclass(slots=True)

@@ -15,10 +15,10 @@ from types import TracebackType
 import torch
 import torch.distributed as dist
 
-from p2pcodistill.core.codistill.codistiller import COLLECTIVE_TIMEOUT
-from p2pcodistill.core.codistill.consensus import WAIT_TOLD_S
 from p2pcodistill.core.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, CoreSpec
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.distributed.consensus import WAIT_TOLD_S
+from p2pcodistill.core.distributed.ranks import COLLECTIVE_TIMEOUT
 from p2pcodistill.core.group.job.key import read_job
 from p2pcodistill.core.group.job.link import JobLink
 from p2pcodistill.errors import AddressError, ConfigError, GroupError, IdentityError, MachineError, UserError

@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.core.checkpoint.stalls import mark_beside_training
+from p2pcodistill.core.distributed.stalls import mark_beside_training
 from p2pcodistill.core.group.job.link import JobLink
 from p2pcodistill.core.group.receiving import NotDeliveredError, require_frame_size
 from p2pcodistill.errors import MachineError, RefusedError

@@ -53,7 +53,7 @@ class FinalMean:
         """
         self._link.sync(self._num_steps)
         awaited = self._awaited()  # shortest on rank 0, which alone knows who has finished
-        _, is_over = self._ranks.range_of(not awaited or self._clock() >= self._deadline_s)
+        _, is_over = self._ranks.min_max(not awaited or self._clock() >= self._deadline_s)
         if not is_over and not self._link.stop_requested:
             if not self._has_reported:
                 self._has_reported = True
@@ -141,7 +141,7 @@ class FinalMean:
 
     def _is_better(self, loss: float, other_loss: float) -> bool:
         """As rank 0 sees it."""
-        return bool(self._ranks.range_of(self._ranks.place[0] == 0 and loss < other_loss)[1])
+        return bool(self._ranks.min_max(self._ranks.rank == 0 and loss < other_loss)[1])
 
     @torch.no_grad()
     def _average(self, teachers: list[str]) -> None:

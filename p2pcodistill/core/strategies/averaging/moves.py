@@ -21,8 +21,8 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
-from p2pcodistill.core.checkpoint.shards import own_part
 from p2pcodistill.core.checkpoint.snapshot import own_names
+from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.part import ModelPart
 
@@ -199,7 +199,7 @@ class WeightAveraging:
 def floats_of(part: ModelPart) -> dict[str, Tensor]:
     """The tensors of `part` that can be averaged: its own, as they are now. Of sharded ones, this rank's parts."""
     return {
-        name: own_part(tensor) for name, tensor in part.read().tensors.items() if tensor.is_floating_point()
+        name: to_local(tensor) for name, tensor in part.read().tensors.items() if tensor.is_floating_point()
     }
 
 

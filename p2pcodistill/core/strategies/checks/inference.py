@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
-from p2pcodistill.core.checkpoint.shards import whole
+from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.strategies.base import Batch, Context
 from p2pcodistill.core.strategies.checks.loss_gradient import LossGradient
 from p2pcodistill.core.teachers.head_logits import as_head_logits
@@ -60,7 +60,7 @@ class Inference:
         is_known = self._gate.outputs.kind is not None or as_head_logits(batch.logits) is not None
         if not self._num_left or is_known:
             return batch
-        batch = batch._replace(logits=whole(batch.logits))
+        batch = batch._replace(logits=full_tensor(batch.logits))
         self._num_left -= 1
         logits = batch.logits.detach()
         mask = None if batch.mask is None else self._gate.outputs.spread(batch.mask, logits)

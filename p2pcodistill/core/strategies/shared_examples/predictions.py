@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
 from p2pcodistill.core.checkpoint.snapshot import PREDICTIONS, unwrap
-from p2pcodistill.core.strategies.base import Ranks
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.strategies.checks.dry_run import are_probabilities
 from p2pcodistill.core.teachers.bank import Forward, forward_stateless, map_tensors
 from p2pcodistill.core.teachers.copying import in_eval_mode, to_device
@@ -200,9 +200,9 @@ class SharedPredictions:
         """
         start_s = clock()
         is_due = self._took_s <= MAX_RENEWAL_SHARE * (start_s - self._renewed_s)
-        if ranks.range_of(is_due)[0] == 0:
+        if ranks.min_max(is_due)[0] == 0:
             return False
-        self._fill(*ranks.place, ranks.add_up)
+        self._fill(*ranks.place, ranks.all_reduce)
         self._renewed_s = clock()
         self._took_s = self._renewed_s - start_s
         return True

@@ -32,7 +32,7 @@ class SharedDistillation(Distillation):
         super().setup(context)
         self._context = context
         self._judge = TableJudge(self._own, context.teachers, context.config.gate_margin)
-        self._own.seed(context.ranks.place[0])
+        self._own.seed(context.ranks.rank)
 
     def _admits(self, teacher: str) -> bool:
         return self._judge.admits(teacher)

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import at_owners
+from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts, pieces
@@ -46,7 +46,7 @@ def _cosine(own: Amounts, other: Amounts, owners: Owners) -> float:
     return product and product / (owners.num_weights * owners.rms(own, owners.all_turns) * other.rms)
 
 
-@at_owners
+@remote
 def _product(one: Amounts, other: Amounts) -> float:
     return sum(float(one[piece].float().dot(other[piece].float())) for piece in pieces(len(one)))
 

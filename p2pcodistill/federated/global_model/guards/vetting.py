@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 
-from p2pcodistill.core.checkpoint.calls import at_owners
+from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.errors import OtherColumnsError, RefusedError, SchemaMismatchError
 from p2pcodistill.federated.global_model.arrivals import OtherStartError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -193,6 +193,6 @@ class Vetting:
         return [name for name in members if self._refused_s.get(name, math.inf) > now_s - REPAIR_WAIT_S]
 
 
-@at_owners
+@remote
 def _squared_distance(one: Amounts, other: Amounts) -> float:
     return sum_of_squares(one[piece].float() - other[piece] for piece in pieces(len(one)))

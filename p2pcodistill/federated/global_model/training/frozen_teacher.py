@@ -110,7 +110,7 @@ class FrozenTeacher:
 
     def _agree(self) -> None:
         """Give the teacher up on all ranks if it has failed on any."""
-        if not self._context.ranks.range_of(bool(self._failure))[1]:
+        if not self._context.ranks.min_max(bool(self._failure))[1]:
             return
         self._is_usable = False
         self._drop()

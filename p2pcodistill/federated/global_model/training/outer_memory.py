@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from p2pcodistill.core.strategies.base import Ranks
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.teachers import device_memory
 from p2pcodistill.federated.global_model.contribution import Layout
 
@@ -28,7 +28,7 @@ def lack_of_room(held: Layout, ranks: Ranks) -> str | None:
         for name, shape in held.shapes.items()
         if (room := spare[held.devices[name]]) is not None
     ]
-    if not (most_bytes := ranks.range_of(max([0, *lacking_bytes]))[1]):
+    if not (most_bytes := ranks.min_max(max([0, *lacking_bytes]))[1]):
         return None
     return (
         f"a GPU lacks {most_bytes / 1e9:.3g} GB for the outer step of its largest matrix, so the host may take that step, "

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.strategies.base import Ranks
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
 from p2pcodistill.federated.global_model.training.weights import Weights
@@ -31,7 +31,7 @@ def global_model_in(
     weights.meet()
     for tensor in buffers.values():
         if tensor.numel():
-            ranks.repeat(tensor.reshape(-1).view(torch.uint8))
+            ranks.broadcast(tensor.reshape(-1).view(torch.uint8))
     with weights.kept():
         weights.write(itertools.chain(weights.from_owners(vector_N), buffers.items()))
         yield

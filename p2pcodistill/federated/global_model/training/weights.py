@@ -16,11 +16,11 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import at_owners
-from p2pcodistill.core.checkpoint.shards import cut_like, is_sharded, own_part, whole
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, own_names
-from p2pcodistill.core.codistill.transfers import Transfers, split_like
-from p2pcodistill.core.strategies.base import Ranks
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.shards import cut_like, full_tensor, is_sharded, to_local
+from p2pcodistill.core.distributed.transfers import Transfers, split_like
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model import vectors
@@ -38,7 +38,7 @@ _BATCH = 1 << 22
 T = TypeVar("T")
 
 
-@at_owners
+@remote
 class Weights:
     """The trained weights of `part`. A vector has those that this rank owns, and `turns` choose among them; None: all.
 
@@ -83,7 +83,7 @@ class Weights:
     def meet(self) -> None:
         """On all ranks, whenever a vector passes from their training threads to the calls of rank 0, or back."""
         if self._ranks is not None and self._owners.is_spread:
-            self._ranks.range_of(0)
+            self._ranks.barrier()
 
     def _fragments(self, turns: Collection[int] | None) -> list[int]:
         return [index for index, turn in enumerate(self._owners.turn_of) if turns is None or turn in turns]
@@ -100,7 +100,7 @@ class Weights:
         state = self._state()
         with self._copying():
             buffers = {
-                name: (buffer := whole(state.tensors[name])).to(
+                name: (buffer := full_tensor(state.tensors[name])).to(
                     "cpu", copy=True, non_blocking=buffer.is_cuda, memory_format=torch.contiguous_format
                 )
                 for name in sorted(state.buffers)
@@ -147,7 +147,7 @@ class Weights:
                 if self._part.is_sharded or index in self._owners.places:
                     tensor = _dequantized(tensor)
                 values = (
-                    whole(tensor)
+                    full_tensor(tensor)
                     if self._transfers is None
                     else self._transfers.gather(name, tensor, owner, goals.get(name))
                 )
@@ -201,7 +201,7 @@ class Weights:
     ) -> Iterator[tuple[str, Tensor]]:
         """On every rank: the tensors in the vectors of all owners. No other rank holds more than a few at a time. With
         `as_shards`, a rank may only get its part of each."""
-        if self._ranks is None or self._ranks.place[1] == 1:
+        if self._ranks is None or self._ranks.world_size == 1:
             if self._split is None or self._split[0] is not vector_N:
                 self._split = vector_N, self.held.split(vector_N)  # takes longer than adding to adapters
             yield from ((name, self._split[1][name]) for name in self._names(turns))
@@ -215,7 +215,7 @@ class Weights:
             if self._transfers is not None:
                 batch = self._transfers.broadcast(batch, size, owner)
             else:
-                self._ranks.repeat(batch := self.new_vector(size) if batch is None else batch)
+                self._ranks.broadcast(batch := self.new_vector(size) if batch is None else batch)
             yield from split_like(batch, shapes)
 
     def _batches(
@@ -277,7 +277,7 @@ class Weights:
                     yield own[name], values
                 else:
                     is_whole = values.shape == own[name].shape
-                    yield own_part(own[name]), cut_like(values, own[name]) if is_whole else values
+                    yield to_local(own[name]), cut_like(values, own[name]) if is_whole else values
 
     # --- devices -----------------------------------------------------------------------------------------------------
 
@@ -332,7 +332,7 @@ def forget_moments(optimizer: torch.optim.Optimizer | Optimizers) -> None:
         keys = _MOMENTS if _SECOND_MOMENT in state else ("momentum_buffer",)
         for key in keys:
             if isinstance(state.get(key), Tensor):
-                own = own_part(state[key])
+                own = to_local(state[key])
                 if type(own) is Tensor:
                     own.zero_()
                 else:  # quantised moments can only be copied into
@@ -341,7 +341,7 @@ def forget_moments(optimizer: torch.optim.Optimizer | Optimizers) -> None:
 
 def _dequantized(moment: Any) -> Any:
     """An optimizer's state as plain numbers, sharded as it is. The optimizers of torchao keep theirs in 4 or 8 bits."""
-    own = own_part(moment)
+    own = to_local(moment)
     if type(own) in (Tensor, torch.nn.Parameter):
         return moment
     if not is_sharded(moment):

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.core.codistill.consensus import Agreement
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.group.exchange import GroupExchange
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
@@ -50,9 +50,7 @@ def evaluate_together(spec: GroupSpec, model: Path, data: list[Path]) -> None:
     exchange = GroupExchange(spec, is_rank_zero=True, max_frame_bytes=0)
     try:
         setup = SumSetup(spec.sums, connect_sums(exchange), spec.privacy is not None)
-        sums = Sums(
-            setup, Agreement([], None, num_columns=0), lambda: exchange.inbox().stop_requested, time.sleep
-        )
+        sums = Sums(setup, Ranks(), lambda: exchange.inbox().stop_requested, time.sleep)
         scores, digest = saved.evaluate(data, lambda _num_rows: _go_on(sums)), _digest_of(path)
         layout = Layout(
             config.format if isinstance(config, ReadsTables) else None,

@@ -181,7 +181,7 @@ class Series:
         self._members, summing = None, work(self._rows, secret)
         part, is_lost, totals = next(summing), False, list[SumResult]()
         for num_sums in itertools.count(1):
-            if num_sums == 2 and self._has_added and not is_stale and self._sums.ranks.place[0] == 0:
+            if num_sums == 2 and self._has_added and not is_stale and self._sums.ranks.rank == 0:
                 self._added.note(self._views)
             patience = FOR_ALL if self._members else UNTIL_ENOUGH
             total = yield from self._add(generation, part, is_stale, self._members, patience)
@@ -256,7 +256,7 @@ class Series:
 
     def _record(self, key: str, entry: str) -> None:
         self._journal[key] = entry
-        if self._sums.ranks.place[0] == 0:
+        if self._sums.ranks.rank == 0:
             write_durably(self._path, json.dumps(self._journal, indent=2).encode() + b"\n")
 
 

@@ -46,7 +46,7 @@ class Convergence:
         self._interval_steps = interval
         self._steps = [round(share * num_steps / interval) * interval for share in SHARES[:-1]] + [num_steps]
         self._judges = self._steps == sorted(set(self._steps)) and spec.privacy is None
-        self._measures = self._judges and codistiller.sums.ranks.place[0] == 0
+        self._measures = self._judges and codistiller.sums.ranks.rank == 0
         self._path, self._points = spec.training_folder / _FILE, dict[str, Array]()
         if self._measures:
             self._points = self._read()
@@ -78,7 +78,7 @@ class Convergence:
         sums, finished, own = self._codistiller.sums, self._codistiller.global_model, self._curve(model)
         confirmed = [] if finished is None else finished.confirmed
         has_others = torch.tensor([len(confirmed)], device="cpu")
-        sums.ranks.repeat(has_others)
+        sums.ranks.broadcast(has_others)
         if has_others:
             steps = sums.add(
                 f"validation of {finished.digest[:8] if finished else ''}",

@@ -37,7 +37,7 @@ class Fallback:
 
     def __init__(self, learner: Learner, codistiller: Codistiller) -> None:
         self._learner, self._codistiller, self._ranks = learner, codistiller, codistiller.sums.ranks
-        self._is_rank_zero = self._ranks.place[0] == 0
+        self._is_rank_zero = self._ranks.rank == 0
         folder = learner.spec.training_folder
         self._start_path, self._verdict_path = folder / _START_FILE, folder / _VERDICT_FILE
         self._judged: StepsJudged | None = None
@@ -62,7 +62,7 @@ class Fallback:
         confirmed = finished.confirmed if finished else []
         part, num_sites = self._measure(self._learner.model), 1
         has_others = torch.tensor([len(confirmed)], device="cpu")
-        self._ranks.repeat(has_others)
+        self._ranks.broadcast(has_others)
         if has_others:
             offers = self._learner.offers
             total = yield from self._codistiller.sums.add(
@@ -92,13 +92,13 @@ class Fallback:
         goes_back = torch.tensor([int(self._judged is not None and self._judged.keeps_head)], device="cpu")
         start = self._read_start() if goes_back else None
         goes_back[0] = start is not None
-        self._ranks.repeat(goes_back)
+        self._ranks.broadcast(goes_back)
         if self._judged is not None and self._judged.keeps_head == bool(goes_back):
             self._codistiller.report(self._judged)
         if goes_back:
             for name, tensor in self._trained(self._learner.model).items():
                 values = torch.empty_like(tensor, device="cpu") if start is None else start[name]
-                self._ranks.repeat(values)
+                self._ranks.broadcast(values)
                 tensor.copy_(values)
         return bool(goes_back)
 

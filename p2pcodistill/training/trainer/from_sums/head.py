@@ -41,7 +41,7 @@ class HeadStart:
 
     def take(self, codistiller: Codistiller) -> Steps[Head]:
         """On every rank: compute the head with the other members, and make it the start of the global model."""
-        spec, is_rank_zero = self._learner.spec, codistiller.sums.ranks.place[0] == 0
+        spec, is_rank_zero = self._learner.spec, codistiller.sums.ranks.rank == 0
         has_other_data = is_rank_zero and not spec.training.num_steps and _has_other_data(spec)
         head = yield from self._fit_unless_few_have_changed(codistiller, is_rank_zero=is_rank_zero)
         if has_other_data and head.has_other_moments:

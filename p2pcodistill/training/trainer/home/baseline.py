@@ -48,7 +48,7 @@ def train_baseline(finished: Training) -> Measured | None:
     finished.report(BaselineAdvanced(0, num_steps))
     if finished.is_rank_zero:
         _forget_if_of_other_rows(finished.learner)
-    finished.codistiller.context.ranks.range_of(0)  # no rank reads a checkpoint before that
+    finished.codistiller.context.ranks.barrier()  # no rank reads a checkpoint before that
     alone = lone_training(finished)
     best = _Best(alone, folder / spec.model_path.name)
     tenth = num_steps / _NUM_LENGTHS

@@ -18,16 +18,16 @@ from typing import Any, BinaryIO, Generic, TypeAlias, TypeVar
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder, encode_reference_keyframe
 from p2pcodistill.core.checkpoint.codec.frames import FrameHeader, read_header
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import EarlierChain, Follower
 from p2pcodistill.core.checkpoint.manifest import Part, Version, codec_words
-from p2pcodistill.core.checkpoint.rpc import RankRpc
 from p2pcodistill.core.checkpoint.snapshot import START, Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.errors import ChecksumError, MalformedError, SchemaMismatchError
 
 CHECKSUMS = "p2pcodistill.fragments"
@@ -41,8 +41,8 @@ _MAX_AT_ONCE = 8
 
 T = TypeVar("T")
 Encoded: TypeAlias = tuple[EncodedFrame, bytes]
-at_owners(EncodedFrame)
-at_owners(FramesConfig)
+remote(EncodedFrame)
+remote(FramesConfig)
 
 
 @dataclass(frozen=True, slots=True)

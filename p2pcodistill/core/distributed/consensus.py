@@ -175,31 +175,6 @@ class Agreement:
             f"rank {1 - rank}" if is_pair else "another rank, which has no line like this one,",
         )
 
-    @property
-    def place(self) -> tuple[int, int]:
-        """This rank, and the number of ranks."""
-        return (
-            (0, 1) if self._group is None else (dist.get_rank(self._group), dist.get_world_size(self._group))
-        )
-
-    def repeat(self, numbers: Tensor) -> None:
-        """Replace the numbers, on the CPU, by those of rank 0. Waits for all ranks."""
-        if self._group is not None:
-            dist.broadcast(numbers, group=self._group, group_src=0)
-
-    def add_up(self, numbers: Tensor) -> None:
-        """Replace the numbers, on the CPU, by their sums over all ranks. Waits for all ranks."""
-        if self._group is not None:
-            dist.all_reduce(numbers, dist.ReduceOp.SUM, self._group)
-
-    def range_of(self, number: int) -> tuple[int, int]:
-        """The lowest and highest of the ranks' numbers. Waits for all ranks."""
-        ends = torch.tensor([number, -number], device="cpu")
-        if self._group is not None:
-            dist.all_reduce(ends, dist.ReduceOp.MIN, self._group)
-        lowest, negative_highest = ends.tolist()
-        return lowest, -negative_highest
-
     def _encode(
         self, inbox: Inbox, ages: Mapping[str, Ages], held_out_loss: float | None, is_slow: bool
     ) -> Tensor:

@@ -16,20 +16,20 @@ import torch.distributed as dist
 from patience import GENEROUS_S
 from ranks import run_ranks
 
-from p2pcodistill.core.checkpoint import rpc, stalls
-from p2pcodistill.core.checkpoint.calls import at_owners
+from p2pcodistill.core.distributed import rpc, stalls
+from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.errors import MachineError
 
 FAILED = 3
 
 
-@at_owners
+@remote
 def reverse(data: bytes) -> bytes:
     return data[::-1]
 
 
-@at_owners
+@remote
 def freeze_rank_one() -> None:
     if dist.get_rank() == 1:
         os.kill(os.getpid(), signal.SIGSTOP)

@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from ranks import fork_ranks, run_ranks
 
-from p2pcodistill.core.checkpoint import shards
+from p2pcodistill.core.distributed import shards
 
 
 def rank_main(rank: int, folder: Path) -> None:
@@ -23,7 +23,7 @@ def rank_main(rank: int, folder: Path) -> None:
         (grid, [Shard(0), Shard(1)]),
     ]:
         sharded = torch.nn.Parameter(distribute_tensor(tensor, mesh, placements))
-        with mock.patch.object(shards, "whole", side_effect=AssertionError):
+        with mock.patch.object(shards, "full_tensor", side_effect=AssertionError):
             assert torch.equal(shards.values_at(sharded, places), places.float()), placements
     dist.barrier()
     os._exit(0)

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.core.codistill import preemption
+from p2pcodistill.core.distributed import preemption
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
 from p2pcodistill.simulation.board import MemoryBoard

@@ -1,6 +1,6 @@
 """How a call from rank 0 to the owners, and its result, become bytes.
 
-Nothing is pickled. A message can hold plain data, arrays, counterparts, and what is marked with `at_owners`: functions, and
+Nothing is pickled. A message can hold plain data, arrays, counterparts, and what is marked with `remote`: functions, and
 classes with their public methods. Anything else is refused, so no message can make a rank run other code.
 """
 
@@ -30,7 +30,7 @@ _ERRORS = {kind.__name__: kind for kind in _PASSED_ON}
 _DTYPES = {str(dtype): dtype for dtype in (torch.float32, torch.float16, torch.int8)}
 
 
-def at_owners(marked: T) -> T:
+def remote(marked: T) -> T:
     """Let a function run at the owners, or let a class be made there, be passed by value, and have its methods called."""
     name = f"{marked.__module__}.{marked.__qualname__}"  # type: ignore[attr-defined]
     _MARKED[name], _NAMES[marked] = marked, name

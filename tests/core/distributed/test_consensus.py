@@ -13,9 +13,9 @@ from patience import GENEROUS_S
 
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.core.codistill import consensus as agreement_module
-from p2pcodistill.core.codistill.consensus import Ages, Agreement, Vote
 from p2pcodistill.core.codistill.exchange import NO_VERSION, Inbox
+from p2pcodistill.core.distributed import consensus as agreement_module
+from p2pcodistill.core.distributed.consensus import Ages, Agreement, Vote
 
 TEACHERS = ("berlin", "tokyo")
 NUMBERS = st.integers(0, 2**62)

@@ -18,7 +18,6 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import (
     FrameEncoder,
@@ -30,8 +29,11 @@ from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION, FrameHe
 from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.core.checkpoint.fragments import cut_teacher, is_always_cut, owners_of
-from p2pcodistill.core.checkpoint.rpc import RankRpc
-from p2pcodistill.core.checkpoint.series import (
+from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot, dtype_name
+from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.core.distributed.rpc import RankRpc
+from p2pcodistill.core.series.base import (
     CHECKSUMS,
     RECORD_SLACK_BYTES,
     ChainEncoder,
@@ -46,8 +48,6 @@ from p2pcodistill.core.checkpoint.series import (
     record_of,
     require_named,
 )
-from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot, dtype_name
-from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.errors import MalformedError, SchemaMismatchError
 
 _SHIPPED_BYTES = 8 << 20
@@ -95,7 +95,7 @@ class TeacherLayout:
 # --- sending ---------------------------------------------------------------------------------------------------------
 
 
-@at_owners
+@remote
 class OwnFragments:
     """At one `rank`: its part of the site's snapshots, and an encoder for each of its fragments.
 
@@ -294,7 +294,7 @@ class _NotDecodedError(FileNotFoundError):
     """Rank 0 could not have a checkpoint decoded. Its vote alone says whether the checkpoint is refused."""
 
 
-@at_owners
+@remote
 class TeacherFragments:
     """At one rank: the teachers with these `layouts`, which may be cut. All ranks of `rpc` create theirs at the same point.
 
@@ -314,9 +314,9 @@ class TeacherFragments:
 
     def tell(self, teacher: str, follower: TeacherFollower | None) -> None:
         """At rank 0, once for each offer: give the other ranks the `follower`'s reference, or tell them of a failure."""
-        if self.rpc.num_ranks > 1:
+        if self.rpc.world_size > 1:
             call = functools.partial(self.settle, teacher, None if follower is None else follower.assembly())
-            self.rpc.at(dict.fromkeys(range(1, self.rpc.num_ranks), call))
+            self.rpc.at(dict.fromkeys(range(1, self.rpc.world_size), call))
 
     def settle(self, teacher: str, assemble: Callable[[], Reference] | None) -> None:
         """The other ranks' side of `tell`."""
@@ -337,14 +337,14 @@ class TeacherFragments:
             return self._futures.setdefault(key, Future())
 
 
-@at_owners
+@remote
 class _Decoders(DecodedFragments):
     """At one rank: its fragments of one teacher. Each frame moves its fragment in place."""
 
     def __init__(self, teachers: TeacherFragments, teacher: str, max_bytes: int) -> None:
         super().__init__()
         self._layout, self._max_bytes = teachers.layouts[teacher], max_bytes
-        self._is_spread = teachers.rpc.num_ranks > 1
+        self._is_spread = teachers.rpc.world_size > 1
 
     def apply(self, index: int, frame: bytes | memoryview, is_delta: bool) -> None:
         """Raises RefusedError."""

@@ -11,11 +11,12 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
-from p2pcodistill.core.checkpoint.teacher_series import SpreadTeacher
 from p2pcodistill.core.codistill.candidates import Candidate, Candidates
-from p2pcodistill.core.codistill.consensus import Ages, Agreement, Decision, Vote
 from p2pcodistill.core.codistill.exchange import Exchange, Inbox
-from p2pcodistill.core.codistill.transfers import Transfers
+from p2pcodistill.core.distributed.consensus import Ages, Agreement, Decision, Vote
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.transfers import Transfers
+from p2pcodistill.core.series.teachers import SpreadTeacher
 from p2pcodistill.core.strategies.base import Strategy
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
@@ -27,7 +28,7 @@ SLOW_STEP_S = 2.0
 """Steps that take longer are each followed by a round. Otherwise it could take too long to agree to stop."""
 
 
-class Sync:
+class TeacherRounds:
     """Updates `bank`, `gate` and `limits` as the ranks agree. Rank 0, which `is_rank_zero`, reads the inbox of `exchange`.
 
     It tells the `strategies` of each teacher that it loads, and of the end of each round.
@@ -38,20 +39,21 @@ class Sync:
     def __init__(
         self,
         exchange: Exchange,
-        agreement: Agreement,
+        ranks: Ranks,
         bank: TeacherBank,
         gate: Gate,
         ages: AgeClock,
         limits: Limits,
         strategies: Sequence[Strategy],
-        *,
-        is_rank_zero: bool,
     ) -> None:
         self._strategies = strategies
         self._loaded: set[str] = set()  # in the round that is being concluded
-        self._exchange, self._agreement = exchange, agreement
+        self._exchange = exchange
+        self._ranks = ranks
+        num_rows, num_columns = gate.take_tally().shape
+        self._agreement = Agreement([*bank.teachers], ranks.group, num_columns=num_columns, num_rows=num_rows)
         self._bank, self._gate, self._ages, self._limits = bank, gate, ages, limits
-        self.is_rank_zero = is_rank_zero
+        self.is_rank_zero = ranks.rank == 0
         """Whether this is rank 0."""
         self._candidates = Candidates(bank.check)
         self._transfers: dict[str, Transfers] = {}
@@ -216,5 +218,5 @@ class Sync:
     def _deal(self, name: str, teacher: SpreadTeacher) -> Iterator[tuple[str, Tensor]]:
         if name not in self._transfers:
             shapes = {tensor: teacher.shape_of(tensor) for tensor in teacher.owners}
-            self._transfers[name] = Transfers(self._bank.teachers[name].part, shapes, self._agreement)
+            self._transfers[name] = Transfers(self._bank.teachers[name].part, shapes, self._ranks)
         return self._transfers[name].deal(teacher)

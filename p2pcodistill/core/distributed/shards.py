@@ -20,7 +20,7 @@ def is_sharded(tensor: Any) -> bool:
     return isinstance(tensor, Tensor) and hasattr(tensor, "device_mesh")
 
 
-def own_part(tensor: Any) -> Tensor:
+def to_local(tensor: Any) -> Tensor:
     """What this rank holds of `tensor`, in the same memory."""
     part: Tensor = tensor
     if is_sharded(tensor):
@@ -29,7 +29,7 @@ def own_part(tensor: Any) -> Tensor:
     return part
 
 
-def whole(tensor: Any) -> Tensor:
+def full_tensor(tensor: Any) -> Tensor:
     """All of `tensor`. If it is sharded, all ranks have to call this, in the same order."""
     # An offloaded part is on the CPU, where NCCL cannot gather it.
     gathered: Tensor = (
@@ -64,11 +64,11 @@ def values_at(tensor: Any, places: Tensor) -> Tensor:
     """The numbers at these `places` of the flattened whole `tensor`, in float32. If it is sharded, all ranks have to call
     this, in the same order. Of plain shards, only these numbers travel."""
     if (cut := cut_of(tensor)) is None or not cut:
-        flat = whole(tensor).reshape(-1)
+        flat = full_tensor(tensor).reshape(-1)
         return flat[places.to(flat.device)].float()
     from torch.distributed.tensor import DTensor, Partial
 
-    own, mesh = own_part(tensor), tensor.device_mesh
+    own, mesh = to_local(tensor), tensor.device_mesh
     indices_PA = torch.stack([*map(torch.from_numpy, np.unravel_index(places.numpy(), tensor.shape))], dim=1)
     indices_PA -= indices_PA.new_tensor([axis.start for axis in cut])
     is_own_P = ((indices_PA >= 0) & (indices_PA < indices_PA.new_tensor(own.shape))).all(dim=1)

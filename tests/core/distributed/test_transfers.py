@@ -2,7 +2,7 @@
 
 import torch
 
-from p2pcodistill.core.codistill.transfers import _HostBuffers
+from p2pcodistill.core.distributed.transfers import _HostBuffers
 
 
 def test_memory_is_used_again_only_when_no_view_of_it_is_left() -> None:

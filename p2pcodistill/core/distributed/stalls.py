@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import torch.distributed as dist
 
-from p2pcodistill.core.checkpoint.calls import at_owners
+from p2pcodistill.core.distributed.calls import remote
 
 _beside_training: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
 
@@ -26,7 +26,7 @@ def mark_beside_training(group: dist.ProcessGroup) -> None:
     _beside_training.add(group)
 
 
-@at_owners
+@remote
 class ScriptState(NamedTuple):
     """Where the script of one rank is."""
 

@@ -17,9 +17,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
-from p2pcodistill.core.checkpoint.shards import cut_like, has_plain_shards, is_sharded, own_part, whole
-from p2pcodistill.core.checkpoint.teacher_series import SpreadTeacher
-from p2pcodistill.core.strategies.base import Ranks
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.shards import cut_like, full_tensor, has_plain_shards, is_sharded, to_local
+from p2pcodistill.core.series.teachers import SpreadTeacher
 from p2pcodistill.core.teachers.part import ModelPart
 
 _MIN_LENT_BYTES, _MAX_KEPT_BYTES = 1 << 16, 1 << 26
@@ -99,7 +99,7 @@ class Transfers:
             data = raw_bytes(tensor).to(self._device) if is_owner else self._empty(tensor.nbytes, torch.uint8)
             dist.broadcast(data, owner)
             yield name, cut_like(data.view(tensor.dtype).view(tensor.shape), own.get(name))
-        self._ranks.range_of(0)
+        self._ranks.barrier()
 
     def gather(self, name: str, tensor: Tensor, owner: int, goal: Tensor | None = None) -> Tensor | None:
         """At its `owner`, all of the weight `name`, or of a `tensor` that is sharded like it. Other ranks may get None.
@@ -109,8 +109,8 @@ class Transfers:
         shards, is_owner = self._shards[name], self._rank == owner
         sizes = [math.prod(shape) for _, shape in shards]
         if sum(sizes) != tensor.numel():  # several ranks hold the same numbers
-            return whole(tensor)
-        sent = own_part(tensor).to(self._device).reshape(-1)
+            return full_tensor(tensor)
+        sent = to_local(tensor).to(self._device).reshape(-1)
         is_in_order = self._is_cut_in_order(name)
         if goal is not None and is_in_order and (goal.device, goal.dtype) == (sent.device, sent.dtype):
             received = goal.view(-1)
@@ -157,7 +157,7 @@ class Transfers:
             numbers += [shard.storage_offset(), *shard.shape]
         table = torch.zeros(self._num_ranks, len(numbers), dtype=torch.int64, device="cpu")
         table[self._rank] = torch.tensor(numbers, device="cpu")
-        self._ranks.add_up(table)
+        self._ranks.all_reduce(table)
         columns = table.split_with_sizes([1 + weight.ndim for weight in weights.values()], dim=1)
         return {
             name: [(offset, tuple(shape)) for offset, *shape in rows.tolist()]

@@ -35,9 +35,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.calls import decode, encode, is_marked
 from p2pcodistill.core.checkpoint.codec.reference import keep_denormals
-from p2pcodistill.core.checkpoint.stalls import ScriptWatch, awaited_in_vain, mark_beside_training
+from p2pcodistill.core.distributed.calls import decode, encode, is_marked
+from p2pcodistill.core.distributed.stalls import ScriptWatch, awaited_in_vain, mark_beside_training
 from p2pcodistill.errors import MachineError
 
 MAX_IDLE_S = 60.0
@@ -68,14 +68,14 @@ class RankRpc:
 
     def __init__(self, group: dist.ProcessGroup | None = None) -> None:
         self._group = group
-        self.rank, self.num_ranks = (0, 1) if group is None else (group.rank(), group.size())
+        self.rank, self.world_size = (0, 1) if group is None else (group.rank(), group.size())
         self._paired_keys, self._made_keys = itertools.count(-1, -1), itertools.count(1)
         self._lock = threading.Lock()
         self._is_in_step, self._num_calls = True, 0
         self._why_ended = ""
         self._is_closed = threading.Event()
         self._keys: dict[int, int] = {}  # at rank 0, by the id of the object
-        self._dropped: list[deque[int]] = [deque() for _ in range(self.num_ranks - 1)]
+        self._dropped: list[deque[int]] = [deque() for _ in range(self.world_size - 1)]
         self._counterparts: dict[int, object] = {}  # at the other ranks
         self._called_s, self._watched_s = 0.0, time.monotonic()
         self._answering = threading.Thread(target=self._answer, name="p2pcodistill-owner", daemon=True)
@@ -103,12 +103,12 @@ class RankRpc:
     def each(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> list[T]:
         """What `function` returns at each rank, which has to be plain data."""
         call = functools.partial(function, *args, **kwargs)
-        return [*self._run(dict.fromkeys(range(self.num_ranks), call), None).values()]
+        return [*self._run(dict.fromkeys(range(self.world_size), call), None).values()]
 
     def make(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """What `function` returns at rank 0, which has to be a new object. Its counterparts are the other ranks' results."""
         call, key = functools.partial(function, *args, **kwargs), next(self._made_keys)
-        value = self._run(dict.fromkeys(range(self.num_ranks), call), key)[0]
+        value = self._run(dict.fromkeys(range(self.world_size), call), key)[0]
         self._keep(key, value)
         return value
 
@@ -199,7 +199,7 @@ class RankRpc:
                 self._say_farewell(_CALLS)
 
     def _say_farewell(self, channel: int) -> None:
-        for rank in range(1, self.num_ranks):
+        for rank in range(1, self.world_size):
             with contextlib.suppress(MachineError):  # that rank may have ended
                 self._send(_FAREWELL, rank, channel)
 
@@ -217,7 +217,7 @@ class RankRpc:
 
     def _await_stall(self) -> list[int]:
         """Returns the ranks for which the job waits in vain; none after `close`. Raises MachineError."""
-        others, before, since_s = range(1, self.num_ranks), None, 0.0
+        others, before, since_s = range(1, self.world_size), None, 0.0
         while not self._is_closed.wait(WATCH_INTERVAL_S):
             for rank in others:
                 self._send(_PING, rank, _WATCH)

@@ -1,0 +1,82 @@
+"""Blocking collectives on a few numbers, with which the ranks of a site take the same decisions."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+COLLECTIVE_TIMEOUT = timedelta(hours=3)
+"""How long the other ranks wait while rank 0 evaluates. If a rank dies, torchrun notices immediately."""
+
+
+class Ranks:
+    """The ranks of a site. Each method waits for all of them, and takes tensors on the CPU.
+
+    The earlier names `place`, `repeat`, `add_up` and `range_of` still work.
+
+    Args:
+        group: A gloo group of all ranks; None for a single rank.
+    """
+
+    def __init__(self, group: dist.ProcessGroup | None = None) -> None:
+        self.group = group
+        self.rank: int = 0 if group is None else group.rank()
+        """The number of this rank, from 0."""
+        self.world_size: int = 1 if group is None else group.size()
+        """The number of ranks."""
+
+    def broadcast(self, numbers: Tensor) -> None:
+        """Give all ranks the numbers of rank 0.
+
+        Args:
+            numbers: They are replaced in place.
+        """
+        if self.group is not None:
+            dist.broadcast(numbers, group=self.group, group_src=0)
+
+    def all_reduce(self, numbers: Tensor) -> None:
+        """Give all ranks the sums of their numbers.
+
+        Args:
+            numbers: They are replaced in place.
+        """
+        if self.group is not None:
+            dist.all_reduce(numbers, dist.ReduceOp.SUM, self.group)
+
+    def min_max(self, number: int) -> tuple[int, int]:
+        """Compare a number between the ranks.
+
+        Args:
+            number: That of this rank.
+
+        Returns:
+            The lowest and the highest.
+        """
+        ends = torch.tensor([number, -number], device="cpu")
+        if self.group is not None:
+            dist.all_reduce(ends, dist.ReduceOp.MIN, self.group)
+        lowest, negative_highest = ends.tolist()
+        return lowest, -negative_highest
+
+    def barrier(self) -> None:
+        """Return once all ranks have called this."""
+        self.min_max(0)
+
+    @property
+    def place(self) -> tuple[int, int]:
+        return self.rank, self.world_size
+
+    repeat = broadcast
+    add_up = all_reduce
+    range_of = min_max
+
+
+def new_gloo_group(timeout: timedelta = COLLECTIVE_TIMEOUT) -> dist.ProcessGroup | None:
+    """On all ranks, at the same point: a new group of them all. None if there is only one."""
+    if not (dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1):
+        return None
+    group: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=timeout)
+    return group
