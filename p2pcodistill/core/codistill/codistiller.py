@@ -438,7 +438,7 @@ class CoreCodistiller:
         if self.is_connected and self._stop_vote.is_carried(self._num_steps):
             self._collaboration.stop()
         if self._setup_checks is not None:
-            self._setup_checks.before_update(may_end=is_last or self.stop_requested)
+            self._setup_checks.before_update()
 
     def updates(
         self, schedule: Schedule | None = None, *, schedule_steps: int | None = None
@@ -523,8 +523,6 @@ class CoreCodistiller:
                 much worse at this site are named.
         """
         self._check_call("finish")
-        if self._setup_checks is not None:
-            self._setup_checks.end()
         self.publish()
         if self._collaboration.needs_ending or evaluate is not unmeasured:
             self._finishing = evaluate

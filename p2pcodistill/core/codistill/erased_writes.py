@@ -1,18 +1,16 @@
 """Finds master weights that no optimizer shows, by what they do: the next update erases what the site has written.
 
-A sample of a weight is taken after each update, and again once the site has done its part of the step. The site's first
-write may be a long interval away. So a script that keeps a copy of its updated weights gets a *probe*: a small write into
-the sample, which is taken back after one update. Nothing is written into any other script's weights.
+A sample of a weight is taken after each update, and again once the site has done its part of the step. The weights
+are only read, so nothing is found before the site's first exchange.
 """
 
 from __future__ import annotations
 
 import collections
 import contextlib
-import enum
 import gc
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import torch
@@ -29,16 +27,8 @@ _MAX_PACE_RATIO, _MAX_KEPT_SHARE = 3.0, 0.05
 """An update that erases a write is about as long as the update before it, and keeps no part of the write."""
 _MAX_SURVIVED, _MAX_JUDGED = 2, 32
 """A weight is no longer watched once so many writes have survived, or have been judged."""
-_PROBE_UPDATES = 8.0
-"""A probe moves each number as far as so many updates would, but by no more than the size of the weights."""
 
 _logger = logging.getLogger("p2pcodistill")
-
-
-class Suspicion(enum.IntEnum):
-    """Whether a probe is needed. The highest value among the ranks counts."""
-
-    NONE, UNDECIDED, COPY = range(3)
 
 
 class ErasedWrites:
@@ -57,26 +47,6 @@ class ErasedWrites:
         self._trained = [weight for weight in parameters.values() if weight.requires_grad]
         self._has_warned = False
 
-    def suspicion(self, is_updated_directly: Callable[[Tensor], bool]) -> Suspicion:
-        """After an update: whether this process holds a copy of a weight as that update has left it. Weights that an
-        optimizer updates directly are above suspicion. For any other weight, this waits for its GPU."""
-        suspects = [watch for watch in self._watches.values() if not is_updated_directly(watch.weight)]
-        for watch in suspects:
-            if (move := watch.plain_move()) is not None:
-                return Suspicion.COPY if self._has_copy(watch, _most_moved(move)) else Suspicion.NONE
-        return Suspicion.UNDECIDED if suspects else Suspicion.NONE
-
-    def probe(self) -> None:
-        """Right before `before_update`. Ranks that hold the same weights write the same."""
-        for watch in self._watches.values():
-            watch.probe()
-
-    def take_probe_back(self) -> None:
-        """If no update follows."""
-        for watch in self._watches.values():
-            watch.take_probe_back()
-        self.before_update()
-
     def before_update(self) -> None:
         """Call it whenever the site may have written into the weights."""
         for watch in self._watches.values():
@@ -90,10 +60,8 @@ class ErasedWrites:
                 del self._watches[name]
             if moved_run is not None and self._has_copy(watch, moved_run):
                 return name
-            watch.take_probe_back()  # only now: afterwards, the weight may differ from its copy
-            if (
-                moved_run is not None and not self._has_warned
-            ):  # such as a solver, which finds the site's optimum anew
+            # Without a copy, it may be a solver, which finds the site's optimum anew.
+            if moved_run is not None and not self._has_warned:
                 self._has_warned = True
                 _logger.warning(
                     "an update has undone what the other sites had added to %r. If the script keeps master copies of the "
@@ -129,19 +97,11 @@ class _Step(NamedTuple):
     written: _Sample
 
 
-class _Probe(NamedTuple):
-    """The runs of a weight before a probe, and what the probe has added to them."""
-
-    before: Tensor
-    added: Tensor
-
-
 class _Watch:
     """Of one `weight`."""
 
     def __init__(self, weight: Tensor) -> None:
         self.weight = weight
-        self._probe: _Probe | None = None
         self._steps: collections.deque[_Step] = collections.deque()
         self._num_survived = self._num_judged = 0
 
@@ -165,35 +125,6 @@ class _Watch:
             if (moved_run := self._judge(steps.popleft(), steps[0], steps[1].updated.runs)) is not None:
                 return moved_run
         return None
-
-    def plain_move(self) -> Tensor | None:
-        """What the last update has added to the runs, if a write after that update could be judged."""
-        if len(self._steps) < 2:
-            return None
-        earlier, last = self._steps[-2], self._steps[-1].updated
-        if last.arrived is not None:
-            last.arrived.synchronize()
-        move = last.runs.double() - earlier.updated.runs.double()
-        has_moved = move.count_nonzero() >= _MIN_NUMBERS and move.isfinite().all()
-        return move if has_moved and torch.equal(earlier.updated.runs, earlier.written.runs) else None
-
-    def probe(self) -> None:
-        if (move := self.plain_move()) is not None:
-            runs, weights = self.runs(), self._steps[-1].updated.runs.double()
-            # A script may rely on weights that stay zero or positive, also once the probe has been taken back.
-            sizes = (weights != 0) * min(_PROBE_UPDATES * _rms(move[move != 0]), _rms(weights))
-            if weights.min() >= 0:
-                sizes = sizes.minimum(weights / 2)
-            # Not at random, which would use up the script's random numbers.
-            signs = torch.arange(runs.numel(), device="cpu").view_as(move) % 2 * 2 - 1
-            before = runs.clone()
-            self._probe = _Probe(before, runs.add_((sizes * signs).to(runs)) - before)
-
-    def take_probe_back(self) -> None:
-        """From those numbers in which it has survived: a script may clip or prune its weights."""
-        if self._probe is not None:
-            (before, added), runs, self._probe = self._probe, self.runs(), None
-            runs.sub_(added * ((runs - before - added).abs() < (runs - before).abs()))
 
     def _judge(self, earlier: _Step, step: _Step, later: Tensor) -> int | None:
         """A master copy goes on from where the weight was before the write, as if there had been none. So does a sound
@@ -230,10 +161,6 @@ class _Watch:
             return _Sample(runs.cpu(), None)
         on_host = runs.to("cpu", non_blocking=True)
         return _Sample(on_host, torch.cuda.current_stream(runs.device).record_event())
-
-
-def _rms(numbers: Tensor) -> float:
-    return float(numbers.square().mean().sqrt())
 
 
 def _most_moved(move: Tensor) -> int:

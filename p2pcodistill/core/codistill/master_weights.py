@@ -67,16 +67,6 @@ class MasterWeights:
             _is_wider_copy(value, weight) for weight in trained for value in states.get(weight, {}).values()
         )
 
-    def updates_directly(self, weight: Tensor) -> bool:
-        """Whether an optimizer has this very `weight`, and nothing hints at a master copy behind it. In half precision,
-        states with more bits do, and so do states that cannot be seen."""
-        optimizers = self._optimizers()
-        if not any(each is weight for group in optimizers.param_groups for each in group["params"]):
-            return False
-        states = optimizers.state.get(weight, {}).values()
-        sizes = [each.itemsize for each in states if isinstance(each, Tensor) and each.shape == weight.shape]
-        return max(sizes, default=torch.float32.itemsize) <= weight.itemsize
-
     def _optimizers(self) -> Optimizers:
         return self._named or Optimizers(_steps().since(self._since))
 

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.checkpoint.codec.rate import sample_places
-from p2pcodistill.core.codistill.erased_writes import ErasedWrites, Suspicion
+from p2pcodistill.core.codistill.erased_writes import ErasedWrites
 from p2pcodistill.core.codistill.master_weights import MasterWeights
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded
@@ -51,7 +51,6 @@ class SetupChecks:
         self._part, self._ranks = part, ranks
         self._masters = MasterWeights(optimizers, ranks.world_size) if takes_weights else None
         self._writes: ErasedWrites | None = None
-        self._suspicion = Suspicion.UNDECIDED
         self._num_updates = 0
         self._compares_ranks = ranks.world_size > 1
         self._before: Tensor | None = None
@@ -75,28 +74,19 @@ class SetupChecks:
         if self._num_updates <= MAX_WATCHED_UPDATES:
             self._refuse_masters()
         if self._masters is not None:
-            self._refuse_erased_writes(self._masters)
+            self._refuse_erased_writes()
         if self._gradients is not None:
             gradients, self._gradients = self._gradients.take(), None
             self._refuse_unmarked_shards(gradients)
         if self._compares_ranks and (self._have_moved_alike() or self._num_updates == MAX_UNMOVED_UPDATES):
             self._compares_ranks = False
 
-    def before_update(self, *, may_end: bool = False) -> None:
-        """Call it when nothing else changes the weights before the next update. If training `may_end` instead, no probe is
-        made, since nothing would take it back."""
-        if self._writes is not None and self._suspicion is Suspicion.COPY and not may_end:
-            self._writes.probe()
-            self._suspicion = Suspicion.NONE
+    def before_update(self) -> None:
+        """Call it when nothing else changes the weights before the next update."""
         if self._compares_ranks:
             self._before = self._sample()
         if self._writes is not None:
             self._writes.before_update()
-
-    def end(self) -> None:
-        """Call it after the last update, before the weights are published."""
-        if self._writes is not None:
-            self._writes.take_probe_back()
 
     @contextlib.contextmanager
     def polling(self) -> Iterator[None]:
@@ -208,7 +198,7 @@ class SetupChecks:
                 "build the optimizer on the model's own parameters, after moving or sharding the model"
             )
 
-    def _refuse_erased_writes(self, masters: MasterWeights) -> None:
+    def _refuse_erased_writes(self) -> None:
         """Unlike the other checks, this raises at each rank by itself: agreeing on it would make every step wait."""
         self._writes = self._writes or ErasedWrites(self._part.parameters())
         if (name := self._writes.after_update()) is not None:
@@ -217,9 +207,6 @@ class SetupChecks:
                 "had added to it: keep the weights in float32 (with autocast, or a MixedPrecisionPolicy of FSDP2), and "
                 "update the model's own parameters"
             )
-        if self._suspicion is Suspicion.UNDECIDED and self._num_updates <= MAX_UNMOVED_UPDATES:
-            own = self._writes.suspicion(masters.updates_directly)
-            self._suspicion = Suspicion(self._ranks.min_max(own)[1])
 
 
 class _FirstGradients:

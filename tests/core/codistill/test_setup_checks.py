@@ -7,7 +7,6 @@ import copy
 import os
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 import torch
@@ -18,7 +17,6 @@ from torch.nn.parallel import DistributedDataParallel
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, ExchangeSpec, FramesConfig
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.core.codistill.erased_writes import ErasedWrites
 from p2pcodistill.core.group import host_memory
 from p2pcodistill.core.group.capacity import require_capacity
 from p2pcodistill.core.teachers.part import ModelPart
@@ -158,19 +156,6 @@ def rank_main(rank: int, folder: Path) -> None:
     codistiller.wait()
     (torch.inf * model(torch.randn(8, 3)).sum()).backward()  # a `GradScaler` skips such an update
     codistiller.step()
-    wrapped = DistributedDataParallel(model := nn.Linear(8, 8))
-    codistiller, best = join(model), torch.empty(8, 8)
-    codistiller.wait()
-    with mock.patch.object(ErasedWrites, "probe", autospec=True, side_effect=ErasedWrites.probe) as probe:
-        for _ in range(4):  # updates by hand, of which only one rank keeps a copy
-            wrapped(torch.randn(8, 8)).square().mean().backward()
-            model.weight.data.sub_(model.weight.grad, alpha=0.01)
-            if rank == 1:
-                best.copy_(model.weight.data)
-            codistiller.step()
-    torch.distributed.broadcast(best, 1)
-    assert probe.call_count == 1
-    assert torch.equal(model.weight, best)
 
     spec = ExchangeSpec(
         site="berlin",
