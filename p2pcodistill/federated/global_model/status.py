@@ -104,6 +104,11 @@ class GlobalModelStatus(CoreState):
         return self.expects_global_model or self.global_model is not None
 
     @property
+    def state_in_words(self) -> str:
+        """See `CoreState`. A script may tell of no step, but its tokens show that it trains."""
+        return self.state if self.budget.spent and self.budget.spent.own_tokens else super().state_in_words
+
+    @property
     def numbers_frames_by_steps(self) -> bool:
         """With a budget of tokens, rounds number the frames."""
         return self.budget.spent is None

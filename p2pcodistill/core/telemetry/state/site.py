@@ -242,6 +242,8 @@ class CoreState:
                 self.unpublished = None
                 self.num_fp16_bytes = self.plain_bytes(event)
             case Evaluated():
+                if self.state == "training" and not self.num_steps:  # a script may log no training loss
+                    self.step = max(self.step, event.step)
                 self.val_loss = event.val_loss
                 self.scores.update(event)
             case _:
