@@ -128,6 +128,7 @@ def _node(options: argparse.Namespace) -> int:
         import asyncio
 
         from p2pcodistill.assembly.services import FEATURES
+        from p2pcodistill.cli.checking import batch_sizes
         from p2pcodistill.cli.describe import describing, print_table_one, require_describable
         from p2pcodistill.cli.models.evaluate_together import evaluating, print_evaluation, require_evaluable
         from p2pcodistill.core.node import Node
@@ -163,6 +164,8 @@ def _node(options: argparse.Namespace) -> int:
             )
             if node.warning is not None:
                 print(f"p2pcodistill: {node.warning}", file=sys.stderr)
+            if config.peers and not options.evaluate and batch_sizes.hides_unlike_batches(config):
+                print(f"p2pcodistill: {batch_sizes.ADVICE}", file=sys.stderr)
             while (outcome := await node.run()) is RESTARTING:
                 node = node.successor()
         if outcome.reason == "finished" and options.evaluate:

@@ -3,6 +3,7 @@
 | mistake | what shows it |
 |---|---|
 | both draw the same batches | their first updates have the same direction |
+| both read one stream, in batches of two sizes | their first updates have nearly the same direction |
 | their token ids mean different things | their first updates of the output layer favour unrelated ids |
 | one sums its loss, or has no Adam for most weights | their first importances, which are far apart |
 | unlike batches | their sizes, against the members' weights; a site that alone tells the size is told so |
@@ -31,7 +32,7 @@ from p2pcodistill.federated.global_model.member import IMPORTANCE_INTERVALS, Mem
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.shares import NO_IMPORTANCE
 from p2pcodistill.federated.global_model.vectors import Joined
-from p2pcodistill.federated.global_model.work import FirstUpdates, Interval
+from p2pcodistill.federated.global_model.work import FirstUpdates, Interval, Work
 
 DIRECTION_STEPS = 4
 """With a budget, intervals end at other steps at each site, and with turns, no exchange has all weights. The direction is
@@ -40,6 +41,10 @@ _NUM_DIRECTION_SUMS = 31
 """A prime, so that no sum follows the columns of a matrix."""
 _MAX_SAME_DISTANCE = 0.06
 """Between two directions of length 1. Other hardware makes small differences, and other batches far larger ones."""
+_MAX_OVERLAPPING_DISTANCE = 0.45
+"""A cosine of 0.9. In small language models, one stream in batches of 4 to 3 gives 0.94 to 0.99, and other rows give 0.5
+to 0.9: the more, the larger the batches. So this is only a hint, and is not given for batches of about one size."""
+_MIN_RESIZED_RATIO = 1.05
 _MIN_INEXACT_WEIGHTS = 10_000
 """A smaller model may well move alike on other batches, so its directions have to be equal."""
 _NUM_COMPARED_TOKENS = 512
@@ -145,7 +150,7 @@ class Mismatches:
             if name == member.roster.site or other.metadata.num_exchanges < num_turns:
                 continue
             if (theirs := other.metadata.work.first) is not None and self._is_new(name, "updates"):
-                yield from self._compare_updates(name, theirs)
+                yield from self._compare_updates(name, theirs, other.metadata.work)
             are_first = all(
                 each.metadata.has_importance
                 and each.metadata.num_exchanges <= IMPORTANCE_INTERVALS * num_turns
@@ -159,7 +164,13 @@ class Mismatches:
         self._compared.add((name, topic))
         return is_new
 
-    def _compare_updates(self, name: str, theirs: FirstUpdates) -> Iterator[str]:
+    def _has_other_batch_size(self, work: Work) -> bool:
+        """Only members with an outer optimizer tell their tokens."""
+        works = (work, self._member.own.metadata.work)
+        smaller, larger = sorted(each.last_tokens / max(1, each.last_steps) for each in works)
+        return 0 < _MIN_RESIZED_RATIO * smaller < larger
+
+    def _compare_updates(self, name: str, theirs: FirstUpdates, work: Work) -> Iterator[str]:
         ours, is_small = self._first, self._member.origin.layout.num_weights < _MIN_INEXACT_WEIGHTS
         if ours.direction and theirs.direction and ours.num_steps == theirs.num_steps:
             distance = float((_unit(ours.direction) - _unit(theirs.direction)).norm())
@@ -168,6 +179,12 @@ class Mismatches:
                     f"{name} has made the same first updates as this site, so both draw the same batches, and together "
                     "learn no more than one: give each site its own part of the data, or its own seed for their order "
                     "(data_seed in the Trainer), and keep the same seed for the model"
+                )
+            elif distance <= _MAX_OVERLAPPING_DISTANCE and not is_small and self._has_other_batch_size(work):
+                yield (
+                    f"{name} has made nearly the same first updates as this site, in batches of another size. Both may "
+                    "read the same data in the same order, and then learn no more than one: make sure that each has its "
+                    "own part of the data, or its own seed for their order. If so, all is well: large batches also agree"
                 )
         if ours.token_levels and _are_unrelated(ours.token_levels, theirs.token_levels):
             yield (

@@ -35,6 +35,8 @@ OTHER_IDS_V = FREQUENCIES_V.roll(3)
         (Script(1, options={"weight": 700}), {}, "data_seed"),
         (Script(1), OUTER, "data_seed"),
         (Script(1), BUDGET, "data_seed"),
+        (Script(1, batch_size=6), OUTER, "same data in the same order"),
+        (Script(1, batch_size=10), BUDGET, "same data in the same order"),
         (Script(2, frequencies_V=OTHER_IDS_V), {}, "tokenizer"),
         (Script(2, frequencies_V=OTHER_IDS_V), BUDGET, "tokenizer"),
         (Script(2, loss_factor=32), {}, "tokyo sums"),
@@ -60,6 +62,8 @@ def test_both_sites_are_told_of_a_mistake_once(tokyo: Script, table: dict[str, A
         (Script(2, frequencies_V=torch.eye(NUM_IDS)[FREQUENCIES_V.argmax()]), {}),
         (Script(2, batch_size=64, loss_factor=256), OUTER),
         (Script(2, batch_size=1), BUDGET),
+        (Script(2, batch_size=6), OUTER),
+        (Script(2, batch_size=10), BUDGET),
         (Script(2, batch_size=64, loss_factor=256), {"uses_importance": False}),
     ],
 )
