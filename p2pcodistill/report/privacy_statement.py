@@ -170,7 +170,7 @@ def _not_covered(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
     yield "- Rounding: the proof is for real numbers, and computers calculate with floating-point numbers."
     if not config.uses_task:
         yield (
-            f"- What the script {config.group.script} does besides. It must prepare each row without statistics of the "
+            f"- What the script {config.group.program} does besides. It must prepare each row without statistics of the "
             "others, and must not let losses or validation data decide its learning rate or when it stops."
         )
     yield "This does not by itself make the data anonymous in law."

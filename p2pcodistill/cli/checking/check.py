@@ -24,7 +24,7 @@ from p2pcodistill.core.config.strict import Flags, parse_or_list
 from p2pcodistill.core.group.host_memory import require_memory
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.node.plan import UNKNOWN_MODEL
-from p2pcodistill.core.node.workers.group_process import require_script
+from p2pcodistill.core.node.workers.group_process import require_module, require_script
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths, is_locked, require_access
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.transport.base import check_address, split_address
@@ -142,6 +142,7 @@ def _checks(
             yield lambda: require_library("peft")
     script = config.group.script and (base_folder / config.group.script).absolute()
     yield lambda: require_script(script, run_folder / "group.json")
+    yield lambda: require_module(config.group.module)
     yield lambda: _require_folder(run_folder)
     if not doubtful:
         yield lambda: SitePlan(config, base_folder=base_folder).check_run_folder()

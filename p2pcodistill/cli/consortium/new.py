@@ -214,7 +214,7 @@ def _whole_table(options: argparse.Namespace, run: str) -> dict[str, Any]:
     table = override(table, options.set)
     has_code = any(
         isinstance(table.get(name), dict) and key in table[name]
-        for name, key in (("group", "script"), ("job", "listen"))
+        for name, key in (("group", "script"), ("group", "module"), ("job", "listen"))
     )
     if has_code and "task" in table:
         raise ConfigError(

@@ -6,6 +6,7 @@ Subclasses add the tables of features, and override the properties by which a fe
 from __future__ import annotations
 
 import itertools
+import re
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
 
@@ -47,8 +48,10 @@ class GroupConfig(StrictModel):
     script: Path | None = None
     """Your own training script, which calls `p2pcodistill.join`, in place of the reference loop; torchrun runs several
     ranks. It starts in the folder in which the node was started, and finds the run folder in `P2PCODISTILL_RUN_FOLDER`."""
+    module: str | None = None
+    """In place of `script`: a module that is started as by `python -m`, such as `lab.train`."""
     script_arguments: tuple[str, ...] = ()
-    """Arguments for your script."""
+    """Arguments for your script or module. They may change between two starts, as for a flag that resumes."""
     max_restarts: NonNegativeInt = 3
     """How often crashed workers are restarted before the node gives up. An hour without a crash resets the count."""
     restart_delay_s: PositiveFloat = 1.0
@@ -59,6 +62,22 @@ class GroupConfig(StrictModel):
     stop_grace_s: PositiveFloat = 270.0
     """How long the ranks have to agree on a step, write a checkpoint and exit before they are killed. The service files in
     nodes/services allow for this default."""
+
+    @model_validator(mode="after")
+    def _check_module(self) -> Self:
+        if self.module is not None and self.script is not None:
+            raise ConfigError("script and module both say what to start: remove one")
+        if self.module is not None and not re.fullmatch(r"\w[\w-]*(\.[\w-]+)*(?<!\.py)", self.module):
+            raise ConfigError(
+                f"{self.module!r} is no name of a module, such as lab.train: a file belongs in group.script, and "
+                "arguments in group.script_arguments"
+            )
+        return self
+
+    @property
+    def program(self) -> Path | None:
+        """The user's script, or the name of the user's module; None if the node launches neither."""
+        return self.script if self.module is None else Path(self.module)
 
 
 class JobConfig(StrictModel):
@@ -166,7 +185,7 @@ class CoreConfig(StrictModel):
     def _check_job(self) -> Self:
         if self.job.listen is None:
             return self
-        for key in ("script", "script_arguments", "num_ranks"):
+        for key in ("script", "module", "script_arguments", "num_ranks"):
             if getattr(self.group, key) != getattr(GroupConfig(), key):
                 raise ConfigError(
                     f"group.{key} is for workers that the node launches, but with job.listen, you launch them: remove one "
@@ -177,7 +196,9 @@ class CoreConfig(StrictModel):
     @model_validator(mode="after")
     def _check_relay(self) -> Self:
         if self.only_relays and self.has_own_training:
-            raise ConfigError("with only_relays, nothing trains here: remove group.script and job.listen")
+            raise ConfigError(
+                "with only_relays, nothing trains here: remove group.script, group.module and job.listen"
+            )
         if self.only_relays and not self.is_relay:
             raise ConfigError("with only_relays and is_relay = false, this site would do nothing: remove one")
         return self
@@ -197,7 +218,7 @@ class CoreConfig(StrictModel):
     @property
     def has_own_training(self) -> bool:
         """Whether the user's code trains, as a script or a job: then `task` and `training` do not apply."""
-        return self.group.script is not None or self.job.listen is not None
+        return self.group.program is not None or self.job.listen is not None
 
     @property
     def roster(self) -> Roster:

@@ -179,9 +179,9 @@ class CorePlan(Generic[ConfigT]):
     def _tolerance(self) -> dict[str, Any]:
         """The `defaults` of keys that a stored description may lack, and the keys that `may_change` at a restart.
 
-        How a site learns from others may change, because nothing in the folder depends on it."""
+        Nothing in the folder depends on how a site learns from others, or on the arguments of its script."""
         tables = ("codistillation", "frames", "group")
-        may_change = ["codistillation", "frames.format_version"]
+        may_change = ["codistillation", "frames.format_version", "group.script_arguments"]
         if self._config.may_gain_members:
             may_change += ["members", "topology"]
         return {
@@ -200,7 +200,7 @@ class CorePlan(Generic[ConfigT]):
             frames=config.frames,
             group=WorkersDescription(
                 num_ranks=group.num_ranks,
-                script=group.script if config.job.listen is None else A_JOB,
+                script=group.program if config.job.listen is None else A_JOB,
                 script_arguments=group.script_arguments,
             ),
         )

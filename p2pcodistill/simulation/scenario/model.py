@@ -45,6 +45,7 @@ DECIDED_BY_SIMULATION = {
     ("task", "max_data_bytes"): "set data.max_bytes_per_site",
     ("task", "max_held_out_bytes"): "set data.max_held_out_bytes",
     ("group", "script"): "run your own script with p2pcodistill node; scenarios use the reference loop",
+    ("group", "module"): "run your own module with p2pcodistill node; scenarios use the reference loop",
     ("group", "script_arguments"): "remove it, with group.script",
     ("training", "seed"): "set seeds = [0] at the top level, from which each site derives its own",
 }

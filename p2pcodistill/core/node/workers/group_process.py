@@ -21,6 +21,8 @@ import signal
 import socket
 import sys
 from datetime import datetime
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from pathlib import Path
 
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, RUN_FOLDER_VARIABLE, LaunchSpec
@@ -75,6 +77,7 @@ class Group:
         Raises GroupError if the user's script does not exist, and MachineError if it was there at an earlier launch.
         """
         require_script(spec.group.script, spec_path)
+        require_module(spec.group.module)
         spec_path.write_text(spec.model_dump_json(indent=2), encoding="utf-8")
         for path in (spec.error_path, spec.machine_error_path, spec.begin_again_path, spec.terminated_path):
             path.unlink(missing_ok=True)
@@ -156,11 +159,24 @@ def require_script(script: Path | None, spec_path: Path) -> None:
     raise GroupError(f"{missing}: correct group.script")
 
 
+def require_module(name: str | None) -> None:
+    """Raise GroupError unless `python -m` would find the outermost package of this name. To look inside a package, the
+    node would have to import it, and with it PyTorch."""
+    package = name and name.partition(".")[0]
+    if package and not (PathFinder.find_spec(package, [str(Path.cwd())]) or find_spec(package)):
+        raise GroupError(
+            f"{package} is neither installed for {sys.executable} nor in the folder {Path.cwd()}: install it, start the "
+            "node in its folder, or correct group.module"
+        )
+
+
 def command_of(spec: LaunchSpec) -> list[str]:
     """The command line of the guard, followed by that of torchrun (if needed) and of the training script."""
     guard = [sys.executable, "-m", "p2pcodistill.core.group.reaper", sys.executable]
     if spec.group.script is not None:
         training = [str(spec.group.script), *spec.group.script_arguments]
+    elif spec.group.module is not None:
+        training = ["-m", spec.group.module, *spec.group.script_arguments]
     elif spec.default_module is not None:
         training = ["-m", spec.default_module]
     else:
@@ -177,6 +193,8 @@ def command_of(spec: LaunchSpec) -> list[str]:
     # The file grows with each keep-alive message, which a single machine does not need.
     torchrun += ["--rdzv-backend", "c10d", "--rdzv-conf", "store_type=file,keep_alive_interval=3600"]
     torchrun += ["--rdzv-endpoint", str(rendezvous), "--rdzv-id", spec.link_token]
+    # Without the dashes, torchrun takes a script's --r or --log for an ambiguous abbreviation of its own flags.
+    training.insert(1 if training[0] == "-m" else 0, "--")
     return [*guard, *torchrun, *training]
 
 

@@ -41,7 +41,7 @@ class LaunchedWorkers:
         node: NodeHooks,
     ) -> None:
         self._plan, self._folder, self._events, self._stop, self._node = plan, folder, events, stop, node
-        self._has_script = config.group.script is not None
+        self._has_script = config.has_own_training
         self._link = NodeLink(folder.link_pointer, node.event_types)
         self._supervisor = Supervisor(config.group, events, folder.group_spec, folder.group_log, stop)
         self._left = asyncio.Event()

@@ -1,0 +1,51 @@
+"""A site starts a module, whose arguments may change between two starts."""
+
+import pytest
+
+from p2pcodistill.core.config.site import GroupConfig
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.node.workers.group_process import require_module
+from p2pcodistill.errors import ConfigError, GroupError
+
+TRAIN = """
+import os, pathlib, sys
+from . import NAME
+pathlib.Path(NAME + os.environ["RANK"]).write_text(" ".join(sys.argv[1:]))
+"""
+
+
+@pytest.mark.parametrize(("num_ranks", "starts"), [(1, [[], ["--resume"]]), (2, [["--log", "all"]])])
+async def test_a_module_gets_the_arguments_of_each_start(sites, monkeypatch, num_ranks, starts):
+    monkeypatch.chdir(sites.folder)
+    (sites.folder / "lab").mkdir()
+    (sites.folder / "lab" / "__init__.py").write_text("NAME = 'rank-'")
+    (sites.folder / "lab" / "train.py").write_text(TRAIN)
+    (site,) = sites.make("berlin", peers=[], group={"module": "lab.train", "num_ranks": num_ranks})
+    for arguments in starts:
+        site.set(group={"script_arguments": arguments})
+        await site.start()
+        assert await site.wait() == 0, site.log()
+        assert [path.read_text() for path in sites.folder.glob("rank-*")] == [" ".join(arguments)] * num_ranks
+
+
+@pytest.mark.parametrize(
+    "name", ["", "train.py", "lab/train", "-m lab", "lab --resume", ".train", "lab..train"]
+)
+def test_what_is_no_name_of_a_module_is_refused(name):
+    with pytest.raises(ConfigError, match="no name of a module"):
+        parse_model(GroupConfig, {"module": name}, source="a file")
+
+
+def test_a_module_beside_a_script_or_a_missing_one_is_refused():
+    with pytest.raises(ConfigError, match="remove one"):
+        parse_model(GroupConfig, {"module": "lab", "script": "train.py"}, source="a file")
+    with pytest.raises(GroupError, match="absent_lab is neither installed"):
+        require_module("absent_lab.train")
+
+
+@pytest.mark.parametrize(("table", "num_told"), [({}, 1), ({"tells_batch_size": False}, 0)])
+async def test_a_site_says_once_that_batches_cannot_be_compared(sites, table, num_told):
+    berlin, _ = sites.make("berlin", "tokyo", global_model=table, group={"module": "this"}, linger_s=0.0)
+    await berlin.start()
+    await berlin.wait()
+    assert berlin.log().count("global_model.tells_batch_size") == num_told
