@@ -1,14 +1,14 @@
-"""The outer optimizer: the step that a site takes on its own progress, before it adds that to its contribution.
+"""The outer optimizer: the step that a site takes on its own pseudo-gradient, before it adds that to its contribution.
 
-    direction     = progress; for `orthogonal`, with the singular values of each matrix replaced by their mean
+    direction     = pseudo-gradient; for `orthogonal`, with the singular values of each matrix replaced by their mean
     velocity      = momentum * velocity + direction
     contribution += share * rate * (direction + momentum * velocity)
 
 Nesterov momentum is linear, so with `nesterov`, the sum of the sites' steps is the step of DiLoCo's server (Douillard et
-al. 2023). `orthogonal` evens out the singular values as Muon does (Jordan et al. 2024). Each site does that to its own
-progress, so no two machines have to compute the same bits, and the global model stays a plain sum.
+al. 2023). `orthogonal` orthogonalises each matrix, and each expert of a stack, as Muon does (Jordan et al. 2024). Each site
+does that to its own pseudo-gradient, so no two machines have to compute the same bits, and the global model stays a sum.
 
-Gains and biases cannot be evened out, and the long steps that suit evened-out matrices make them overshoot: a weight that
+Gains and biases cannot be orthogonalised, and the long steps that suit matrices make them overshoot: a weight that
 settles within an interval diverges above a rate of 2 (1 + momentum) / (1 + 2 momentum). So `orthogonal` only averages them.
 """
 
@@ -23,6 +23,7 @@ from torch import Tensor
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
+from p2pcodistill.federated.global_model.matrices import as_matrices
 from p2pcodistill.federated.global_model.vectors import Amounts, pieces, rms, zeros
 
 CODING_ERROR_SHARE = 0.5
@@ -31,15 +32,23 @@ _LAST_CODING_ERROR_SHARE = 0.1
 _NEWTON_SCHULZ = (3.4445, -4.775, 2.0315)
 """Muon's coefficients: five steps take all but the smallest singular values to between 0.7 and 1.2."""
 _NUM_NEWTON_SCHULZ_STEPS = 5
+_MAX_FLOAT32_TERMS = 1 << 20
 
 _logger = logging.getLogger("p2pcodistill")
 
 remote(GlobalModelConfig)
 
 
+def inner_product(one: Tensor, other: Tensor) -> float:
+    """Summed in float64, piece by piece. In float32, the norm of a large embedding comes out so small that Newton-Schulz
+    diverges."""
+    parts = (each.reshape(-1).split(_MAX_FLOAT32_TERMS) for each in (one, other))
+    return float(torch.stack([*map(torch.dot, *parts)]).sum(dtype=torch.float64))
+
+
 def orthogonalised(matrix: Tensor) -> Tensor:
     """`matrix` with nearly equal singular values, scaled to be as close to it as possible."""
-    norm = float(matrix.norm())
+    norm = inner_product(matrix, matrix) ** 0.5
     if not norm:
         return matrix
     is_tall = matrix.shape[0] > matrix.shape[1]
@@ -49,7 +58,7 @@ def orthogonalised(matrix: Tensor) -> Tensor:
         gram = wide @ wide.T
         wide = torch.addmm(wide, torch.addmm(gram, gram, gram, beta=cubic, alpha=quintic), wide, beta=linear)
     even = (wide.T if is_tall else wide).contiguous()
-    return even.mul_(even.view(-1).dot(matrix.reshape(-1)) / even.view(-1).dot(even.view(-1)))
+    return even.mul_(inner_product(even, matrix) / inner_product(even, even))
 
 
 @remote
@@ -75,19 +84,20 @@ class OuterOptimizer:
         for name, place in self._layout.places.items():
             if fragment is not None and not fragment.start <= place.start <= place.stop <= fragment.stop:
                 continue
-            direction_T, shape = progress_N[place] * factor, self._layout.shapes[name]
-            if self._is_orthogonal and len(shape) <= 1:
+            direction_T = progress_N[place] * factor
+            stacked = as_matrices(name, self._layout.shapes[name]) if self._is_orthogonal else None
+            if self._is_orthogonal and stacked is None:
                 step_T = direction_T.mul_(share)
             else:
-                if self._is_orthogonal and len(direction_T):
-                    direction_T = self._even_out(direction_T.view(shape[0], -1), name).view(-1)
+                for matrix in direction_T.view(stacked) if stacked else ():
+                    matrix.copy_(self._orthogonalised(matrix, name))
                 velocity_T = self._velocity_N[place].mul_(self._momentum).add_(direction_T)
                 step_T = direction_T.add_(velocity_T, alpha=self._momentum).mul_(share * self._rate)
             self._step_sizes[name] = rms(step_T)
             for piece in pieces(len(step_T)):
                 yield slice(place.start + piece.start, place.start + piece.stop), step_T[piece]
 
-    def _even_out(self, matrix: Tensor, name: str) -> Tensor:
+    def _orthogonalised(self, matrix: Tensor, name: str) -> Tensor:
         """`orthogonalised` on the GPU of the parameter `name`, in a stream beside training; a host is slow at large
         matrices. The result is on the host."""
         gpu = self._layout.devices[name]

@@ -14,7 +14,7 @@ from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout, Metadata
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, MembersGivenUp
-from p2pcodistill.federated.global_model.outer import OuterOptimizer, orthogonalised
+from p2pcodistill.federated.global_model.outer import OuterOptimizer, inner_product, orthogonalised
 from p2pcodistill.federated.global_model.vectors import Amounts
 from p2pcodistill.federated.global_model.work import Work, interval_sizes
 
@@ -36,6 +36,42 @@ def test_singular_values_are_evened_out_and_directions_stay(shape: tuple[int, in
     assert float(even.diagonal().mean()) == pytest.approx(float(values.mean()), rel=0.15)
     assert (even - even.diagonal().diag()).abs().max() < 1e-4
     assert not orthogonalised(torch.zeros(shape)).any()
+
+
+@pytest.mark.parametrize(
+    ("name", "shape", "like"),
+    [
+        ("down_proj", (4, 16, 24), (16, 24)),
+        ("experts", (8, 4, 6), (4, 6)),
+        ("weight", (4, 16, 24), (16, 24)),
+        ("weight", (8, 16, 3), (8, 48)),
+        ("weight", (48, 2, 32), (48, 64)),
+        ("weight", (8, 1, 16, 16), (8, 256)),
+        ("positions", (1, 6, 8), (6, 8)),
+        ("gain", (1, 1, 8), (8,)),
+        ("gain", (8, 1, 1), (8,)),
+        ("down_proj_bias", (4, 8), (8,)),
+    ],
+)
+def test_experts_step_alone_convolutions_whole_and_gains_as_vectors(
+    name: str, shape: tuple[int, ...], like: tuple[int, ...]
+) -> None:
+    def step(name: str, pseudo_gradient: Tensor) -> Tensor:
+        layout = Layout(ModelPart(torch.nn.ParameterDict({name: pseudo_gradient})).read())
+        outer = OuterOptimizer(GlobalModelConfig(outer_optimizer="orthogonal"), layout)
+        return step_of(outer, pseudo_gradient.flatten(), share=1.0)
+
+    whole = torch.randn(shape, generator=torch.Generator().manual_seed(0))
+    whole.view(-1, *like)[1:2] = 0  # an expert that got no tokens
+    torch.testing.assert_close(
+        step(name, whole), torch.cat([step("weight", part) for part in whole.view(-1, *like)])
+    )
+
+
+def test_the_error_of_a_norm_does_not_grow_with_the_matrix() -> None:
+    small, large = (torch.full((num_rows, 1024), 0.1) for num_rows in (1024, 16 * 1024))
+    assert inner_product(large, large) == pytest.approx(16 * inner_product(small, small), rel=1e-6)
+    assert inner_product(large, large) == pytest.approx(0.01 * large.numel(), rel=0.02)
 
 
 def test_gains_and_biases_that_settle_within_an_interval_do_not_overshoot() -> None:

@@ -2,29 +2,26 @@
 
 from __future__ import annotations
 
-import math
-
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.teachers import device_memory
 from p2pcodistill.federated.global_model.contribution import Layout
+from p2pcodistill.federated.global_model.matrices import as_matrices
 
 TRIED_AFTER_UPDATES = 2
 """By then, the optimizer's state and the activations have been in memory together."""
 
 
-def orthogonalising_bytes(shape: tuple[int, ...]) -> int:
-    """The most that `outer.orthogonalised` holds for a tensor: three copies of it, and two of its Gram matrix."""
-    size = math.prod(shape)
-    if len(shape) <= 1 or not size:
-        return 0
-    return 4 * (3 * size + 2 * min(shape[0], size // shape[0]) ** 2)
+def orthogonalising_bytes(shape: tuple[int, ...], name: str = "weight") -> int:
+    """The most that `outer.orthogonalised` holds for a parameter: three copies of a matrix, and two of its Gram matrix."""
+    _, num_rows, num_columns = as_matrices(name, shape) or (0, 0, 0)
+    return 4 * (3 * num_rows * num_columns + 2 * min(num_rows, num_columns) ** 2)
 
 
 def lack_of_room(held: Layout, ranks: Ranks) -> str | None:
     """On all ranks, each with the tensors that it owns: a warning if the host would have to take a step for a GPU."""
     spare = {device: device_memory.spare_bytes(device) for device in {*held.devices.values()}}
     lacking_bytes = [
-        orthogonalising_bytes(shape) - room
+        orthogonalising_bytes(shape, name) - room
         for name, shape in held.shapes.items()
         if (room := spare[held.devices[name]]) is not None
     ]
