@@ -33,7 +33,7 @@ from p2pcodistill.errors import AddressError, ConfigError, RunFolderError, UserE
 from p2pcodistill.federated.privacy.ledger import require_ledger
 from p2pcodistill.federated.sums.config import fits_exactly
 from p2pcodistill.training.config.common_keys import pretrained_of, trains_adapters
-from p2pcodistill.training.tasks.data_summary import ColumnOverview, overview_of, summarise_data
+from p2pcodistill.training.tasks.data_summary import ColumnOverview, example_of, overview_of, summarise_data
 from p2pcodistill.training.tasks.fine_tuning.hub import require_library
 from p2pcodistill.training.tasks.preflight import is_read_early, rehearse, require_own_data
 
@@ -165,6 +165,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         yield f"loading {pretrained_of(config.task) or 'the model'} and the data, which takes a while ..."
     data, training = ([], "") if is_own else _check_workers(config, plan, is_running=is_running)
     columns = ColumnOverview([], []) if is_own else overview_of(plan.task)
+    example = [] if is_own else example_of(plan.task)
     if is_own:
         yield f"{config.name} can start: its settings and key are in order."
     elif columns.doubts:
@@ -175,7 +176,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         yield f"{config.name} can start: its settings and key are in order. Its data will only be read then."
     if is_running:
         yield "its node is running now: stop it first, or restart it for changes to take effect"
-    yield from (*data, *columns.lines, *columns.warnings)
+    yield from (*data, *example, *columns.lines, *columns.warnings)
     if config.consortium is not None:
         membership = MembershipState(config, base_folder)
         names = ", ".join(member.name for member in membership.listed.members)

@@ -31,7 +31,6 @@ _FRAME = re.compile(
     r'\s*\{\s*(?:"[^"\n]*"\s*:\s*\{\s*"[^"\n\d]*\d[^"\n]*"\s*:|"[^"\n\d]*\d[^"\n]*"\s*:\s*\{\s*"|"columns"\s*:\s*\['
     r'|"[^"\n]*"\s*:\s*\[(?:[^\[\]{},]*,){10})'
 )
-_MIN_OBJECT_LINES = 2
 _TEXT_RATIO = 3
 """By how much packing shrinks text."""
 _DOCUMENTATION_NAME = re.compile(
@@ -86,7 +85,7 @@ def holds_rows(path: Path, format: TableFormat | None = None, *, is_named: bool 
         return True
     if suffix in (".json", *MAYBE_DELIMITED) and path.exists():
         return why_not_text(path) is NotText.TABLE
-    return is_table(path) if is_named else is_export(path)
+    return is_table(path) if is_named or suffix == ".arrow" else is_export(path)
 
 
 def is_documentation(path: Path) -> bool:
@@ -100,18 +99,20 @@ def _has_objects(text: str, *, is_cut: bool) -> bool:
     """Whether text is JSON with an object for each row, instead of, for example, settings."""
     if not text.lstrip().startswith(("{", "[")):
         return False
-    lines = [line for line in text.splitlines() if line.strip()]
-    whole = lines[:-1] if is_cut and len(lines) > 1 else lines
-    if len(whole) >= _MIN_OBJECT_LINES and all(map(_is_object, whole[:_MIN_OBJECT_LINES])):
+    first, *rest = re.split(r"[\r\n]\s*", text.strip(), maxsplit=1)
+    # The sample may end anywhere after the first row, and a shard may have a single document.
+    if (row := _as_object(first)) is not None and (
+        rest[0].startswith("{") if rest else is_cut or "text" in row
+    ):
         return True
     return bool(_OBJECTS.match(text)) and (is_cut or text.lstrip().startswith("["))
 
 
-def _is_object(line: str) -> bool:
+def _as_object(line: str) -> dict[str, object] | None:
     try:
-        return isinstance(json.loads(line), dict)
+        return row if isinstance(row := json.loads(line), dict) else None
     except (ValueError, RecursionError):
-        return False
+        return None
 
 
 def read_text(path: Path) -> bytes:

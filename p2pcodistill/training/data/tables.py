@@ -11,7 +11,7 @@ Rows are streamed where the format allows it. Importing this loads neither torch
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from p2pcodistill.errors import DataError
@@ -31,7 +31,16 @@ from p2pcodistill.training.data.formats.workbook import open_workbook
 from p2pcodistill.training.data.hub import HubSource
 from p2pcodistill.training.data.unpacking import content_name, opened_table, unpacked_name
 
-__all__ = ["MAYBE_DELIMITED", "Table", "is_export", "is_table", "open_table", "suffix_of", "table_files"]
+__all__ = [
+    "MAYBE_DELIMITED",
+    "Table",
+    "is_export",
+    "is_table",
+    "open_table",
+    "suffix_of",
+    "table_files",
+    "tables_among",
+]
 
 _DELIMITED = (".csv", ".tsv", ".tab")
 MAYBE_DELIMITED = (".txt", ".data", ".dat", ".psv")
@@ -124,6 +133,15 @@ def suffix_of(path: Path) -> str:
     return Path(unpacked_name(path.name.lower())).suffix
 
 
+def tables_among(files: Sequence[Path]) -> list[Path]:
+    """The files of a folder that count as its tables. Raises DataError if one cannot be read."""
+    return (
+        [*filter(is_export, files)]
+        or [file for file in files if suffix_of(file) in MAYBE_DELIMITED and has_columns(file)]
+        or [*filter(is_table, files)]
+    )
+
+
 def table_files(paths: Iterable[Path]) -> list[Path]:
     """The tables in `paths`, which are files, folders or `hf:` data sets, without duplicates.
 
@@ -138,13 +156,7 @@ def table_files(paths: Iterable[Path]) -> list[Path]:
         if not path.exists():
             raise DataError(f"no such file or folder: {path}")
         if path.is_dir():
-            inside = [file for file in files_in(path) if is_export(file)]
-            if not inside:
-                inside = [
-                    file
-                    for file in files_in(path)
-                    if suffix_of(file) in MAYBE_DELIMITED and has_columns(file)
-                ] or [*filter(is_table, files_in(path))]
+            inside = tables_among(files_in(path))
             if not inside:
                 raise DataError(f"{path} has no tables ({_ENDINGS}): add some, or name the files")
         for file in inside:

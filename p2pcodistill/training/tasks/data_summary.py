@@ -35,6 +35,14 @@ def summarise_data(task: TaskConfig, *, batch_size: int, num_ranks: int) -> list
     return [f"data: {summary}", *warnings]
 
 
+def example_of(task: TaskConfig) -> list[str]:
+    """A line that quotes the data of `task`, if the task has one. Raises UserError."""
+    show_example = check_module(task.name).show_example
+    with noted_warnings():  # the summary has them
+        line = show_example(task) if show_example is not None and task.data else None
+    return [line] if line else []
+
+
 @dataclass(frozen=True, slots=True)
 class ColumnOverview:
     """`lines` say how each column of a site's tables is read, and `doubts` what the user should look at."""

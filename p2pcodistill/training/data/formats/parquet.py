@@ -18,6 +18,7 @@ from p2pcodistill.training.data.unpacking import opened_to_seek, require_usual_r
 _BATCH_ROWS = 1024
 _BUFFER_BYTES = 1 << 20
 _FEATHER_1 = b"FEA1"
+_ARROW_STREAM = b"\xff" * 4
 _PANDAS_INDEX = "__index_level_"
 
 
@@ -136,32 +137,40 @@ class ParquetTable(_ArrowTable):
 
 
 class FeatherTable(_ArrowTable):
-    """A file in Arrow's own format, which is version 2 of Feather, or in version 1."""
+    """A file that `open_arrow` reads."""
 
     _kind = "Feather"
 
     def _schema(self, content: BinaryIO) -> Any:
-        return self._reader(content).schema
+        return open_arrow(content).schema
 
     def _batches(self, content: BinaryIO, names: list[str]) -> Iterator[Any]:
-        file, num_bytes = self._reader(content), 0
-        for batch in map(file.get_batch, range(file.num_record_batches)):
-            batch.validate(full=True)  # the buffers are used as they are in the file
-            num_bytes += batch.nbytes
-            require_usual_ratio(num_bytes, self._path.stat().st_size, self._path)
-            for start in range(0, batch.num_rows, _BATCH_ROWS):
-                yield batch.slice(start, _BATCH_ROWS)
+        return arrow_batches(open_arrow(content), self._path)
 
-    def _reader(self, content: BinaryIO) -> Any:
-        import pyarrow as pa
-        from pyarrow import feather, ipc
 
-        if (
-            content.read(len(_FEATHER_1)) == _FEATHER_1
-        ):  # which is never compressed, and can only be read whole
-            with warnings.catch_warnings(action="ignore"):  # that it is deprecated
-                table, converted = feather.read_table(content, use_threads=False), pa.BufferOutputStream()
-            with ipc.new_file(converted, table.schema) as writer:
-                writer.write_table(table)
-            return ipc.open_file(converted.getvalue())
-        return ipc.open_file(content, options=ipc.IpcReadOptions(use_threads=False))
+def open_arrow(content: BinaryIO) -> Any:
+    """Arrow's reader for Feather of either version, or for a stream, as `datasets` saves it. Raises Arrow's errors."""
+    import pyarrow as pa
+    from pyarrow import feather, ipc
+
+    mark = content.read(len(_FEATHER_1))
+    content.seek(0)
+    if mark == _FEATHER_1:  # which is never compressed, and can only be read whole
+        with warnings.catch_warnings(action="ignore"):  # that it is deprecated
+            return feather.read_table(content, use_threads=False).to_reader()
+    options = ipc.IpcReadOptions(use_threads=False)
+    if mark == _ARROW_STREAM:
+        return ipc.open_stream(content, options=options)
+    file = ipc.open_file(content, options=options)
+    return pa.RecordBatchReader.from_batches(file.schema, map(file.get_batch, range(file.num_record_batches)))
+
+
+def arrow_batches(reader: Any, path: Path) -> Iterator[Any]:
+    """Yield the rows of `open_arrow`'s reader in checked batches. Raises Arrow's errors, and DataError for a bomb."""
+    num_bytes = 0
+    for batch in reader:
+        batch.validate(full=True)  # the buffers are used as they are in the file
+        num_bytes += batch.nbytes
+        require_usual_ratio(num_bytes, path.stat().st_size, path)
+        for start in range(0, batch.num_rows, _BATCH_ROWS):
+            yield batch.slice(start, _BATCH_ROWS)

@@ -50,6 +50,10 @@ class PretrainedVocabulary:
                 tokens.append(end)
         return tokens
 
+    def decode(self, tokens: Sequence[int]) -> str:
+        """The text of `tokens`, with the special ones spelt out."""
+        return str(self.tokenizer.decode(tokens))
+
     def count_bytes(self, tokens: Sequence[int]) -> int:
         """See `tasks.language_model.vocabulary.Vocabulary`."""
         return len(self.tokenizer.decode(tokens, skip_special_tokens=True).encode())

@@ -3,19 +3,24 @@ Hugging Face data sets."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.errors import ConfigError, DataError, escaped
 from p2pcodistill.training.config import LanguageModelConfig, is_hub_source
 from p2pcodistill.training.config.table_format import TableFormat
-from p2pcodistill.training.data.folders import files_in
-from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out
+from p2pcodistill.training.data.left_out import LeftOutRows, describe_left_out, warn_of_left_out
 from p2pcodistill.training.data.plain_text import holds_rows, is_documentation, text_size, why_not_text
-from p2pcodistill.training.data.tables import Table, open_table, table_files
+from p2pcodistill.training.data.tables import Table, open_table, table_files, tables_among
 from p2pcodistill.training.data.validation import key_of, warn_of_overlap
+from p2pcodistill.training.tasks.language_model.corpus_folder import (
+    HELD_OUT_WORDS,
+    list_corpus,
+    words_in,
+)
 from p2pcodistill.training.tasks.language_model.hub_text import document_of, hub_documents, split_stream
 from p2pcodistill.training.tasks.language_model.text import (
     Documents,
@@ -30,6 +35,7 @@ from p2pcodistill.training.tasks.language_model.text import (
 from p2pcodistill.training.tasks.language_model.token_files import find_site_shards
 from p2pcodistill.training.tasks.language_model.vocabulary import read_vocabulary_file
 
+_logger = logging.getLogger("p2pcodistill")
 _HELD_OUT_SHARE_OF_TABLES = 8
 _CHATS = (("messages",), ("conversations",), ("prompt", "completion"), ("instruction", "output"))
 """The columns of files that the task `chat` reads."""
@@ -111,7 +117,7 @@ def are_tables(paths: Sequence[Path], format: TableFormat | None = None) -> bool
     A README and other notes in a folder do not count. If there is more plain text, tables are left out like other files. If
     there is less, it is hardly what should be learnt: raises DataError.
     """
-    files = [file for path in paths for file in (files_in(path) if path.is_dir() else [path])]
+    files = [file for path in paths for file in list_corpus(path)[0]]
     named = set(paths)
     tables = [file for file in files if holds_rows(file, format, is_named=file in named)]
     if not tables:
@@ -168,6 +174,7 @@ def load_site_text(task: LanguageModelConfig) -> SiteText:
         format=task.format,
         group_column=task.group_column,
     )
+    _warn_of_splits(task.data)
     train = tuple(document for shard in shards for document in split.shard_documents[shard])
     held_out = load_held_out(task) if task.held_out else _separated(split.held_out_documents, task)
     train = _separated(train, task)
@@ -207,7 +214,7 @@ def require_text_files(task: LanguageModelConfig, *, batch_size: int, num_ranks:
     def files_of(paths: Sequence[Path]) -> list[Path]:
         if not are_tables(paths, task.format):
             return text_files(paths)
-        tables = text_tables(paths)
+        tables, _ = text_tables(paths)
         for table in tables:
             open_texts(
                 table, task.text_column, task.format, task.group_column if paths == task.data else None
@@ -247,10 +254,35 @@ def require_held_out(num_tokens: int, task: LanguageModelConfig) -> None:
         raise DataError(f"{where}: too little text to evaluate on: add more held-out text")
 
 
-def text_tables(paths: Sequence[Path]) -> list[Path]:
-    """The tables in `paths`, without the settings that lie beside shards, such as `dataset_info.json`. Raises DataError."""
+def text_tables(paths: Sequence[Path]) -> tuple[list[Path], dict[Path, str]]:
+    """The tables in `paths`, and the other files in their folders, each with why it is left out. Raises DataError."""
+    tables: list[Path] = []
+    left_out: dict[Path, str] = {}
+    for path in paths:
+        files, companions = list_corpus(path)
+        inside = (
+            tables_among([file for file in files if not is_documentation(file)]) if path.is_dir() else files
+        )
+        others = {file: why_not_text(file) or "notes or settings" for file in sorted({*files} - {*inside})}
+        left_out |= others | companions
+        if not inside:
+            raise DataError(f"{path} has no tables: add some, or remove it from the data")
+        tables += inside
     named = set(paths)
-    return [table for table in table_files(paths) if table in named or not is_documentation(table)]
+    return table_files(tables), {file: why for file, why in left_out.items() if file not in named}
+
+
+def _warn_of_splits(paths: Sequence[Path]) -> None:
+    """Say so if a folder has a split for validation or tests beside one for training, as C4 has."""
+    for path in filter(Path.is_dir, paths):
+        words = {file: words_in(file, path) for file in list_corpus(path)[0]}
+        apart = {file: "named for validation or tests" for file in words if words[file] & HELD_OUT_WORDS}
+        if apart and any("train" in words[file] for file in words.keys() - apart):
+            _logger.warning(
+                "all splits in %s are trained on, also %s: to keep them apart, list only the training files in task.data",
+                escaped(str(path)),
+                escaped(describe_left_out(apart)),
+            )
 
 
 def open_texts(path: Path, text_column: str, format: TableFormat | None, group_column: str | None) -> Table:
@@ -286,7 +318,9 @@ def table_documents(
     """
     left_out, num_kept = LeftOutRows(format or TableFormat()), 0
     columns = [text_column] if group_column is None else [text_column, group_column]
-    for path in text_tables(paths):
+    tables, other_files = text_tables(paths)
+    warn_of_left_out(", ".join(map(str, paths)), other_files)
+    for path in tables:
         table = open_texts(path, text_column, format, group_column)
         for row, values in table.rows(columns):
             text = table.as_written(values[0], row, text_column)

@@ -32,7 +32,10 @@ from p2pcodistill.training.data.plain_text import (
     text_size,
     why_not_text,
 )
-from p2pcodistill.training.data.unpacking import PACKED_SUFFIXES, unpacked_name
+from p2pcodistill.training.data.unpacking import unpacked_name
+from p2pcodistill.training.tasks.language_model.corpus_folder import (
+    list_corpus,
+)
 
 # Generated character tables, and fixers that share their boilerplate.
 _NEAR_COPIES = frozenset({"encodings", "lib2to3"})
@@ -125,8 +128,8 @@ def find_text(paths: Sequence[Path]) -> tuple[list[Path], dict[Path, str]]:
         if not path.exists():
             raise DataError(f"no such file or folder: {path}")
         if path.is_dir():
-            files = files_in(path, without=_INSTALLED)
-            reasons = {file: _why_left_out(file, files) for file in files}
+            files, companions = list_corpus(path, without=_INSTALLED)
+            reasons = {file: why_not_text(file) for file in files} | companions
             inside = [file for file, why in reasons.items() if why is None]
             others = {file: why for file, why in reasons.items() if why is not None}
             if not inside:
@@ -150,12 +153,6 @@ def find_text(paths: Sequence[Path]) -> tuple[list[Path], dict[Path, str]]:
 def _only_describe(texts: Sequence[Path], left_out: Collection[Path]) -> bool:
     """Whether the `texts` of a folder are a README and the like, beside larger files that are left out."""
     return bool(left_out) and all(map(is_documentation, texts)) and _num_bytes(left_out) > _num_bytes(texts)
-
-
-def _why_left_out(file: Path, beside: Collection[Path]) -> str | None:
-    if file.suffix in PACKED_SUFFIXES and file.with_suffix("") in beside:
-        return "also there unpacked"
-    return why_not_text(file)
 
 
 def _without_text(folder: Path, left_out: Mapping[Path, str]) -> str:

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.language_model.token_files import SiteShards
-from p2pcodistill.training.tasks.language_model.token_shards import FlatShard, ParquetShard, open_shard
+from p2pcodistill.training.tasks.language_model.token_shards import ColumnShard, FlatShard, open_shard
 
 _MAX_CHECKED_TOKENS = 1 << 28
 """Of a larger corpus, this many are compared with the vocabulary before the start, and the others when they are read."""
@@ -25,7 +25,7 @@ _HELD_OUT_SHARE = 8
 
 
 class _Span(NamedTuple):
-    shard: FlatShard | ParquetShard
+    shard: FlatShard | ColumnShard
     start: int
     length: int
 
@@ -49,7 +49,7 @@ class TokenCorpus:
         """ids_N from the position `start`. Raises DataError if they cannot be read, or are beyond the vocabulary."""
         ids_N, position = np.empty(count, np.int64), 0
         for shard, first, length in self._within(start, start + count):
-            assert isinstance(shard, FlatShard), "Parquet is unpacked for training"
+            assert isinstance(shard, FlatShard), "tables are unpacked for training"
             ids_N[position : position + length] = shard.read(first, length)
             position += length
         return ids_N
@@ -99,7 +99,7 @@ def split_corpus_of_ids(
         spans = []
         for path in paths:
             shard = open_shard(path, vocabulary_size, dtype=task.token_dtype, column=task.text_column)
-            if isinstance(shard, ParquetShard) and unpacked_folder is not None:
+            if isinstance(shard, ColumnShard) and unpacked_folder is not None:
                 shard = shard.unpack(unpacked_folder())
             else:
                 shard.check(max(1, _MAX_CHECKED_TOKENS // len(paths)))

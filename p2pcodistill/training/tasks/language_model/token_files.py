@@ -10,15 +10,22 @@ from typing import Any
 
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.config import LanguageModelConfig, is_hub_source
-from p2pcodistill.training.data.folders import files_in, portable_name, unreadable
+from p2pcodistill.training.data.folders import portable_name, unreadable
+from p2pcodistill.training.data.formats.parquet import open_arrow
 from p2pcodistill.training.data.left_out import warn_of_left_out
 from p2pcodistill.training.data.plain_text import NotText, is_documentation, text_size, why_not_text
+from p2pcodistill.training.tasks.language_model.corpus_folder import (
+    HELD_OUT_WORDS,
+    VALIDATION_WORDS,
+    list_corpus,
+    words_in,
+)
 
 PARQUET_SUFFIXES = (".parquet", ".pq")
+ARROW_SUFFIXES = (".arrow", ".feather")
 _ID_COLUMNS = ("input_ids", "token_ids", "tokens")
 _OTHER_ARRAYS = re.compile(rb"PK\x03\x04|\x80\x02\x8a\x0a|\x93NUMPY.{4,6}\{'descr': '.[^iu]", re.DOTALL)
 """How `torch.save` begins a file, which may end in `.bin`, too, and how numpy begins an array without integers."""
-_VALIDATION, _TEST = frozenset({"val", "valid", "validation"}), frozenset({"test"})
 _MIN_RATIO = 10
 """Text beside shards is passed over if they are this many times as large."""
 
@@ -49,9 +56,9 @@ def find_site_shards(task: LanguageModelConfig) -> SiteShards | None:
         return None
     if task.max_data_bytes is not None:
         raise ConfigError("task.max_data_bytes is for text, and task.data holds token ids: remove it")
-    train = [file for file, words in found.items() if words.isdisjoint(_VALIDATION | _TEST)] or [*found]
+    train = [file for file, words in found.items() if words.isdisjoint(HELD_OUT_WORDS)] or [*found]
     apart = found.keys() - train
-    validation = [] if task.held_out else [file for file in apart if found[file] & _VALIDATION]
+    validation = [] if task.held_out else [file for file in apart if found[file] & VALIDATION_WORDS]
     unused = dict.fromkeys(sorted(apart - {*validation}), "for validation or tests; name it to train on it")
     warn_of_left_out(", ".join(map(str, task.data)), unused)
     return SiteShards(_in_order(train), _in_order([*held_out, *validation]))
@@ -65,13 +72,15 @@ def _shards_in(paths: Sequence[Path], column: str) -> dict[Path, frozenset[str]]
     """The shards in `paths`, each with the words of its name in its folder; none if `paths` are text."""
     found: dict[Path, tuple[Path, frozenset[str]]] = {}
     others: list[Path] = []
+    left_out: dict[Path, str] = {}
     for path in paths:
         if is_hub_source(path) or not path.exists():
             return {}
-        for file in files_in(path) if path.is_dir() else [path]:
+        files, companions = list_corpus(path)
+        left_out |= companions
+        for file in files:
             if _is_shard(file, column, is_named=file == path):
-                words = frozenset(re.findall("[a-z]+", str(file.relative_to(path)).lower()))
-                found.setdefault(file.resolve(), (file, words))
+                found.setdefault(file.resolve(), (file, words_in(file, path)))
             else:
                 others.append(file)
     shards, named = dict(found.values()), set(paths)
@@ -86,7 +95,10 @@ def _shards_in(paths: Sequence[Path], column: str) -> dict[Path, frozenset[str]]
         return {}  # the shards are left out like other files
     if text_bytes * _MIN_RATIO > shard_bytes or not named.isdisjoint(texts):
         raise DataError(f"{min(shards)} holds token ids and {min(texts)} does not: name files of one kind")
-    warn_of_left_out(", ".join(map(str, paths)), dict.fromkeys(unread, "no token ids"))
+    warn_of_left_out(
+        ", ".join(map(str, paths)),
+        {file: "no token ids" for file in others if file.suffix != ".idx"} | left_out,
+    )
     return shards
 
 
@@ -97,9 +109,9 @@ def _belongs_to_shards(file: Path) -> bool:
 
 def _is_shard(file: Path, column: str, *, is_named: bool) -> bool:
     suffix = file.suffix.lower()
-    if suffix in PARQUET_SUFFIXES:
-        return _parquet_has_ids(file, column)
-    if suffix not in (".bin", ".npy"):
+    if suffix in (*PARQUET_SUFFIXES, *ARROW_SUFFIXES):
+        return _table_has_ids(file, column)
+    if suffix not in (".bin", ".npy", ".ds"):
         return False
     try:
         with file.open("rb") as content:
@@ -108,7 +120,7 @@ def _is_shard(file: Path, column: str, *, is_named: bool) -> bool:
         raise unreadable(error, file) from None
 
 
-def _parquet_has_ids(file: Path, column: str) -> bool:
+def _table_has_ids(file: Path, column: str) -> bool:
     """The reader of tables explains what is wrong with a file that cannot be opened here."""
     try:
         import pyarrow as pa
@@ -116,13 +128,18 @@ def _parquet_has_ids(file: Path, column: str) -> bool:
     except ImportError:
         return False
     try:
-        return id_column(pq.read_schema(file), column) is not None
+        with file.open("rb") as content:
+            is_arrow = file.suffix.lower() in ARROW_SUFFIXES
+            return (
+                id_column(open_arrow(content).schema if is_arrow else pq.read_schema(content), column)
+                is not None
+            )
     except (pa.ArrowException, OSError, UnicodeDecodeError):
         return False
 
 
 def id_column(schema: Any, text_column: str) -> str | None:
-    """The column with token ids in the Arrow `schema` of a Parquet file: `text_column` if the file has it, or else the
+    """The column with token ids in the Arrow `schema` of a file: `text_column` if the file has it, or else the
     first that has a usual name. None if that column holds something else."""
     import pyarrow as pa
 

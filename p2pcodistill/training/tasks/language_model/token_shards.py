@@ -1,4 +1,4 @@
-"""Reads single shards of token ids: `.bin` as nanoGPT, llm.c and Megatron write it, `.npy`, and Parquet.
+"""Reads single shards of token ids: `.bin` of nanoGPT, llm.c and Megatron, `.ds` of datatrove, `.npy`, Parquet, Arrow.
 
 No shard is loaded whole. A window is read from its place in the file, which is not kept open, so neither memory nor the
 number of open files grows with the corpus.
@@ -12,6 +12,7 @@ import fcntl
 import hashlib
 import math
 import os
+import re
 import shutil
 import struct
 import tokenize
@@ -28,8 +29,9 @@ from p2pcodistill.core.files.encoding import packed_as
 from p2pcodistill.errors import DataError, MachineError
 from p2pcodistill.training.data.columns import shorten
 from p2pcodistill.training.data.folders import unreadable
+from p2pcodistill.training.data.formats.parquet import arrow_batches, open_arrow
 from p2pcodistill.training.data.unpacking import require_usual_ratio
-from p2pcodistill.training.tasks.language_model.token_files import PARQUET_SUFFIXES, id_column
+from p2pcodistill.training.tasks.language_model.token_files import ARROW_SUFFIXES, PARQUET_SUFFIXES, id_column
 
 Ids: TypeAlias = NDArray[np.integer[Any]]
 
@@ -45,6 +47,8 @@ _LLM_C_DTYPES = {(20240520, 1): "<u2", (20240801, 7): "<u4"}
 _MEGATRON_HEADER = struct.Struct("<9sQBQQ")
 """A mark, the version, the code of the type, and the numbers of sequences and of documents."""
 _MEGATRON_DTYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
+_DATATROVE_METADATA = re.compile(r"([^|\n]*)(?:\|([24]))*\r?\n(\d{1,18})\b")
+"""The tokenizer, the bytes of an id, which early versions leave out, and the number of ids."""
 _MASK_COLUMN = "attention_mask"
 
 
@@ -76,6 +80,10 @@ class FlatShard:
         _require_known(ids_N, self.vocabulary_size, self.path, start, self.advice)
         return ids_N
 
+    def first_ids(self, count: int) -> list[int]:
+        """At most `count` ids from the start. Raises like `read`."""
+        return [*map(int, self.read(0, min(count, self.num_tokens)))]
+
     def check(self, max_tokens: int) -> None:
         """Read all ids, or about `max_tokens` from all over the file. Raises like `read`."""
         size = max(1, min(_PIECE_TOKENS, max_tokens // _NUM_SAMPLES))
@@ -105,13 +113,13 @@ def _opened(path: Path) -> Iterator[BinaryIO]:
 
 def open_shard(
     path: Path, vocabulary_size: int, *, dtype: str | None, column: str
-) -> FlatShard | ParquetShard:
+) -> FlatShard | ColumnShard:
     """Open a file of token ids. `dtype` is their type if the file does not state it, and `column` is `task.text_column`.
 
     Raises DataError if the file is damaged, holds something else, or leaves its type in doubt.
     """
-    if path.suffix.lower() in PARQUET_SUFFIXES:
-        return ParquetShard(path, column, vocabulary_size)
+    if path.suffix.lower() in (*PARQUET_SUFFIXES, *ARROW_SUFFIXES):
+        return ColumnShard(path, column, vocabulary_size)
     advice, start_bytes, num_stated = "", 0, None
     with _opened(path) as file:
         num_bytes, head = path.stat().st_size, file.read(12).ljust(12, b"\0")
@@ -124,6 +132,13 @@ def open_shard(
                 _LLM_C_HEADER_BYTES,
                 count,
             )
+        elif head.startswith(b"LITPKDS"):
+            raise DataError(
+                f"{path} is a packed data set of Lit-GPT, which cannot be read: save its ids as .npy"
+            )
+        elif path.suffix == ".ds" and (metadata := path.with_suffix(".ds.metadata")).exists():
+            found, num_stated, tokenizer = _read_datatrove_metadata(metadata)
+            advice = f" (datatrove wrote it with {shorten(tokenizer)})"
         elif path.with_suffix(".idx").exists():
             found, num_stated = _read_megatron_index(path.with_suffix(".idx"))
         else:  # nanoGPT's .bin, and what OLMo calls .npy
@@ -154,6 +169,15 @@ def _read_npy_header(file: BinaryIO, path: Path) -> tuple[np.dtype[Any], int, in
     if is_by_columns and sum(size > 1 for size in shape) > 1:
         raise DataError(f"{path} is stored column by column: save numpy.ascontiguousarray of its array")
     return dtype, file.tell(), math.prod(shape)
+
+
+def _read_datatrove_metadata(path: Path) -> tuple[np.dtype[Any], int, str]:
+    """The type and the number of a shard's ids, and the name of their tokenizer."""
+    with _opened(path) as file:
+        found = _DATATROVE_METADATA.match(file.read(_SAMPLE_BYTES).decode(errors="replace"))
+    if found is None:
+        raise DataError(f"{path} is damaged, or not datatrove's metadata: copy it again, or move it away")
+    return np.dtype(f"<u{found[2] or 2}"), int(found[3]), found[1]
 
 
 def _read_megatron_index(path: Path) -> tuple[np.dtype[Any], int]:
@@ -202,27 +226,35 @@ def _evident_dtype(file: BinaryIO, num_bytes: int, vocabulary_size: int, path: P
     )
 
 
-class ParquetShard:
-    """The ids in a column of a Parquet file, row after row, without those that an `attention_mask` marks as padding.
+class ColumnShard:
+    """The ids in a column of Parquet or Arrow, row after row, without those that an `attention_mask` marks as padding.
 
-    Parquet can only be read from the start of a row group, which may be the whole file. So training reads an unpacked copy.
+    Such a file can only be read from the start of a row group, which may be all of it. So training reads an unpacked copy.
     """
 
-    kind = "Parquet"
-
     def __init__(self, path: Path, text_column: str, vocabulary_size: int) -> None:
-        self.path, self._vocabulary_size = path, vocabulary_size
+        self.path = path
+        self._vocabulary_size = vocabulary_size
+        self._is_arrow = path.suffix.lower() in ARROW_SUFFIXES
+        self.kind = "Arrow" if self._is_arrow else "Parquet"
+        self.num_tokens = 0
+        """Before `check` has read all rows, this includes padding, and in Parquet one for each empty row."""
         with self._opened() as file:
-            self._column = str(id_column(file.schema_arrow, text_column))
-            self._has_mask = _MASK_COLUMN in file.schema_arrow.names
+            schema = file.schema if self._is_arrow else file.schema_arrow
+            self._column = str(id_column(schema, text_column))
+            self._has_mask = _MASK_COLUMN in schema.names
+            if self._is_arrow:  # the file is mapped, so counting does not read the ids
+                self.num_tokens = sum(
+                    len(self._values(batch, self._column)) for batch in arrow_batches(file, path)
+                )
+                return
             groups = [file.metadata.row_group(index) for index in range(file.metadata.num_row_groups)]
             chunks = [group.column(index) for group in groups for index in range(group.num_columns)]
             own = [chunk for chunk in chunks if f"{chunk.path_in_schema}.".startswith(f"{self._column}.")]
             require_usual_ratio(
                 sum(chunk.total_uncompressed_size for chunk in own), path.stat().st_size, path
             )
-            self.num_tokens: int = sum(chunk.num_values for chunk in own)
-            """Before `check` has read all rows, this includes padding, and one for each empty row."""
+            self.num_tokens = sum(chunk.num_values for chunk in own)
             self._batch_rows = max(1, _PIECE_TOKENS * file.metadata.num_rows // max(1, self.num_tokens))
 
     @contextmanager
@@ -231,17 +263,26 @@ class ParquetShard:
         import pyarrow.parquet as pq
 
         try:
-            with pq.ParquetFile(self.path, buffer_size=_PIECE_TOKENS, pre_buffer=False) as file:
-                yield file
+            if self._is_arrow:
+                with pa.memory_map(str(self.path)) as content:
+                    yield open_arrow(content)
+            else:
+                with pq.ParquetFile(self.path, buffer_size=_PIECE_TOKENS, pre_buffer=False) as file:
+                    yield file
         except (pa.ArrowException, OSError) as error:
             raise DataError(
-                f"cannot read {self.path} as Parquet ({shorten(str(error))}): copy it again"
+                f"cannot read {self.path} as {self.kind} ({shorten(str(error))}): copy it again"
             ) from None
 
     def _pieces(self) -> Iterator[Ids]:
         columns, start = [self._column, _MASK_COLUMN] if self._has_mask else [self._column], 0
         with self._opened() as file:
-            for batch in file.iter_batches(self._batch_rows, columns=columns, use_threads=False):
+            batches = (
+                arrow_batches(file, self.path)
+                if self._is_arrow
+                else file.iter_batches(self._batch_rows, columns=columns, use_threads=False)
+            )
+            for batch in batches:
                 ids_N = self._values(batch, self._column)
                 if self._has_mask:
                     mask_N = self._values(batch, _MASK_COLUMN)
@@ -263,6 +304,10 @@ class ParquetShard:
             )
         values_N: Ids = values.to_numpy(zero_copy_only=False)
         return values_N
+
+    def first_ids(self, count: int) -> list[int]:
+        """At most `count` ids from the start. Raises like `check`."""
+        return next((ids_N[:count].tolist() for ids_N in self._pieces()), [])
 
     def check(self, max_tokens: int) -> None:
         """Read all ids, or about the first `max_tokens`. Raises DataError if they are damaged, or beyond the vocabulary."""

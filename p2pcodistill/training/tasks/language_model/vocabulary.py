@@ -71,6 +71,9 @@ class Vocabulary(Protocol):
     def encode_documents(self, documents: Iterable[bytes]) -> array[int]:
         """The tokens of texts in UTF-8, one after another."""
 
+    def decode(self, tokens: Sequence[int]) -> str:
+        """The text that `tokens` stand for."""
+
     def count_bytes(self, tokens: Sequence[int]) -> int:
         """The length in UTF-8 of the text that `tokens` stand for."""
 
@@ -84,6 +87,10 @@ class ByteVocabulary:
     def encode_documents(self, documents: Iterable[bytes]) -> array[int]:
         """See `Vocabulary`."""
         return array("B", b"".join(documents))
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        """See `Vocabulary`."""
+        return bytes(tokens).decode(errors="replace")
 
     def count_bytes(self, tokens: Sequence[int]) -> int:
         """See `Vocabulary`."""

@@ -1,0 +1,115 @@
+"""Lists a corpus's folder without the indexes, caches and metadata that tools keep beside their shards.
+
+Many of those are text, tables or arrays of integers themselves, so only their names and neighbours tell them from data.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+
+from p2pcodistill.errors import DataError
+from p2pcodistill.training.data.folders import files_in, unreadable
+from p2pcodistill.training.data.unpacking import PACKED_SUFFIXES, unpacked_name
+
+_BY_NAME = {
+    "datatrove's index or metadata": re.compile(r".*\.ds\.(index|metadata)"),
+    "a loss mask, which is not applied": re.compile(r".*\.ds\.loss|.*labels?_mask.*\.npy"),
+    "an index of Megatron or NeMo": re.compile(
+        r".*[-_](doc|document|sample|shuffle|dataset)_(idx|index)\.npy|.*_indexmap_.*\.npy|.*\.idx\.(npy|info)"
+        r"|[0-9a-f]{32}(-.*description\.txt|\.dsc|_index\.npy)"
+    ),
+    "a cache or metadata of datasets": re.compile(r"cache-.*\.arrow|dataset_(infos?|dict)\.json"),
+    "part of a tokenizer": re.compile(
+        r"(tokenizer(_config)?|special_tokens_map|added_tokens)\.json|(.*-)?(vocab\.json|merges\.txt)"
+    ),
+}
+_DESCRIBING_SUFFIXES = (".idx", ".index", ".meta", ".metadata", ".json")
+"""What tools append to the whole name of a shard."""
+_SHARD_SUFFIXES = (".bin", ".npy", ".jsonl", ".parquet", ".tar", ".tfrecord", ".h5", ".pt")
+_DATATROVE_LOG = re.compile(
+    r"(executor|stats|ranks_to_run)\.\w+|launch_script\.slurm|(slurm_logs|logs|stats|completions)/.*"
+)
+_UNREAD_FORMATS = {
+    "MosaicML's streaming format (MDS)": re.compile(r"shard\.\d+\.mds(\.\w+)?"),
+    "LitData": re.compile(r"chunk-\d+-\d+(\.[\w:]+)?\.bin"),
+}
+_LFS_POINTER = b"version https://git-lfs"
+_MAX_POINTER_BYTES = 1024
+_MAX_STATE_BYTES = 1 << 24
+VALIDATION_WORDS = frozenset({"val", "valid", "validation"})
+HELD_OUT_WORDS = VALIDATION_WORDS | {"test"}
+
+
+def list_corpus(path: Path, *, without: Collection[str] = ()) -> tuple[list[Path], dict[Path, str]]:
+    """The files under `path` that may be data, and the others, each with what it is. A file stands for itself.
+
+    Raises DataError for what cannot be read, and for the shards of a tool whose format is not supported.
+    """
+    if not path.is_dir():
+        _refuse_unread_formats([path])
+        return [path], {}
+    files = files_in(path, without=without)
+    _refuse_unread_formats(files)
+    beside = set(files)
+    try:
+        states = {
+            file.parent: _start_of(file, _MAX_STATE_BYTES).decode(errors="replace")
+            for file in files
+            if file.name == "state.json" and file.with_name("dataset_info.json") in beside
+        }
+        listed = {folder: {*re.findall(r'"([^"]+\.arrow)"', state)} for folder, state in states.items()}
+        left_out = {file: why for file in files if (why := _why_no_data(file, beside, listed))}
+    except OSError as error:
+        raise unreadable(error) from None
+    return [file for file in files if file not in left_out], left_out
+
+
+def words_in(file: Path, root: Path) -> frozenset[str]:
+    """The words in the path of `file` below `root`, which may name its split."""
+    return frozenset(re.findall("[a-z]+", str(file.relative_to(root)).lower()))
+
+
+def _why_no_data(file: Path, beside: Collection[Path], listed: Mapping[Path, set[str]]) -> str | None:
+    """`listed` has the names of the shards in each folder that `save_to_disk` has written."""
+    for why, pattern in _BY_NAME.items():
+        if pattern.fullmatch(file.name):
+            return why
+    bare = file.with_suffix("")
+    if file.suffix in PACKED_SUFFIXES and bare in beside:
+        return "also there unpacked"
+    if file.suffix in _DESCRIBING_SUFFIXES and bare.suffix in _SHARD_SUFFIXES and bare in beside:
+        return "the index or metadata of a shard"
+    unpacked = file.with_name(unpacked_name(file.name))
+    if unpacked.suffix == ".csv" and unpacked.with_suffix(".npy") in beside and file.name.startswith("part-"):
+        return "dolma's offsets of documents"
+    if file.parent in listed and file.name not in listed[file.parent]:
+        return "no shard of the saved data set"
+    for folder in file.parents[:2]:
+        if folder / "executor.json" in beside and _DATATROVE_LOG.fullmatch(
+            file.relative_to(folder).as_posix()
+        ):
+            return "datatrove's logs"
+    if "attributes" in file.parts[:-1]:
+        place = file.parts.index("attributes")
+        if Path(*file.parts[:place], "documents", *file.parts[place + 2 :]) in beside:
+            return "dolma's attributes"
+    if file.stat().st_size < _MAX_POINTER_BYTES and _start_of(file, len(_LFS_POINTER)) == _LFS_POINTER:
+        return "only a pointer of Git LFS; run `git lfs pull` to use"
+    return None
+
+
+def _start_of(file: Path, num_bytes: int) -> bytes:
+    with file.open("rb") as content:
+        return content.read(num_bytes)
+
+
+def _refuse_unread_formats(files: Sequence[Path]) -> None:
+    for tool, pattern in _UNREAD_FORMATS.items():
+        for file in files:
+            if pattern.fullmatch(file.name) and any(file.parent.glob("*index.json")):
+                raise DataError(
+                    f"{file} is a shard of {tool}, which cannot be read: write its text or token ids as Parquet, or "
+                    "keep your data loader in a script of your own"
+                )
