@@ -7,14 +7,14 @@ needs no saved state for it.
 from __future__ import annotations
 
 import math
+from functools import partial
 from typing import Any
 
 import torch
 from torch import nn
 
 from p2pcodistill.assembly.config import TrainingConfig
-from p2pcodistill.errors import ConfigError
-from p2pcodistill.training.trainer.muon import MuonWithAdamW, hidden_matrices
+from p2pcodistill.training.trainer.muon import MuonWithAdamW
 
 _IS_DECAYED = "is_decayed"
 
@@ -30,14 +30,7 @@ def make_optimizer(config: TrainingConfig, model: nn.Module) -> torch.optim.Opti
         case "sgd":
             return torch.optim.SGD(groups, lr=rate, momentum=config.momentum, nesterov=config.nesterov)
         case "muon":
-            matrices = hidden_matrices(model)
-            if not matrices:
-                raise ConfigError(
-                    'training.optimizer = "muon" is for hidden matrices, and this model trains none: use "adam"'
-                )
-            hidden = set(matrices)
-            others = [parameter for parameter in model.parameters() if parameter not in hidden]
-            return MuonWithAdamW(matrices, _parameter_groups(config, others), rate)
+            return MuonWithAdamW(model, partial(_parameter_groups, config), rate)
         case "adagrad":
             return torch.optim.Adagrad(groups, lr=rate)
         case "adam":

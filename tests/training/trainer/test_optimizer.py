@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -65,6 +66,52 @@ def test_muon_updates_hidden_matrices_and_adamw_the_rest() -> None:
     assert all(map(torch.equal, model.parameters(), twin.parameters()))
     with pytest.raises(ConfigError, match=r"training\.optimizer"):
         make_optimizer(config, nn.Linear(3, 2))
+
+
+MUON = TrainingConfig(optimizer="muon", weight_decay=0.1, decay_norms_and_biases=False)
+
+
+def with_experts() -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(
+        nn.ParameterDict({"experts": torch.randn(3, 4, 6)}),
+        nn.Linear(4, 4),
+        nn.Conv1d(2, 2, 3),
+        nn.Linear(4, 2),
+    )
+
+
+def descend(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    for step in range(2):
+        optimizer.zero_grad()
+        sum(each.sin().sum() for each in model.parameters()).backward()
+        set_step(optimizer, MUON, step)
+        optimizer.step()
+
+
+def test_muon_updates_each_expert_as_a_matrix_also_after_a_restart() -> None:
+    model = with_experts()
+    apart = nn.ParameterList(expert.clone() for expert in model[0]["experts"].detach())
+    reference = torch.optim.Muon(apart, adjust_lr_fn="match_rms_adamw")
+    first, resumed = (make_optimizer(MUON, model) for _ in range(2))
+    descend(model, first)
+    resumed.load_state_dict(first.state_dict())
+    descend(model, resumed)
+    for _ in range(2):
+        descend(apart, reference)
+    torch.testing.assert_close(model[0]["experts"], torch.stack([*apart]), rtol=0, atol=1e-6)
+    assert "exp_avg" in resumed.state[model[2].weight]
+
+
+def test_experts_of_a_run_of_0_3_0_go_on_with_adamw() -> None:
+    """The file has that version's model and optimizer after one `descend`, and its model after another."""
+    stored = torch.load(Path(__file__).with_name("stored-muon.pt"), weights_only=True)
+    model = with_experts()
+    model.load_state_dict(stored["model"])
+    optimizer = make_optimizer(MUON, model)
+    optimizer.load_state_dict(stored["optimizer"])
+    descend(model, optimizer)
+    torch.testing.assert_close(model.state_dict(), stored["later"], rtol=0, atol=1e-4)
 
 
 def test_warm_up_and_constant_rate() -> None:
