@@ -16,6 +16,7 @@ from p2pcodistill.federated.global_model.correction import Correction
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.mismatches import Mismatches
 from p2pcodistill.federated.global_model.shares import label_shift
+from p2pcodistill.federated.global_model.states import Trigger
 from p2pcodistill.federated.global_model.work import Interval
 
 MAX_LISTENING_S = 2.0
@@ -171,27 +172,29 @@ class Coordinator:
     def decide(self, interval: Interval, *, may_correct: bool, due: frozenset[int]) -> Orders:
         """After `collect`. A site that is held is corrected once it goes on, except in the turns that are `due`."""
         member, correction = self.member, self.correction
-        is_held = member.must_wait(interval)
-        drops_interval, member.has_fallen_behind = member.has_fallen_behind, False
+        resets_optimizer = member.fire(Trigger.OPTIMIZERS_RESET)
+        drops_interval = member.falls_behind()
         if drops_interval:
             interval, due = Interval(), frozenset()
             correction.replace()
+        is_held = member.must_wait(interval)
         if member.catch_up():
+            resets_optimizer |= member.fire(Trigger.OPTIMIZERS_RESET)
             self._changed.add(member.roster.site)
             is_held = member.must_wait(Interval())
         orders = Orders(
             member.stop_requested, is_held, member.own.metadata.step, drops_interval=drops_interval
         )
-        orders.progress = member.progress(interval)
-        orders.due = due | member.due_turns(interval) if may_correct else due
-        orders.resets_optimizer, member.has_diverged = member.has_diverged, False
+        orders.progress = member.pace.progress(interval)
+        orders.due = due | member.pace.due_turns(interval) if may_correct else due
+        orders.resets_optimizer = resets_optimizer
         if not member.has_greeted:
             return orders
         changed, self._changed = self._changed, set()
         for warning in self.mismatches.new_warnings() if changed and self.mismatches else ():
             self._context.report(WorkerWarned(warning))
         if changed or correction.replaces:
-            self._far_ahead = member.far_ahead([*self._far_ahead, *self._gone])
+            self._far_ahead = member.pace.far_ahead([*self._far_ahead, *self._gone])
             before, self._teaching = self._teaching, self._teachers()
             orders.loads_teacher = bool(
                 changed.intersection(self._teaching) or self._teaching.keys() - before.keys()
@@ -234,7 +237,7 @@ class Coordinator:
         """Whether the correction of a `turn` waits: for the late frames for which the site's own progress stands in, or, if
         nothing but early frames have come, for the site's own exchange."""
         if turn in self._standing_in:
-            return bool(self.member.late(turn))
+            return bool(self.member.pace.late(turn))
         has_progress = interval.num_steps > 0 or self.member.owners.num_turns > 1
         return has_progress and turn not in self.member.news
 

@@ -43,7 +43,7 @@ class Ending:
         self._result: Result | None = None
         self._flaw: str | None = None
         self._confirming_s = 0.0
-        member.waiting.begin_end(self._begun_s)
+        member.pace.waiting.begin_end(self._begun_s)
 
     def poll(self) -> Result | None:
         """The global model, once the others have confirmed it or time is up. Never waits.
@@ -54,8 +54,12 @@ class Ending:
         has_changed = bool(member.listen())
         now_s = member.clock()
         if self._result is None:
-            awaited = member.worth_awaiting({*self._unfinished(), *unsettled(member.vetting.metadata_of)})
-            is_waiting = member.waiting.goes_on(awaited, "end", step=member.own.metadata.step, now_s=now_s)
+            awaited = member.pace.worth_awaiting(
+                {*self._unfinished(), *unsettled(member.vetting.metadata_of)}
+            )
+            is_waiting = member.pace.waiting.goes_on(
+                awaited, "end", step=member.own.metadata.step, now_s=now_s
+            )
             if not self._take_sent(now_s) or is_waiting:
                 return None
             self._confirming_s = now_s
@@ -76,7 +80,7 @@ class Ending:
         member, metadata_of = self._member, self._member.others
         if self._flaw is not None:
             return CONFIRMATION_WAIT_S
-        silent = member.worth_awaiting(
+        silent = member.pace.worth_awaiting(
             name
             for name in member.trusted
             if name in metadata_of and metadata_of[name].is_final and not _agrees(metadata_of[name], result)

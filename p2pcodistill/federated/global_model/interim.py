@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model.collaboration import Interim
 from p2pcodistill.federated.global_model.contribution import Metadata
-from p2pcodistill.federated.global_model.member import FAR_AHEAD_INTERVALS, Member
-from p2pcodistill.federated.global_model.pace import intervals_ahead
+from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.pace import FAR_AHEAD_INTERVALS, intervals_ahead
 from p2pcodistill.federated.global_model.training.weights import Weights
 from p2pcodistill.federated.global_model.vectors import as_tensor
 

@@ -1,4 +1,7 @@
-"""A site as a member of the global model: what it contributes, what it takes in, and when it waits. Rank 0 runs this."""
+"""A site as a member of the global model: what it takes in, and what it contributes. Rank 0 runs this.
+
+`states` has the member's life cycle, and its `Pace` decides when it waits and exchanges.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +9,9 @@ import copy
 import functools
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
 import torch
 from torch import Tensor
@@ -33,7 +36,7 @@ from p2pcodistill.federated.global_model.history import MAX_BRANCHES, Branch
 from p2pcodistill.federated.global_model.history import Roster as Roster
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.pace import Reason, Waiting, intervals_ahead
+from p2pcodistill.federated.global_model.pace import Pace
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.series import (
     Publication,
@@ -42,6 +45,7 @@ from p2pcodistill.federated.global_model.series import (
     steps_per_version,
 )
 from p2pcodistill.federated.global_model.shares import Shares, capped, highest_exponent, with_importance
+from p2pcodistill.federated.global_model.states import TRANSITIONS, State, Trigger
 from p2pcodistill.federated.global_model.vectors import (
     Amounts,
     StochasticRounding,
@@ -54,11 +58,7 @@ from p2pcodistill.federated.global_model.work import Interval, Work, interval_si
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
 
-FAR_AHEAD_INTERVALS = 2
-"""Members that are farther ahead than this do not train along with this site, so it has to keep what they have taught."""
 IMPORTANCE_INTERVALS = 3
-MIN_DONE_SHARE = 0.9
-"""A member that ends with less of the steps that it has planned has left early."""
 _MAX_AMOUNT = torch.finfo(torch.float16).max
 
 _Step: TypeAlias = Callable[[slice], Iterator[tuple[slice, Tensor]]]
@@ -93,9 +93,16 @@ class Member:
         saved: Saved | None,
         exchange: MemberExchange,
         clock: Callable[[], float],
+        make_pace: Callable[[Member], Pace],
     ) -> None:
-        self.roster, self.config, self.clock, self.origin = roster, config, clock, origin
-        self._exchange, self._saved = exchange, saved
+        self.roster = roster
+        self.config = config
+        self.origin = origin
+        self.clock = clock
+        self.report = exchange.report
+        self._exchange = exchange
+        self._saved = saved
+        self.state = State.READING
         self.own = origin.empty if saved is None else saved.own
         """This site's contribution. The others hold what its frames decode to, which is a little less exact."""
         self.unpublished: Unpublished | None = None if saved is None else saved.unpublished
@@ -109,36 +116,43 @@ class Member:
         self.partitions = Partitions(
             roster.site, {} if saved is None else saved.before, config.max_share, owners
         )
-        self.waiting = Waiting(config.wait_s, exchange.report)
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
         self.arrivals.before_copy = self.partitions.free_memory
         self.outer = owners.make(OuterOptimizer, config, origin.held) if config.has_outer_optimizer else None
-        self._steps_per_version, self._series = steps_per_version(origin.layout), None
+        self._series: SeriesEncoder | None = None
         if len(origin.layout.fragments) > 1:
             spread = origin.layout, origin.held, owners
             self._series = SeriesEncoder(*spread, tells_importance=self._uses_importance)
             exchange.follow_with(functools.partial(SeriesFollower, *spread))
         self._open_turns: frozenset[int] = frozenset()  # those with steps that have not been contributed
-        self._turn_steps = [0] * owners.num_turns  # the site's step at the last exchange of each
         self._highest_exponents: dict[int, float] = {}  # of the turns whose importance this launch has told
         self.stop_requested = self.has_trained = False
         self.news: frozenset[int] = frozenset()
         """The turns in which the global model has changed by more than early frames since somebody last cleared them."""
-        self.has_fallen_behind = False
-        """Whether the run has gone on without this site since somebody last cleared this. Its progress is then void."""
-        self.has_diverged = False
-        """Whether an interval has been discarded since somebody last cleared this."""
-        self.has_greeted = False
-        """Whether this launch has published anything."""
-        self._has_started = self._has_read_own = self._has_branched = False
+        self._has_branched = False
         self._has_checkpoint = saved is not None
         self._own_refusal: RefusedError | None = None
         self._unjudged: dict[str, tuple[Offer, Contribution | RefusedError]] = {}
-        self._num_unanswered: Counter[str] = Counter()  # this site's exchanges since each member's last
-        self._returned_s: dict[str, float] = {}
         self._unlike: set[str] = set()
-        self._last_number = -1  # of this site's versions
+        self.last_number = -1  # of this site's versions
         self._told_start = origin.samples.describe()
+        self.pace = make_pace(self)
+
+    def fire(self, trigger: Trigger) -> bool:
+        """Make the transition for this `trigger`. Returns whether the present state has one."""
+        before = self.state
+        self.state = TRANSITIONS.get((before, trigger), before)
+        return self.state is not before
+
+    @property
+    def has_greeted(self) -> bool:
+        """Whether this launch has published anything."""
+        return self.state not in (State.READING, State.RESUMING)
+
+    @property
+    def has_diverged(self) -> bool:
+        """See `State.DIVERGED`."""
+        return self.state is State.DIVERGED
 
     @property
     def others(self) -> dict[str, Metadata]:
@@ -153,14 +167,20 @@ class Member:
         gone = {*self.roster.retired, *self.arrivals.shut_out}
         return [name for name in self.roster.others if name not in gone]
 
-    def worth_awaiting(self, members: Iterable[str]) -> list[str]:
-        """These `members`, without those whose models have been refused for a while."""
-        return self.vetting.worth_awaiting(members, self.clock())
+    @property
+    def absent(self) -> list[str]:
+        """The other members that have not done their training, and are not doing it as far as this site can tell."""
+        others = self.roster.others
+        return [name for name in others if self._is_unsound(name) or not self.pace.is_present(name)]
+
+    def _is_unsound(self, name: str) -> bool:
+        vetting = self.vetting
+        return name not in self.known.counted or name in vetting.refused or vetting.is_diverging(name)
 
     # --- what arrives ------------------------------------------------------------------------------------------------
 
     def read_inbox(self) -> bool:
-        """Hear what the node says, which takes no time. Returns whether there is anything to `listen` to.
+        """Poll the node's inbox without blocking. Returns whether there is anything to `listen` to.
 
         Raises BeginAgainError if this site's training cannot go on from where it is.
         """
@@ -169,8 +189,10 @@ class Member:
         if inbox.has_recovered:
             raise BeginAgainError("this site has fetched its contribution from the other members")
         self._stored = inbox.offers.get(self.roster.site)
-        self._has_read_own |= self._stored is None
+        if self._stored is None:
+            self.fire(Trigger.OWN_FRAMES_READ)
         self.arrivals.remember(inbox)
+        self.pace.on_inbox()
         return not self.has_greeted or self.arrivals.has_work(self.clock())
 
     def listen(self) -> set[str]:
@@ -193,7 +215,7 @@ class Member:
                 self._unjudged[offer.teacher] = offer, arrived
         changed = set()
         if not self.has_greeted:
-            if not (self._has_read_own and self._greet()):
+            if self.state is State.READING or not self._greet():
                 return set()
             changed.add(site)
         elif (
@@ -203,21 +225,23 @@ class Member:
             self._begin_again(without)
             self._relaunch()
         while self._unjudged:
-            changed |= self._take(*self._unjudged.pop(next(iter(self._unjudged))))
+            offer, arrived = self._unjudged.pop(next(iter(self._unjudged)))
+            changed |= self._take(offer, arrived)
+            self.pace.on_frame(offer)
         return changed
 
     def _take_own(self, offer: Offer, arrived: Contribution | RefusedError) -> None:
-        self._has_read_own = True
+        self.fire(Trigger.OWN_FRAMES_READ)
         # No two versions have the same number, even if the last one has never been completed.
         newest = self.arrivals.newest.get(offer.teacher, offer.version)
-        self._last_number = max(self._last_number, self._number_of(max(offer.step, newest.step)))
+        self.last_number = max(self.last_number, self.number_of(max(offer.step, newest.step)))
         self._own_refusal = None if isinstance(arrived, Contribution) else arrived
         if isinstance(arrived, Contribution):
             self._published = arrived
 
-    def _number_of(self, frame_step: int) -> int:
+    def number_of(self, frame_step: int) -> int:
         """The number of the version to which a frame belongs."""
-        return frame_step // self._steps_per_version
+        return frame_step // steps_per_version(self.origin.layout)
 
     def _greet(self) -> bool:
         """Publish the contribution with which this launch begins. Returns False if that has to wait for other members."""
@@ -291,7 +315,7 @@ class Member:
             f"has its training up to step {step}, from a training checkpoint" if step else "loses all of that"
         )
         warning = f"what this site has contributed before {why}: unless another member has a copy, the global model {kept}"
-        self._exchange.report(WorkerWarned(warning))
+        self.report(WorkerWarned(warning))
         return True
 
     def _begin_again(self, without: tuple[str, ...]) -> None:
@@ -302,7 +326,7 @@ class Member:
         self.unpublished = None
         if before.num_exchanges or self._has_checkpoint:
             names = sorted(Counter(without) - Counter(before.history.without))
-            self._exchange.report(TrainingBegunAgain(names, self.origin.num_spent))
+            self.report(TrainingBegunAgain(names, self.origin.num_spent))
         self.repeat()
 
     def _relaunch(self) -> NoReturn:
@@ -313,37 +337,31 @@ class Member:
 
     def _take(self, offer: Offer, arrived: Contribution | RefusedError) -> set[str]:
         name, step, now_s = offer.teacher, self.own.metadata.step, self.clock()
-        version = offer.incarnation, self._number_of(offer.step)
+        version = offer.incarnation, self.number_of(offer.step)
         if self.vetting.is_outdated(name, self.own.metadata):
             return set()
         arrived = self.vetting.judge(name, arrived, self.own.metadata, now_s)
         if isinstance(arrived, RefusedError):
-            self._exchange.report(TeacherRefused(step, name, *version, arrived.reason, str(arrived)))
+            self.report(TeacherRefused(step, name, *version, arrived.reason, str(arrived)))
             return set()
         num_known = self.others.get(name, Metadata()).num_exchanges
         turns = self.known.put(name, arrived)
         changed = {name} if turns else set()
         is_next = 0 < arrived.metadata.num_exchanges - num_known <= self.owners.num_turns
-        if not (is_next and self._is_early(offer, arrived.metadata)):
+        if not (is_next and self.pace.is_early(offer, arrived.metadata)):
             self.news |= turns
         if arrived.metadata.history.stage == self.config.stage:
             self._compare_settings(name, arrived.metadata.work)
-        self._num_unanswered[name] = 0
-        self.waiting.hear(name, now_s, is_behind=name in self._behind())
-        self._exchange.report(TeacherSwapped(step, name, *version))
+        self.pace.on_counted(name)
+        self.report(TeacherSwapped(step, name, *version))
         if (own := self.partitions.meet(self.own, name, arrived.metadata, self.known.weights)) is not None:
             self.own = own
             if turns := self.known.put(self.roster.site, own):
-                self._returned_s.setdefault(name, now_s)
+                self.pace.returned_s.setdefault(name, now_s)
                 self.news |= turns
                 changed.add(self.roster.site)
                 self.repeat("")
         return changed
-
-    def _is_early(self, offer: Offer, metadata: Metadata) -> bool:
-        """Whether a frame with this `metadata` belongs to the interval that this site has yet to end."""
-        ahead = intervals_ahead(metadata, {self.roster.site: self.own.metadata})[self.roster.site]
-        return 0 < ahead <= 1 + 1 / self.own.metadata.interval_steps
 
     def _compare_settings(self, name: str, told: Work) -> None:
         """Say once if the member `name` has other settings than this site, since their shares then do not add up to 1."""
@@ -361,138 +379,33 @@ class Member:
         ):
             self._unlike.add(name)
             warning = f"{name} has {theirs}, but this site has {ours}: give all sites the same [global_model]"
-            self._exchange.report(WorkerWarned(warning))
+            self.report(WorkerWarned(warning))
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 
-    def _intervals_ahead(self, num_new_steps: int = 0) -> dict[str, float]:
-        idle = {name for name, metadata in self.others.items() if metadata.is_final and not metadata.step}
-        return intervals_ahead(
-            self.own.metadata, {k: v for k, v in self.others.items() if k not in idle}, num_new_steps
-        )
-
-    def _behind(self, num_new_steps: int = 0) -> list[str]:
-        """The members whose next contribution is overdue once this site has made `num_new_steps` since its last.
-
-        Only a member that has published less than this site can be behind. So sites never wait for each other in a circle.
-        """
-        others, trusted, published_ahead_of = self.others, self.trusted, self._intervals_ahead()
-        return [
-            name
-            for name, ahead in self._intervals_ahead(num_new_steps).items()
-            if ahead >= 1 / self.owners.num_turns + self.config.max_lead_intervals
-            and published_ahead_of[name] > 0
-            and name in trusted
-            and not others[name].is_final
-        ]
-
-    def late(self, turn: int) -> list[str]:
-        """The members that train along, and whose frames up to this site's last exchange of a `turn` are still to come. A
-        member may be a step off, if it has not waited for the others before its first update."""
-        gap = 1 / self.owners.num_turns
-        others, absent, max_ahead = self.others, self.absent, 2 + int(self.config.max_lead_intervals)
-        return [
-            name
-            for name, ahead in self._intervals_ahead(self._turn_steps[turn] - self.own.metadata.step).items()
-            if max(gap / 2, gap - 1.5 / others[name].interval_steps) < ahead < max_ahead
-            and name not in absent
-            and not others[name].is_final
-        ]
+    def falls_behind(self) -> bool:
+        """Join anew if the run has gone on without this site. Returns whether it has; the open interval is then void."""
+        return self.pace.is_far_behind and not self.stop_requested and self.fire(Trigger.LEFT_BEHIND)
 
     def must_wait(self, interval: Interval) -> bool:
-        """Whether the update after this `interval` has to wait: for all members at the start, and later for those that are
-        behind."""
+        """Whether the update after this `interval` has to wait for other members."""
+        self.pace.interval = interval
         if self.stop_requested:
             return False
-        step, now_s = self.own.metadata.step + interval.num_steps, self.clock()
-        if not self._has_started and self._waits_at_start(step):
-            return True
-        # Of a member that has trained apart, all has to be here before the next interval closes that time.
-        for name, since_s in self._returned_s.items():
-            if self.arrivals.is_newer_coming(name) and now_s - since_s < self.config.wait_s:
-                return True
-        is_last = interval.num_steps > 0 and step == self.own.metadata.num_steps  # no update follows
-        behind = [] if is_last else self.worth_awaiting(self._behind(interval.num_steps))
-        return self.waiting.goes_on(behind, "pace", step=step, now_s=now_s)
-
-    def _waits_at_start(self, step: int) -> bool:
-        if not self.has_greeted:
-            return True
-        unheard = self.worth_awaiting(self._unheard())
-        is_coming = any(map(self.arrivals.is_decoding, {*unheard, *self.roster.retired}))
-        if is_coming or self.waiting.goes_on(unheard, self._start_reason, step=step, now_s=self.clock()):
-            return True
-        self._has_started = True
-        return False
-
-    @property
-    def _start_reason(self) -> Reason:
-        return "start"
-
-    def _unheard(self) -> set[str]:
-        """The members whose frames this site needs before its first update."""
-        begun = {
-            name for name, metadata in self.others.items() if metadata.history.stage == self.config.stage
-        }
-        return {*self.trusted} - begun | self._lost()
-
-    def _lost(self) -> set[str]:
-        return {*self.vetting.lost()} - {self.roster.site}
-
-    @property
-    def absent(self) -> list[str]:
-        """The other members that have not done their training, and are not doing it as far as this site can tell."""
-        others, trusted, now_s = self.others, self.trusted, self.clock()
-
-        def is_absent(name: str) -> bool:
-            metadata = others.get(name)
-            if metadata is None or name in self.vetting.refused or self.vetting.is_diverging(name):
-                return True
-            if metadata.is_final:
-                return metadata.done_share < MIN_DONE_SHARE
-            return name not in trusted or (
-                self._num_unanswered[name] > 0 and self.waiting.has_left(name, now_s)
-            )
-
-        return [name for name in self.roster.others if is_absent(name)]
-
-    def _gone(self, absent: Sequence[str]) -> list[str]:
-        """Those of the `absent` that have left sound training behind."""
-        vetting, counted = self.vetting, self.known.counted
-        return [
-            name
-            for name in absent
-            if name in counted and not (name in vetting.refused or vetting.is_diverging(name))
-        ]
-
-    def far_ahead(self, before: Sequence[str]) -> list[str]:
-        """The members that are too far ahead to train along with this site. Those of `before` that have finished stay among
-        them, and so do all that have finished if this site does not know how long it will go on."""
-        others = self.others
-        return [
-            name
-            for name, ahead in self._intervals_ahead().items()
-            if -ahead > max(FAR_AHEAD_INTERVALS, 1 + self.config.max_lead_intervals)
-            or (others[name].is_final and (name in before or not self.own.metadata.num_steps))
-        ]
+        if self.state is State.JOINING and self.pace.try_join():
+            self.fire(Trigger.WAIT_OVER)
+        return self.state not in (State.TRAINING, State.DIVERGED) or self.pace.must_pause()
 
     # --- contributing ------------------------------------------------------------------------------------------------
 
-    def due_turns(self, interval: Interval) -> frozenset[int]:
-        """The turns that are exchanged after this `interval`, although the site's own steps do not say so."""
-        return frozenset()
-
-    def progress(self, interval: Interval) -> float:
-        """The share of the run's budget of tokens that is spent after this `interval`; 0 without a budget."""
-        return 0.0
-
     def catch_up(self) -> bool:
         """Contribute what is `unpublished`, once the members are known with whom it is shared. Returns whether it did."""
-        if self.unpublished is None or not self._has_started:
+        if self.unpublished is None or self.state is not State.TRAINING:
             return False
         saved, self.unpublished = self.unpublished, None
         self._open_turns = turns = self.owners.all_turns
         self.contribute(saved.progress_N, saved.interval, turns, saved.buffers, None, is_final=False)
+        self.pace.on_caught_up()
         if self.owners.num_turns > 1:  # later exchanges only replace one turn at a time
             self.partitions.set_aside()
         return True
@@ -518,7 +431,7 @@ class Member:
 
     def contribute(
         self,
-        progress_N: Tensor,
+        pseudo_gradient_N: Tensor,
         interval: Interval,
         turns: frozenset[int],
         buffers: Mapping[str, Tensor],
@@ -526,64 +439,42 @@ class Member:
         *,
         is_final: bool,
     ) -> None:
-        """Add this site's share of what the fragments of some `turns` have learnt to its contribution, and publish that. The
+        """Add this site's share of the pseudo-gradient of some `turns` to its contribution, and publish that. The
         `interval` has the steps since the last exchange of any turn.
 
         `exponents_N` are the `root_exponents` of its second moments, if it tells its importance anew.
         """
-        num_steps, work = interval.num_steps, self._count(interval, is_final=is_final)
-        if num_steps:
+        work = self.pace.begin_exchange(interval, is_final=is_final)
+        if interval.num_steps and self.outer is not None:
+            work = work.after(interval)
+        if interval.num_steps:
             self._open_turns = self.owners.all_turns
-        added, self._open_turns = turns & self._open_turns, self._open_turns - turns
+        added = turns & self._open_turns
+        self._open_turns -= turns
         if added:
-            level = [
-                name
-                for name, ahead in self._intervals_ahead().items()
-                if ahead <= 0 or not self._num_unanswered[name]
-            ]
+            level = self.pace.level()
             self.note_training()
-            self.has_trained, now = True, self.origin.empty.metadata
-            metadata = replace(self.own.metadata, step=self.own.metadata.step + num_steps, digest="")
-            self.own = replace(
-                self.own, metadata=replace(metadata, weight=now.weight, class_rarities=now.class_rarities)
-            )
-            self._add(
-                progress_N,
-                added,
-                buffers,
-                exponents_N,
-                level,
-                is_only=is_final and not metadata.num_exchanges,
-            )
-            self._num_unanswered.update(self.roster.others)
-            self._returned_s.clear()
-            self._end_interval(interval)
+            self.has_trained = True
+            now = self.origin.empty.metadata
+            step = self.own.metadata.step + interval.num_steps
+            self.tell(step=step, digest="", weight=now.weight, class_rarities=now.class_rarities)
+            is_only = is_final and not self.own.metadata.num_exchanges
+            self._add(pseudo_gradient_N, added, buffers, exponents_N, level, is_only=is_only)
+            self.pace.end_interval(interval)
         if is_final:
             self.partitions.end()
-        for turn in turns:
-            self._turn_steps[turn] = self.own.metadata.step
-        self.own = replace(self.own, metadata=replace(self.own.metadata, is_final=is_final, work=work))
+        self.tell(is_final=is_final, work=work)
         self.news |= turns | self.known.put(self.roster.site, self.own)
         self._publish(is_exact=not added)
+        self.pace.end_exchange(turns)
 
-    def _count(self, interval: Interval, *, is_final: bool) -> Work:
-        """What the site tells of its work after this `interval`."""
-        work = self.own.metadata.work
-        if self.outer is None or not interval.num_steps:
-            return work
-        return replace(
-            work,
-            num_tokens=work.num_tokens + interval.num_tokens,
-            last_tokens=interval.num_tokens,
-            last_steps=interval.num_steps,
-        )
-
-    def _end_interval(self, interval: Interval) -> None:
-        """Called when an `interval` has been added, before it is published."""
+    def tell(self, **changes: Any) -> None:
+        """Replace these fields of the metadata that the site publishes next."""
+        self.own = replace(self.own, metadata=replace(self.own.metadata, **changes))
 
     def _add(
         self,
-        progress_N: Tensor,
+        pseudo_gradient_N: Tensor,
         turns: frozenset[int],
         buffers: Mapping[str, Tensor],
         exponents_N: Tensor | None,
@@ -593,7 +484,7 @@ class Member:
     ) -> None:
         """Add an interval, unless training has diverged in it: then the last sound version stays."""
         own, absent, owners = self.own, self.absent, self.owners
-        size = owners.rms(progress_N, turns)
+        size = owners.rms(pseudo_gradient_N, turns)
         metadata, limit = (
             own.metadata,
             progress_limit(own.metadata, self.others.values(), start_rms=self._start_rms),
@@ -615,24 +506,22 @@ class Member:
         gain = (factor or 1.0) * self.config.outer_gain
         room, why = (_MAX_AMOUNT - max(owners.each(_largest, owners, own.amounts, turns))) / gain, None
         fits = size * math.sqrt(owners.num_weights) < room or (
-            max(owners.each(_largest, owners, progress_N, turns)) < room
+            max(owners.each(_largest, owners, pseudo_gradient_N, turns)) < room
         )
         if not (are_finite(buffers) and math.isfinite(size) and fits):
             why = "its weights are no longer finite, or huge"
         elif size > limit:
             why = f"its weights moved {size / limit:.1f} times as far as training can"
         if why is not None:
-            self.has_diverged = True
-            self._exchange.report(ContributionLeftOut(metadata.step, self.roster.site, why))
-            self.own = replace(
-                own, metadata=replace(metadata, discarded_progress=size if math.isfinite(size) else 0.0)
-            )
+            self.fire(Trigger.INTERVAL_DROPPED)
+            self.report(ContributionLeftOut(metadata.step, self.roster.site, why))
+            self.tell(discarded_progress=size if math.isfinite(size) else 0.0)
             return
         importance_N = own.importance_N
         if exponents_N is not None and vetted and self._may_tell(exponents_N, turns):
             importance_N = owners.make(with_importance, owners, importance_N, exponents_N, turns)
         metadata = self.partitions.count(own, absent, level)
-        step = self._step(progress_N, factor, present, absent)
+        step = self._step(pseudo_gradient_N, factor, present, absent)
         amounts = owners.make(
             _grown, owners, own.amounts, step, turns, metadata.num_exchanges // owners.num_turns
         )
@@ -660,38 +549,36 @@ class Member:
         return True
 
     def _step(
-        self, progress_N: Tensor, factor: float, present: Sequence[Contribution], absent: Sequence[str]
+        self, pseudo_gradient_N: Tensor, factor: float, present: Sequence[Contribution], absent: Sequence[str]
     ) -> _Step:
-        """What `factor` times `progress_N` adds to the contribution."""
+        """What `factor` times `pseudo_gradient_N` adds to the contribution."""
         if self.outer is not None:
             sizes = interval_sizes([each.metadata.work for each in (self.own, *present)])
             counted = capped({str(index): size for index, size in enumerate(sizes)}, self.config.max_share)
             share = counted["0"] / sum(counted.values())
-            return functools.partial(self.outer.step, progress_N, share=share, factor=factor)
-        gone = [self.known.counted[name] for name in self._gone(absent)]
+            return functools.partial(self.outer.step, pseudo_gradient_N, share=share, factor=factor)
+        gone = [self.known.counted[name] for name in absent if not self._is_unsound(name)]
         shares = Shares(self.own, present, gone, self.config.max_share, self.owners)
-        return functools.partial(shares.step, progress_N, factor=factor)
+        return functools.partial(shares.step, pseudo_gradient_N, factor=factor)
 
     def repeat(self, digest: str | None = None, recipe: str = "") -> None:
         """Publish the contribution again without compression; if given, with the `digest` and the `recipe` of the model that
         this site ends with."""
         if digest is not None:
-            self.own = replace(
-                self.own, metadata=replace(self.own.metadata, digest=digest).with_history(recipe=recipe)
-            )
+            self.tell(digest=digest, history=replace(self.own.metadata.history, recipe=recipe))
         self._publish(is_exact=True)
 
     def take_sent(self) -> bool:
         """Once the node has stored this site's last frame: replace its contribution by what that decodes to, which is what
         the others add. Returns whether it has."""
-        if self._stored is None or self._number_of(self._stored.step) != self._last_number:
+        if self._stored is None or self.number_of(self._stored.step) != self.last_number:
             return False
         return self.take_encoded()
 
     def take_encoded(self) -> bool:
         """The same once that frame has been encoded, whether the node has it or not."""
-        amounts = None if self._series is None else self._series.sent(self._last_number)
-        if (reference := self._exchange.last_sent()) is not None and reference.step == self._last_number:
+        amounts = None if self._series is None else self._series.sent(self.last_number)
+        if (reference := self._exchange.last_sent()) is not None and reference.step == self.last_number:
             amounts = self.origin.layout.from_reference(reference).amounts
         if amounts is None:
             return False
@@ -704,7 +591,7 @@ class Member:
     def _publish(self, *, is_exact: bool) -> None:
         metadata = replace(self.own.metadata, serial=self.own.metadata.serial + 1)
         self.own = own = replace(self.own, metadata=metadata.with_history(frames_version=RAW_CODES_VERSION))
-        self._last_number = number = max(self._last_number + 1, self._least_number)
+        self.last_number = number = max(self.last_number + 1, self.pace.least_number)
         start, version = self._told_start, self._frames_version
         tolerances: dict[str, float] = {}
         for of_rank in (
@@ -720,12 +607,7 @@ class Member:
             self._exchange.publish_series(
                 Publication(self._series, number, own, start, is_exact, tolerances, version)
             )
-        self.has_greeted = True
-
-    @property
-    def _least_number(self) -> int:
-        """The number of the next version, unless an earlier version had it."""
-        return self.own.metadata.step
+        self.fire(Trigger.PUBLISHED)
 
     @property
     def _frames_version(self) -> int:
@@ -739,7 +621,7 @@ class Member:
         return RAW_CODES_VERSION if is_faster else FORMAT_VERSION
 
 
-# --- at each owner ---------------------------------------------------------------------------------------------------
+# --- at each owning rank ---------------------------------------------------------------------------------------------
 
 
 @remote

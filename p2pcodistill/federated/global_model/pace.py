@@ -1,15 +1,24 @@
-"""Keeping pace: whom a site waits for, and for how long. Pure decisions; time is passed in."""
+"""A member's pace: whom it waits for, for how long, and who counts as present."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping
-from typing import Literal, TypeAlias
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Literal, TypeAlias
 
+from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import MembersAwaited, MembersGivenUp
+from p2pcodistill.federated.global_model.work import Interval, Work
 
+if TYPE_CHECKING:
+    from p2pcodistill.federated.global_model.member import Member
+
+FAR_AHEAD_INTERVALS = 2
+"""Members that are farther ahead than this do not train along with this site, so it has to keep what they have taught."""
+MIN_DONE_SHARE = 0.9
+"""A member that ends with less of the steps that it has planned has left early."""
 Reason: TypeAlias = Literal["start", "present", "pace", "end"]
 QUIET_S = 3.0
 """Shorter waits are not reported: sites that keep pace wait for a moment at many exchanges."""
@@ -74,3 +83,172 @@ class Waiting:
             self._told = awaited
             self._report(MembersAwaited(step, awaited, reason, self._wait_s, self._silence_s))
         return bool(awaited)
+
+
+class Pace:
+    """The policy by which `member` keeps in step with the others, and pauses for those that lag. A run with a budget of
+    tokens has a `BudgetPace` instead."""
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._num_turns = member.owners.num_turns
+        self.waiting = Waiting(member.config.wait_s, member.report)
+        self.interval = Interval()
+        """What the site has trained since its last exchange."""
+        self.returned_s: dict[str, float] = {}
+        """When each member came back from training apart, since that exchange."""
+        self._answered: set[str] = set()  # the members that have contributed since that exchange
+        self._turn_steps = [0] * self._num_turns  # the site's step at the last exchange of each
+
+    # --- what the member reports -------------------------------------------------------------------------------------
+
+    def on_inbox(self) -> None:
+        """The member has read the newest announcements."""
+
+    def on_frame(self, offer: Offer) -> None:
+        """A version of another member has been judged, with whatever result."""
+
+    def on_counted(self, name: str) -> None:
+        """A version of the member `name` has become part of the global model."""
+        self._answered.add(name)
+        self.waiting.hear(name, self._member.clock(), is_behind=name in self._behind())
+
+    def on_caught_up(self) -> None:
+        """The last exchange has contributed steps that an earlier launch had made."""
+
+    def begin_exchange(self, interval: Interval, *, is_final: bool) -> Work:
+        """Called before the outer step. Returns what the site tells of its work, without this `interval`."""
+        return self._member.own.metadata.work
+
+    def end_interval(self, interval: Interval) -> None:
+        """Called after the outer step, before it is published."""
+        self._answered.clear()
+        self.returned_s.clear()
+
+    def end_exchange(self, turns: frozenset[int]) -> None:
+        """These `turns` have been published."""
+        for turn in turns:
+            self._turn_steps[turn] = self._member.own.metadata.step
+
+    # --- waiting -----------------------------------------------------------------------------------------------------
+
+    def worth_awaiting(self, members: Iterable[str]) -> list[str]:
+        """These `members`, without those whose models have been refused for a while."""
+        return self._member.vetting.worth_awaiting(members, self._member.clock())
+
+    def try_join(self) -> bool:
+        """Whether the wait for the others' contributions is over, so that the site can begin to train."""
+        return not self._awaits(self._unheard(), "start")
+
+    def _awaits(self, unheard: set[str], reason: Reason) -> bool:
+        member = self._member
+        awaited = self.worth_awaiting(unheard)
+        is_coming = any(map(member.arrivals.is_decoding, {*awaited, *member.roster.retired}))
+        step = member.own.metadata.step + self.interval.num_steps
+        return is_coming or self.waiting.goes_on(awaited, reason, step=step, now_s=member.clock())
+
+    def _unheard(self) -> set[str]:
+        """The members whose frames this site needs before its first update."""
+        member = self._member
+        begun = {name for name, told in member.others.items() if told.history.stage == member.config.stage}
+        return {*member.trusted} - begun | self._lost()
+
+    def _lost(self) -> set[str]:
+        return {*self._member.vetting.lost()} - {self._member.roster.site}
+
+    def must_pause(self) -> bool:
+        """Whether the next update has to wait for members that lag."""
+        member = self._member
+        now_s = member.clock()
+        # Of a member that has trained apart, all has to be here before the next interval closes that time.
+        for name, since_s in self.returned_s.items():
+            if member.arrivals.is_newer_coming(name) and now_s - since_s < member.config.wait_s:
+                return True
+        step = member.own.metadata.step + self.interval.num_steps
+        is_last = self.interval.num_steps > 0 and step == member.own.metadata.num_steps  # no update follows
+        behind = [] if is_last else self.worth_awaiting(self._behind(self.interval.num_steps))
+        return self.waiting.goes_on(behind, "pace", step=step, now_s=now_s)
+
+    # --- where the others are ----------------------------------------------------------------------------------------
+
+    def _ahead_of(self, num_new_steps: int = 0) -> dict[str, float]:
+        busy = {name: told for name, told in self._member.others.items() if told.step or not told.is_final}
+        return intervals_ahead(self._member.own.metadata, busy, num_new_steps)
+
+    def _behind(self, num_new_steps: int = 0) -> list[str]:
+        """The members whose next contribution is overdue once this site has made `num_new_steps` since its last.
+
+        Only a member that has published less than this site can be behind. So sites never wait for each other in a circle.
+        """
+        behind = {name for name, ahead in self._ahead_of().items() if ahead > 0} & self._unfinished()
+        limit = 1 / self._num_turns + self._member.config.max_lead_intervals
+        return [
+            name for name, ahead in self._ahead_of(num_new_steps).items() if ahead >= limit and name in behind
+        ]
+
+    def _unfinished(self) -> set[str]:
+        return {name for name, told in self._member.others.items() if not told.is_final} & {
+            *self._member.trusted
+        }
+
+    def level(self) -> list[str]:
+        """The members that are taken to hold this site's contribution as it is."""
+        return [name for name, ahead in self._ahead_of().items() if ahead <= 0 or name in self._answered]
+
+    def late(self, turn: int) -> list[str]:
+        """The members that train along, and whose frames up to this site's last exchange of a `turn` are still to come. A
+        member may be a step off, if it has not waited for the others before its first update."""
+        member = self._member
+        others = member.others
+        along = self._unfinished() - {*member.absent}
+        gap = 1 / self._num_turns
+        max_ahead = 2 + int(member.config.max_lead_intervals)
+        return [
+            name
+            for name, ahead in self._ahead_of(self._turn_steps[turn] - member.own.metadata.step).items()
+            if name in along and max(gap / 2, gap - 1.5 / others[name].interval_steps) < ahead < max_ahead
+        ]
+
+    def is_early(self, offer: Offer, metadata: Metadata) -> bool:
+        """Whether a frame with this `metadata` belongs to the interval that this site has yet to end."""
+        own = self._member.own.metadata
+        return 0 < intervals_ahead(metadata, {"own": own})["own"] <= 1 + 1 / own.interval_steps
+
+    def is_present(self, name: str) -> bool:
+        """Whether a member whose contribution counts has done its training, or is doing it."""
+        member = self._member
+        if (told := member.known.counted[name].metadata).is_final:
+            return told.done_share >= MIN_DONE_SHARE
+        has_left = name not in self._answered and self.waiting.has_left(name, member.clock())
+        return name in member.trusted and not has_left
+
+    def far_ahead(self, before: Sequence[str]) -> list[str]:
+        """The members that are too far ahead to train along with this site. Those of `before` that have finished stay among
+        them, and so do all that have finished if this site does not know how long it will go on."""
+        others = self._member.others
+        return [
+            name
+            for name, ahead in self._ahead_of().items()
+            if -ahead > max(FAR_AHEAD_INTERVALS, 1 + self._member.config.max_lead_intervals)
+            or (others[name].is_final and (name in before or not self._member.own.metadata.num_steps))
+        ]
+
+    # --- where this site is ------------------------------------------------------------------------------------------
+
+    @property
+    def is_far_behind(self) -> bool:
+        """Whether the run has gone on without this site."""
+        return False
+
+    @property
+    def least_number(self) -> int:
+        """The number of the site's next version, unless an earlier version had it."""
+        return self._member.own.metadata.step
+
+    def due_turns(self, interval: Interval) -> frozenset[int]:
+        """The turns that are exchanged after this `interval`, although the site's own steps do not say so."""
+        return frozenset()
+
+    def progress(self, interval: Interval) -> float:
+        """The share of the run's budget of tokens that is spent after this `interval`; 0 without a budget."""
+        return 0.0

@@ -35,7 +35,7 @@ from p2pcodistill.federated.global_model.contribution import Layout, Metadata
 from p2pcodistill.federated.global_model.contribution_sum import digest_of
 from p2pcodistill.federated.global_model.coordinator import Coordinator, Orders, as_mask, from_mask
 from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
-from p2pcodistill.federated.global_model.elastic import ElasticMember
+from p2pcodistill.federated.global_model.elastic import BudgetPace
 from p2pcodistill.federated.global_model.ending import Ending, Result
 from p2pcodistill.federated.global_model.events import GlobalModelJoined
 from p2pcodistill.federated.global_model.guards.harm import find_harmful, suspects_of
@@ -44,6 +44,7 @@ from p2pcodistill.federated.global_model.interim import interim_of
 from p2pcodistill.federated.global_model.member import Member, Origin
 from p2pcodistill.federated.global_model.mismatches import DIRECTION_STEPS, Mismatches, output_layer_of
 from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.pace import Pace
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.shares import class_rarities
 from p2pcodistill.federated.global_model.training.frozen_teacher import FrozenTeacher
@@ -371,8 +372,8 @@ class GlobalModel(GlobalCollaboration):
         origin = Origin(
             *spread, self._start_N, self._samples, empty, self._num_spent(), self._is_start_pooled
         )
-        kind = ElasticMember if self._budget_tokens else Member
-        member = kind(self._roster, self._config, origin, saved, self._link, context.clock)
+        pace = BudgetPace if self._budget_tokens else Pace
+        member = Member(self._roster, self._config, origin, saved, self._link, context.clock, pace)
         coordinator = Coordinator(
             member, Correction(member.known, vector), self._background, context, counts, self._gone
         )

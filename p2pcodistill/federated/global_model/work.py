@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, NamedTuple
 
 from pydantic import Field, TypeAdapter, ValidationError
@@ -59,6 +59,11 @@ class Work:
     """With a budget: how late the other members' frames reach it; see `rounds`."""
     first: FirstUpdates | None = None
     """None before its first exchange, after a restart, and at a private site."""
+
+    def after(self, interval: Interval) -> Work:
+        """This work, and one more `interval`."""
+        total = self.num_tokens + interval.num_tokens
+        return replace(self, num_tokens=total, last_tokens=interval.num_tokens, last_steps=interval.num_steps)
 
     def encode(self) -> bytes:
         """As JSON."""

@@ -20,13 +20,13 @@ from federated.global_model.labs import (
 from benchmarks.as_if_large import as_if_large
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, WorkerWarned
 from p2pcodistill.federated.global_model import strategy
-from p2pcodistill.federated.global_model.elastic import ElasticMember
 from p2pcodistill.federated.global_model.events import (
     BudgetSpent,
     GlobalModelFinished,
     MembersAwaited,
     MembersGivenUp,
 )
+from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.rounds import Rounds
 from p2pcodistill.simulation.link_shape import LinkShape
 
@@ -89,12 +89,12 @@ def test_a_site_that_comes_back_joins_at_the_present(calm: Run, kind: str) -> No
 def test_progress_from_a_training_checkpoint_does_not_make_a_site_take_its_link_for_slow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def with_running_clock(*arguments: Any) -> ElasticMember:
-        *others, clock = arguments
+    def with_running_clock(*arguments: Any) -> Member:
+        *others, clock, pace = arguments
         ticks = itertools.count()  # virtual time stands still within a step
-        return ElasticMember(*others, lambda: clock() + 1e-6 * next(ticks))
+        return Member(*others, lambda: clock() + 1e-6 * next(ticks), pace)
 
-    monkeypatch.setattr(strategy, "ElasticMember", with_running_clock)
+    monkeypatch.setattr(strategy, "Member", with_running_clock)
     faults = [fault("kill", 3.7), fault("restart", 3.8)]  # after a checkpoint, and before the next exchange
     run = with_budget(num_tokens=BUDGET // 2, late_steps=2.5, faults=faults)
 
