@@ -394,7 +394,8 @@ def _identity(tensor: Tensor) -> _Identity:
             int(part.storage_offset()),
             part.dtype,
             tensor.shape,
-            part.stride(),
+            # Views of the same shard may differ in the stride of an axis of length one.
+            tuple(stride for size, stride in zip(part.shape, part.stride(), strict=True) if size > 1),
         )
     storage = tensor.untyped_storage().data_ptr()
     return storage, int(tensor.storage_offset()), tensor.dtype, tensor.shape, tensor.stride()
