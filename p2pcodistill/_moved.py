@@ -31,6 +31,7 @@ MOVED = {
     "config.sums": "federated.sums.config",
     "config.tasks": "training.config",
     "core.codistill.preemption": "core.distributed.preemption",
+    "core.codistill.transfers": "core.distributed.transfers",
     "data": "training.data",
     "federation": "consortium.cards",
     "files": "core.files",

@@ -6,12 +6,25 @@ import concurrent.futures
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass
+from enum import IntEnum
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.codistill.exchange import Exchange
-from p2pcodistill.core.distributed.consensus import Vote
+
+
+class Vote(IntEnum):
+    """A rank's vote on the candidate for one teacher. The lowest of all ranks' votes decides."""
+
+    REFUSE = -2
+    """It is not acceptable on this rank."""
+    GONE = -1
+    """Its file is gone, replaced by a newer one."""
+    WAIT = 0
+    """There is no candidate, or it is still being decoded."""
+    READY = 1
+    """It has been decoded and may be loaded."""
 
 
 @dataclass(slots=True)

@@ -162,8 +162,7 @@ class FragmentPublisher(Publisher):
             is_rank_zero=not rpc.rank,
         )
         self._publish_series, self._ranks = exchange.publish_series, ranks
-        shapes = {name: layout.schema.tensors[name][1] for name in layout.owners}
-        self._transfers = Transfers(model, shapes, ranks)
+        self._transfers = Transfers(model, layout.owners, ranks)
         self._skipped_step = _NO_STEP  # the other ranks have yet to hear of it
         self._spread(layout, rpc)
 

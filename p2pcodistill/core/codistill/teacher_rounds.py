@@ -11,9 +11,10 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
-from p2pcodistill.core.codistill.candidates import Candidate, Candidates
+from p2pcodistill.core.codistill.bulletin import Bulletin, max_bulletin_bytes
+from p2pcodistill.core.codistill.candidates import Candidate, Candidates, Vote
 from p2pcodistill.core.codistill.exchange import Exchange, Inbox
-from p2pcodistill.core.distributed.consensus import Ages, Agreement, Decision, Vote
+from p2pcodistill.core.distributed.consensus import SLOW_STEP_S, Agreement
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.transfers import Transfers
 from p2pcodistill.core.series.teachers import SpreadTeacher
@@ -23,9 +24,6 @@ from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.staleness import Freshness, Limits, staleness_steps
 from p2pcodistill.core.telemetry.training_events import TeacherExpired, TeacherRefused, TeacherSwapped
 from p2pcodistill.errors import RefusedError
-
-SLOW_STEP_S = 2.0
-"""Steps that take longer are each followed by a round. Otherwise it could take too long to agree to stop."""
 
 
 class TeacherRounds:
@@ -50,8 +48,7 @@ class TeacherRounds:
         self._loaded: set[str] = set()  # in the round that is being concluded
         self._exchange = exchange
         self._ranks = ranks
-        num_rows, num_columns = gate.take_tally().shape
-        self._agreement = Agreement([*bank.teachers], ranks.group, num_columns=num_columns, num_rows=num_rows)
+        self._agreement = Agreement(ranks, max_bulletin_bytes(bank.teachers))
         self._bank, self._gate, self._ages, self._limits = bank, gate, ages, limits
         self.is_rank_zero = ranks.rank == 0
         """Whether this is rank 0."""
@@ -102,7 +99,7 @@ class TeacherRounds:
     @property
     def has_news(self) -> bool:
         """Whether a rank that need not agree with others should run a round now, because something has arrived."""
-        if not self._agreement.is_alone:
+        if self._ranks.world_size > 1:
             return False
         inbox = self._exchange.inbox()
         return (
@@ -118,38 +115,45 @@ class TeacherRounds:
         self._begun = step, self._ages.now_s
         is_slow = self._ages.now_s - last_s > SLOW_STEP_S * (step - last_step) > 0
         inbox = self._exchange.inbox() if self.is_rank_zero else Inbox()
-        self._ages.hear(inbox.newest, inbox.known_ages_s)
+        newest = inbox.newest
+        self._ages.hear(newest, inbox.known_ages_s)
         names = self._bank.teachers
-        self._agreement.propose(
-            inbox,
+        self._bulletin = Bulletin(
+            {name: inbox.offers[name] for name in names if name in inbox.offers},
+            {name: newest[name] for name in names if name in newest},
+            {name: inbox.trusted_from[name] for name in names if name in inbox.trusted_from},
             {name: self._ages_of(name) for name in names},
-            {name: self._candidates.vote(name) for name in names},
-            self._gate.take_tally(),
             self.held_out_loss,
             is_slow,
+            inbox.stop_requested,
         )
+        votes = [self._candidates.vote(name) for name in names]
+        self._agreement.propose(votes, self._gate.take_tally(), self._bulletin.encode())
 
     def conclude(self, step: int) -> None:
         """Carry out what the current round has decided, if there is one."""
         decision = self._agreement.conclude()
         if decision is None:
             return
-        self.is_impatient = decision.is_slow
+        bulletin = self._bulletin if self.is_rank_zero else Bulletin.decode(decision.bulletin)
+        self.is_impatient = bulletin.is_slow
         self._loaded.clear()
-        self._judge(decision, step)
-        self._gate.held_out_loss = decision.held_out_loss
-        for candidate, vote in self._candidates.conclude(decision.votes):
+        for verdict in self._gate.judge(decision.tally):
+            self._exchange.report(self._bank.event_of(verdict, step))
+        self._gate.held_out_loss = bulletin.held_out_loss
+        votes = dict(zip(self._bank.teachers, map(Vote, decision.votes), strict=True))
+        for candidate, vote in self._candidates.conclude(votes):
             self._settle(candidate, vote, step)
-        self._candidates.take_up(decision.inbox.offers, self._exchange)
-        self._apply_limits(decision, step)
+        self._candidates.take_up(bulletin.offers, self._exchange)
+        self._apply_limits(bulletin, step)
         versions = self._bank.versions.items()
         self._gate.outdated = frozenset(
             name for name, version in versions if self._limits.is_outdated(version, step)
         )
-        self.newest = decision.inbox.newest
+        self.newest = bulletin.newest
         for strategy in self._strategies:
             strategy.after_sync(step)
-        self.stop_requested = self.stop_requested or decision.inbox.stop_requested
+        self.stop_requested = self.stop_requested or bulletin.stop_requested
 
     def run(self, step: int) -> None:
         """Run a whole round at one step boundary."""
@@ -163,26 +167,21 @@ class TeacherRounds:
         self._candidates.wait()
         self.run(step)  # and loads them
 
-    def _ages_of(self, name: str) -> Ages:
-        return Ages(
+    def _ages_of(self, name: str) -> tuple[float, float]:
+        return (
             self._ages.age_s(name, self._bank.versions.get(name)),
             self._ages.age_s(name, self._candidates.version(name)),
         )
 
-    def _judge(self, decision: Decision, step: int) -> None:
-        """Gate and readmit teachers, judging by how they did until the round began."""
-        for verdict in self._gate.judge(decision.tally):
-            self._exchange.report(self._bank.event_of(verdict, step))
-
-    def _apply_limits(self, decision: Decision, step: int) -> None:
+    def _apply_limits(self, bulletin: Bulletin, step: int) -> None:
         """Note how fresh the teachers are, and which of them exceed a limit."""
-        newest = decision.inbox.newest
+        newest = bulletin.newest
         for name, version in self._bank.versions.items():
-            ages = decision.ages[name]
-            age_s = ages.candidate_s if name in self._loaded else ages.in_use_s
+            in_use_s, candidate_s = bulletin.ages_s[name]
+            age_s = candidate_s if name in self._loaded else in_use_s
             stale = staleness_steps(newest.get(name, version), version)
             self._ages.forget(name, version)
-            first_trusted = decision.inbox.trusted_from.get(name, version)
+            first_trusted = bulletin.trusted_from.get(name, version)
             is_revoked = is_overtaken(version, first_trusted)
             why = self._limits.note(name, version, Freshness(stale, age_s), is_revoked=is_revoked)
             if why is not None:
@@ -205,7 +204,7 @@ class TeacherRounds:
 
     def _load(self, candidate: Candidate, step: int) -> None:
         offer, reference = candidate.offer, candidate.reference.result()
-        parts = self._deal(offer.teacher, reference) if isinstance(reference, SpreadTeacher) else None
+        parts = self._distribute(offer.teacher, reference) if isinstance(reference, SpreadTeacher) else None
         self._bank.load(offer.teacher, reference, offer.version, parts)
         self._loaded.add(offer.teacher)
         self._gate.renew(offer.teacher)
@@ -215,8 +214,7 @@ class TeacherRounds:
         for strategy in self._strategies:
             strategy.after_load(offer.teacher, step)
 
-    def _deal(self, name: str, teacher: SpreadTeacher) -> Iterator[tuple[str, Tensor]]:
+    def _distribute(self, name: str, teacher: SpreadTeacher) -> Iterator[tuple[str, Tensor]]:
         if name not in self._transfers:
-            shapes = {tensor: teacher.shape_of(tensor) for tensor in teacher.owners}
-            self._transfers[name] = Transfers(self._bank.teachers[name].part, shapes, self._ranks)
-        return self._transfers[name].deal(teacher)
+            self._transfers[name] = Transfers(self._bank.teachers[name].part, teacher.owners, self._ranks)
+        return self._transfers[name].distribute(teacher.tensors, teacher.owners)

@@ -13,7 +13,7 @@ from types import FrameType
 import torch
 import torch.distributed as dist
 
-from p2pcodistill.core.codistill.teacher_rounds import SLOW_STEP_S
+from p2pcodistill.core.distributed.consensus import SLOW_STEP_S
 
 DISREGARD_S = 10.0
 """A script that still makes steps this long after the agreed stop is ended by the signal, as it would be without `join`."""

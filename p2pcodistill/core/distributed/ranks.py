@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from typing import Any
 
+import msgpack
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -36,6 +38,23 @@ class Ranks:
         """
         if self.group is not None:
             dist.broadcast(numbers, group=self.group, group_src=0)
+
+    def broadcast_object(self, value: object, src: int = 0) -> Any:
+        """Give all ranks the plain data of one rank. Nothing is pickled.
+
+        Args:
+            value: None, a number, text, bytes, or lists and dicts of these.
+            src: The rank whose value counts.
+
+        Returns:
+            That value. Tuples may have become lists.
+        """
+        if self.group is None:
+            return value
+        data = msgpack.packb(value, unicode_errors="surrogatepass") if self.rank == src else b""
+        buffer = bytearray(data.ljust(self.min_max(len(data))[1]))
+        dist.broadcast(torch.frombuffer(buffer, dtype=torch.uint8), group=self.group, group_src=src)
+        return msgpack.unpackb(buffer, unicode_errors="surrogatepass", strict_map_key=False)
 
     def all_reduce(self, numbers: Tensor) -> None:
         """Give all ranks the sums of their numbers.

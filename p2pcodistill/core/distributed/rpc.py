@@ -35,7 +35,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.codec.reference import keep_denormals
 from p2pcodistill.core.distributed.calls import decode, encode, is_marked
 from p2pcodistill.core.distributed.stalls import ScriptWatch, awaited_in_vain, mark_beside_training
 from p2pcodistill.errors import MachineError
@@ -233,7 +232,7 @@ class RankRpc:
     # --- the other ranks ---------------------------------------------------------------------------------------------
 
     def _answer(self) -> None:
-        keep_denormals()
+        torch.set_flush_denormal(False)  # whatever the script has set, all sites must compute the same bits
         with contextlib.suppress(MachineError):  # rank 0 has died, which training will notice
             while self._answer_next():
                 self._called_s = time.monotonic()

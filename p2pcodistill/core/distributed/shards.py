@@ -47,6 +47,12 @@ def has_plain_shards(tensor: Any) -> bool:
     return all(type(placement) in (Shard, Replicate) for placement in tensor.placements)
 
 
+def chunk(span: range, num_chunks: int, index: int) -> range:
+    """One chunk of `span`, as `torch.chunk` cuts: the last may get less, or nothing."""
+    size = -(-len(span) // num_chunks)
+    return span[index * size : (index + 1) * size]
+
+
 def cut_of(sharded: Any) -> Cut | None:
     """Where this rank's part of `sharded` lies. None unless it `has_plain_shards`."""
     if not has_plain_shards(sharded):
@@ -54,9 +60,7 @@ def cut_of(sharded: Any) -> Cut | None:
     mesh, spans = sharded.device_mesh, [range(size) for size in sharded.shape]
     for axis, placement in enumerate(sharded.placements):
         if placement.is_shard():
-            # As `torch.chunk` cuts: the last ranks may get less, or nothing.
-            size, rank = -(-len(spans[placement.dim]) // mesh.size(axis)), mesh.get_local_rank(axis)
-            spans[placement.dim] = spans[placement.dim][rank * size : (rank + 1) * size]
+            spans[placement.dim] = chunk(spans[placement.dim], mesh.size(axis), mesh.get_local_rank(axis))
     return tuple(slice(span.start, span.stop) for span in spans)
 
 

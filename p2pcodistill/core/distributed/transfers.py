@@ -1,6 +1,8 @@
-"""Tensors between their owner and the other ranks, over the job's own process group.
+"""Tensors between their owning rank and the other ranks, over the job's own process group.
 
-All ranks make the same calls in the same order, on their training threads. Of a sharded tensor, only the shards travel.
+All ranks make the same calls in the same order, on their training threads. Of a tensor that is cut once among all ranks,
+as by FSDP2, only the shards travel. On any other mesh it travels whole, and each rank cuts its own shard: sending a shard to
+every replica would take memory that grows with the number of ranks.
 """
 
 from __future__ import annotations
@@ -10,17 +12,25 @@ import functools
 import math
 import mmap
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.shards import cut_like, full_tensor, has_plain_shards, is_sharded, to_local
-from p2pcodistill.core.series.teachers import SpreadTeacher
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.distributed.shards import (
+    chunk,
+    cut_like,
+    full_tensor,
+    has_plain_shards,
+    is_sharded,
+    to_local,
+)
+
+if TYPE_CHECKING:
+    from p2pcodistill.core.teachers.part import ModelPart
 
 _MIN_LENT_BYTES, _MAX_KEPT_BYTES = 1 << 16, 1 << 26
 _MAX_IDLE_BUFFERS = 2
@@ -49,120 +59,109 @@ class _HostBuffers:
         return torch.frombuffer(lent, dtype=dtype, count=size)
 
 
-class Transfers:
-    """For the weights of `part`, which have these `shapes`. The `ranks` are all those of the default process group."""
+class _Shards(NamedTuple):
+    """A tensor is cut along `dim` into these `shapes`, one for each rank."""
 
-    def __init__(self, part: ModelPart, shapes: Mapping[str, tuple[int, ...]], ranks: Ranks) -> None:
-        self._part, self._shapes, self._ranks = part, shapes, ranks
-        self._rank, self._num_ranks = ranks.place
+    dim: int
+    shapes: list[tuple[int, ...]]
+
+    def split(self, tensor: Tensor) -> tuple[Tensor, ...]:
+        return tensor.split_with_sizes([shape[self.dim] for shape in self.shapes], self.dim)
+
+
+def _shards_of(tensor: Any, world_size: int) -> _Shards | None:
+    """None unless `tensor` is cut along one axis among all ranks, in their order."""
+    if not has_plain_shards(tensor) or tensor.device_mesh.mesh.flatten().tolist() != [*range(world_size)]:
+        return None
+    for size, placement in zip(tensor.device_mesh.shape, tensor.placements, strict=True):
+        if size == world_size and placement.is_shard():
+            dim = placement.dim
+            lengths = [len(chunk(range(tensor.shape[dim]), size, rank)) for rank in range(size)]
+            return _Shards(
+                dim, [(*tensor.shape[:dim], length, *tensor.shape[dim + 1 :]) for length in lengths]
+            )
+    return None
+
+
+class Transfers:
+    """For the tensors of `part` with these `names`. The `ranks` are all those of the default process group."""
+
+    def __init__(self, part: ModelPart, names: Collection[str], ranks: Ranks) -> None:
+        self._part = part
+        self._names = names
+        self._ranks = ranks
+        self._rank, self._world_size = ranks.place
         self._host_buffers = _HostBuffers()
 
-    def broadcast(self, batch: Tensor | None, size: int, owner: int) -> Tensor:
-        """On every rank, the flat `batch` of its `owner`, which has this `size`."""
-        batch = self._empty(size) if batch is None else batch.to(self._device, non_blocking=True)
-        dist.broadcast(batch, owner)
+    def broadcast(
+        self, batch: Tensor | None, size: int, src: int, dtype: torch.dtype = torch.float32
+    ) -> Tensor:
+        """On every rank, the flat `batch` of rank `src`, which has this `size`."""
+        batch = self._empty(size, dtype) if batch is None else batch.to(self._device, non_blocking=True)
+        dist.broadcast(
+            batch if dtype == torch.float32 else batch.view(torch.uint8), src
+        )  # backends know few dtypes
         return batch
 
     def scatter(
         self,
         batch: Tensor | None,
         shapes: Mapping[str, tuple[int, ...]],
-        owner: int,
+        src: int,
         dtype: torch.dtype = torch.float32,
     ) -> Iterator[tuple[str, Tensor]]:
-        """On every rank, its part of each of the tensors with these `shapes` in the `batch` of their `owner`."""
-        sizes = [
-            sum(math.prod(self._shards[name][rank][1]) for name in shapes) for rank in range(self._num_ranks)
-        ]
-        sent, sent_sizes = self._empty(0, dtype), [0] * self._num_ranks
-        if batch is not None:
-            sent, sent_sizes = batch.to(self._device, non_blocking=True), sizes
-            if len(shapes) > 1 or not self._is_cut_in_order(*shapes):
-                tensors, ranks = dict(split_like(sent, shapes)), range(self._num_ranks)
-                shards = (self._shard_of(tensors[name], name, rank) for rank in ranks for name in shapes)
-                sent = torch.cat([shard.reshape(-1) for shard in shards], out=self._empty(sum(sizes), dtype))
+        """On every rank, the tensors with these `shapes` in the `batch` of rank `src`: its own shards, or else all whole."""
+        shards = {name: each for name in shapes if (each := self._shards[name]) is not None}
+        if len(shards) < len(shapes):
+            return split_like(self.broadcast(batch, sum(map(math.prod, shapes.values())), src, dtype), shapes)
+        ranks = range(self._world_size)
+        sizes = [sum(math.prod(each.shapes[rank]) for each in shards.values()) for rank in ranks]
+        sent = self._empty(0, dtype) if batch is None else batch.to(self._device, non_blocking=True)
+        if batch is not None and [each.dim for each in shards.values()] != [0]:
+            cut = [shards[name].split(tensor) for name, tensor in split_like(sent, shapes)]
+            in_order = [pieces[rank].reshape(-1) for rank in ranks for pieces in cut]
+            sent = torch.cat(in_order, out=self._empty(len(sent), dtype))
         received = self._empty(sizes[self._rank], dtype)
-        dist.all_to_all_single(received, sent, self._only(owner, len(received)), sent_sizes)
-        return split_like(received, {name: self._shards[name][self._rank][1] for name in shapes})
+        sent_sizes = [0] * len(sizes) if batch is None else sizes
+        dist.all_to_all_single(received, sent, self._only(src, len(received)), sent_sizes)
+        return split_like(received, {name: each.shapes[self._rank] for name, each in shards.items()})
 
-    def deal(self, teacher: SpreadTeacher) -> Iterator[tuple[str, Tensor]]:
-        """On every rank, its part of each tensor of a `teacher`, one at a time. It ends when all ranks have theirs: only
-        then may the next frames move the owners' tensors."""
+    def distribute(
+        self, tensors: Mapping[str, Tensor], owners: Mapping[str, int]
+    ) -> Iterator[tuple[str, Tensor]]:
+        """On every rank, its shard of each of the `tensors`, whose values only their `owners` have, one at a time. It ends
+        when all ranks have theirs: only then may the owners change them."""
         own = self._part.read().tensors if self._part.is_sharded else {}
-        for name, owner in teacher.owners.items():
-            tensor, is_owner = teacher.tensors[name], owner == self._rank
-            if has_plain_shards(own.get(name)):
-                batch = tensor.view(-1) if is_owner else None
-                yield from self.scatter(batch, {name: tuple(tensor.shape)}, owner, tensor.dtype)
-                continue
-            # As bytes, because the backends know few dtypes.
-            data = raw_bytes(tensor).to(self._device) if is_owner else self._empty(tensor.nbytes, torch.uint8)
-            dist.broadcast(data, owner)
-            yield name, cut_like(data.view(tensor.dtype).view(tensor.shape), own.get(name))
+        for name, owner in owners.items():
+            tensor = tensors[name]
+            batch = tensor.reshape(-1) if owner == self._rank else None
+            [(_, values)] = self.scatter(batch, {name: tuple(tensor.shape)}, owner, tensor.dtype)
+            yield name, cut_like(values, own.get(name)) if self._shards[name] is None else values
         self._ranks.barrier()
 
-    def gather(self, name: str, tensor: Tensor, owner: int, goal: Tensor | None = None) -> Tensor | None:
-        """At its `owner`, all of the weight `name`, or of a `tensor` that is sharded like it. Other ranks may get None.
-        If the owner is about to copy the result into a contiguous `goal`, the result may be that already."""
-        if not is_sharded(tensor):
-            return tensor
-        shards, is_owner = self._shards[name], self._rank == owner
-        sizes = [math.prod(shape) for _, shape in shards]
-        if sum(sizes) != tensor.numel():  # several ranks hold the same numbers
+    def gather(self, name: str, tensor: Tensor, dst: int, out: Tensor | None = None) -> Tensor | None:
+        """At rank `dst`, all of the weight `name`, or of a `tensor` that is sharded like it. Other ranks may get None.
+        If that rank is about to copy the result into a contiguous `out`, the result may be that already."""
+        if not is_sharded(tensor) or (shards := self._shards[name]) is None:
             return full_tensor(tensor)
+        sizes = [math.prod(shape) if self._rank == dst else 0 for shape in shards.shapes]
         sent = to_local(tensor).to(self._device).reshape(-1)
-        is_in_order = self._is_cut_in_order(name)
-        if goal is not None and is_in_order and (goal.device, goal.dtype) == (sent.device, sent.dtype):
-            received = goal.view(-1)
+        if out is not None and (shards.dim, out.device, out.dtype) == (0, sent.device, sent.dtype):
+            received = out.view(-1)
         else:
-            received = self._empty(tensor.numel() if is_owner else 0, sent.dtype)
-        dist.all_to_all_single(
-            received, sent, sizes if is_owner else [0] * len(sizes), self._only(owner, len(sent))
-        )
-        if not is_owner:
+            received = self._empty(sum(sizes), sent.dtype)
+        dist.all_to_all_single(received, sent, sizes, self._only(dst, len(sent)))
+        if self._rank != dst:
             return None
-        if is_in_order:
+        if shards.dim == 0:
             return received.view(tensor.shape)
-        gathered = self._empty(len(received), sent.dtype).view(tensor.shape)
-        for rank, part in enumerate(received.split_with_sizes(sizes)):
-            self._shard_of(gathered, name, rank).copy_(part.view(shards[rank][1]))
-        return gathered
-
-    def _is_cut_in_order(self, name: str) -> bool:
-        """Whether the ranks' shards, one after the other, are the whole tensor, as with FSDP2."""
-        shape, start = self._shapes[name], 0
-        for offset, own_shape in self._shards[name]:
-            if math.prod(own_shape) and (offset != start or own_shape[1:] != shape[1:]):
-                return False
-            start += math.prod(own_shape)
-        return start == math.prod(shape)
-
-    def _shard_of(self, tensor: Tensor, name: str, rank: int) -> Tensor:
-        offset, shape = self._shards[name][rank]
-        if not math.prod(shape):
-            return tensor.new_empty(shape)
-        return tensor.as_strided(shape, tensor.stride(), tensor.storage_offset() + offset)
+        pieces = [*map(torch.reshape, received.split_with_sizes(sizes), shards.shapes)]
+        return torch.cat(pieces, shards.dim, out=self._empty(len(received), sent.dtype).view(tensor.shape))
 
     @functools.cached_property
-    def _shards(self) -> dict[str, list[tuple[int, tuple[int, ...]]]]:
-        """For each weight and rank: where its shard begins in the whole tensor, and its shape. That is the whole tensor
-        unless the shards are plain boxes."""
-        state = self._part.read()
-        weights = {name: state.tensors[name] for name in sorted(self._shapes)}
-        numbers = []
-        for weight in weights.values():
-            shard = torch.empty(weight.shape, device="meta")
-            if has_plain_shards(weight):
-                shard = cut_like(shard, weight)
-            numbers += [shard.storage_offset(), *shard.shape]
-        table = torch.zeros(self._num_ranks, len(numbers), dtype=torch.int64, device="cpu")
-        table[self._rank] = torch.tensor(numbers, device="cpu")
-        self._ranks.all_reduce(table)
-        columns = table.split_with_sizes([1 + weight.ndim for weight in weights.values()], dim=1)
-        return {
-            name: [(offset, tuple(shape)) for offset, *shape in rows.tolist()]
-            for name, rows in zip(weights, columns, strict=True)
-        }
+    def _shards(self) -> dict[str, _Shards | None]:
+        tensors = self._part.read().tensors if self._part.is_sharded else {}
+        return {name: _shards_of(tensors.get(name), self._world_size) for name in self._names}
 
     @functools.cached_property
     def _device(self) -> torch.device:
@@ -181,4 +180,4 @@ class Transfers:
         return torch.empty(size, dtype=dtype, device=self._device)
 
     def _only(self, rank: int, size: int) -> list[int]:
-        return [size if each == rank else 0 for each in range(self._num_ranks)]
+        return [size if each == rank else 0 for each in range(self._world_size)]

@@ -7,7 +7,6 @@ import math
 import os
 from collections.abc import Mapping
 
-import torch
 import torch.distributed as dist
 from torch import nn
 
@@ -126,8 +125,9 @@ def require_capacity(part: ModelPart, spec: CoreSpec, group: dist.ProcessGroup |
             require_device_memory(part, spec.codistillation.teacher_precision, num_others)
     except ConfigError as error:
         refusal = str(error)
-    if refusal := _first_of_all(refusal, ranks):
-        raise ConfigError(refusal)
+    first, _ = ranks.min_max(ranks.rank if refusal else ranks.world_size)
+    if first < ranks.world_size:
+        raise ConfigError((f"at rank {first}, " if first else "") + ranks.broadcast_object(refusal, first))
 
 
 def _sizes_of(state: Snapshot) -> dict[str, int]:
@@ -141,15 +141,3 @@ def _bytes_on_host(model: nn.Module) -> int:
         for weight in model.parameters()
         if weight.is_cpu
     )
-
-
-def _first_of_all(text: str, ranks: Ranks) -> str:
-    """On every rank: the text of the first rank that has one; empty if none has."""
-    rank, num_ranks = ranks.place
-    first = ranks.min_max(rank if text else num_ranks)[0]
-    if first == num_ranks:
-        return ""
-    data = text.encode() if rank == first else b""
-    numbers = torch.tensor([*data.ljust(ranks.min_max(len(data))[1], b"\0")], device="cpu")
-    ranks.all_reduce(numbers)
-    return ("" if first == 0 else f"at rank {first}, ") + bytes(numbers.tolist()).decode()

@@ -8,8 +8,7 @@ from typing import Any
 
 from p2pcodistill.core.checkpoint.manifest import MAX_CREDIBLE_INCARNATION
 from p2pcodistill.core.checkpoint.offer import Offer
-from p2pcodistill.core.codistill.candidates import Candidates
-from p2pcodistill.core.distributed.consensus import Vote
+from p2pcodistill.core.codistill.candidates import Candidates, Vote
 
 
 class Decoder:

@@ -23,7 +23,6 @@ from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.offer import Offer
-from p2pcodistill.core.distributed.consensus import Agreement
 from p2pcodistill.core.telemetry.training_events import (
     StartTaken,
     TeacherRefused,
@@ -147,24 +146,6 @@ def test_a_single_rank_stops_at_the_next_step_boundary(exchange: ScriptedExchang
         codistiller.step()
         seen.append(codistiller.stop_requested)
     assert seen == [False, False, True, True, True, True]
-
-
-def test_with_slow_steps_several_ranks_do_not_wait_for_the_next_vote_to_stop(
-    exchange: ScriptedExchange, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Agreement, "is_alone", False)  # as if there were others, who agree
-    now_s = 0.0
-    config = CodistillationConfig(agreement_interval_steps=5)
-    codistiller = Codistiller(
-        linear(0), config, exchange=exchange, teachers=[{"tokyo": 1.0}], clock=lambda: now_s
-    )
-    seen = []
-    for step in range(1, 20):
-        now_s += 60.0
-        exchange.stop_requested = step > 12
-        codistiller.step()
-        seen.append(codistiller.stop_requested)
-    assert seen.index(True) == 13, "at the step after the next, as always"
 
 
 # --- resume --------------------------------------------------------------------------------------------------

@@ -13,30 +13,25 @@ from patience import GENEROUS_S
 
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.core.codistill.exchange import NO_VERSION, Inbox
+from p2pcodistill.core.codistill.bulletin import Bulletin, max_bulletin_bytes
+from p2pcodistill.core.codistill.candidates import Vote
+from p2pcodistill.core.codistill.exchange import NO_VERSION
 from p2pcodistill.core.distributed import consensus as agreement_module
-from p2pcodistill.core.distributed.consensus import Ages, Agreement, Vote
+from p2pcodistill.core.distributed.consensus import Agreement
+from p2pcodistill.core.distributed.ranks import Ranks
 
 TEACHERS = ("berlin", "tokyo")
 NUMBERS = st.integers(0, 2**62)
 CHAINS = st.lists(st.builds(ChainFile, NUMBERS, NUMBERS, st.text(max_size=20)), min_size=1, max_size=5)
 
 
-def agreement_of(teachers: tuple[str, ...] = TEACHERS) -> Agreement:
-    return Agreement(teachers, None, num_columns=2)
-
-
-def propose(agreement: Agreement, inbox: Inbox) -> None:
-    agreement.propose(inbox, {}, dict.fromkeys(TEACHERS, Vote.WAIT), torch.zeros(2, 2, dtype=torch.int64))
-
-
 def test_nothing_is_concluded_before_it_was_proposed() -> None:
-    assert agreement_of().conclude() is None
+    assert Agreement(Ranks()).conclude() is None
 
 
 def test_a_round_ends_once() -> None:
-    agreement = agreement_of()
-    propose(agreement, Inbox())
+    agreement = Agreement(Ranks())
+    agreement.propose([0])
     assert agreement.conclude() is not None
     assert agreement.conclude() is None
 
@@ -58,16 +53,14 @@ def test_a_rank_that_waits_long_for_another_says_so_once(monkeypatch: pytest.Mon
             assert told.wait(GENEROUS_S)
 
     monkeypatch.setattr(agreement_module, "WAIT_TOLD_S", 0)
-    monkeypatch.setattr(agreement_module.dist, "get_rank", lambda _group: 1)
-    monkeypatch.setattr(agreement_module.dist, "get_world_size", lambda _group: 2)
     monkeypatch.setattr(agreement_module._logger, "warning", warn)
-    agreement = agreement_of()
+    agreement = Agreement(Ranks())
     for _ in range(2):
-        propose(agreement, Inbox())
+        agreement.propose([0])
         agreement._works = [Late()]  # type: ignore[list-item]
         agreement.conclude()
     [message] = messages
-    assert "rank 1 has waited" in message and "drop_last=True" in message
+    assert "rank 0 has waited" in message and "drop_last=True" in message
 
 
 @given(
@@ -75,62 +68,42 @@ def test_a_rank_that_waits_long_for_another_says_so_once(monkeypatch: pytest.Mon
         st.sampled_from(TEACHERS),
         st.tuples(NUMBERS, NUMBERS, st.text(max_size=1000), CHAINS.map(tuple)),
     ),
-    stop_requested=st.booleans(),
     trusted_from=st.dictionaries(st.sampled_from(TEACHERS), st.tuples(NUMBERS, NUMBERS)),
     announced=st.dictionaries(st.sampled_from(TEACHERS), st.tuples(NUMBERS, NUMBERS)),
     votes=st.tuples(st.sampled_from(Vote), st.sampled_from(Vote)),
-    ages=st.tuples(*[st.builds(Ages, st.floats(0, 1e9), st.floats(0, 1e9))] * 2),
+    ages=st.tuples(*[st.tuples(st.floats(0, 1e9), st.floats(0, 1e9))] * 2),
     counts=st.lists(NUMBERS, min_size=4, max_size=4),
 )
 def test_bulletin_votes_and_tally_arrive_as_they_were(
     offers: dict[str, tuple[int, int, str, tuple[ChainFile, ...]]],
-    stop_requested: bool,
     trusted_from: dict[str, tuple[int, int]],
     announced: dict[str, tuple[int, int]],
     votes: tuple[Vote, Vote],
-    ages: tuple[Ages, Ages],
+    ages: tuple[tuple[float, float], ...],
     counts: list[int],
 ) -> None:
-    inbox = Inbox(
-        {name: Offer(name, *offer) for name, offer in offers.items()},
-        stop_requested,
-        announced,
-        trusted_from=trusted_from,
-    )
-    votes_by_name, ages_by_name = (
-        dict(zip(TEACHERS, votes, strict=True)),
-        dict(zip(TEACHERS, ages, strict=True)),
-    )
+    whole = {
+        name: Offer(name, number, chain[-1].step, folder, chain)
+        for name, (number, _, folder, chain) in offers.items()
+    }
+    bulletin = Bulletin(whole, announced, trusted_from, dict(zip(TEACHERS, ages, strict=True)), 1.5, True)
     tally = torch.tensor(counts).view(2, 2)
-    agreement = agreement_of()
-    agreement.propose(inbox, ages_by_name, votes_by_name, tally, held_out_loss=1.5)
+    agreement = Agreement(Ranks(), max_bulletin_bytes(TEACHERS))
+    agreement.propose(votes, tally, bulletin.encode())
     decision = agreement.conclude()
     assert decision is not None
-    assert decision.inbox == inbox
-    assert decision.ages == ages_by_name
-    assert decision.votes == votes_by_name
+    assert Bulletin.decode(decision.bulletin) == bulletin
+    assert decision.votes == [*votes]
     assert torch.equal(decision.tally, tally)
 
 
 def test_the_longest_chains_in_the_deepest_folders_fit() -> None:
     chain = (ChainFile(2**63 - 1, 2**63 - 1, "f" * 64 + ".frame"),) * MAX_CHAIN_FRAMES
     offer = Offer("", 2**63 - 1, 2**63 - 1, "/" + "x" * 4095, chain)
-    inbox = Inbox(
-        {name: replace(offer, teacher=name) for name in TEACHERS},
-        announced=dict.fromkeys(TEACHERS, NO_VERSION),
-        trusted_from=dict.fromkeys(TEACHERS, NO_VERSION),
-    )
-    agreement = agreement_of()
-    propose(agreement, inbox)
-    decision = agreement.conclude()
-    assert decision is not None and decision.inbox == inbox
-
-
-def test_a_student_without_teachers_still_learns_of_a_stop() -> None:
-    agreement = agreement_of(())
-    agreement.propose(Inbox(stop_requested=True), {}, {}, torch.zeros(0, 2, dtype=torch.int64))
-    decision = agreement.conclude()
-    assert decision is not None and decision.inbox.stop_requested
+    offers = {name: replace(offer, teacher=name) for name in TEACHERS}
+    versions = dict.fromkeys(TEACHERS, NO_VERSION)
+    bulletin = Bulletin(offers, versions, versions, dict.fromkeys(TEACHERS, (0.1, 0.1)), 0.1, True)
+    assert len(bulletin.encode()) <= max_bulletin_bytes(TEACHERS)
 
 
 def test_the_lowest_vote_is_the_strictest() -> None:

@@ -1,8 +1,21 @@
-"""The memory through which tensors pass between ranks on the host."""
+"""Tensors between their owning rank and the others, on every kind of mesh, and the memory through which they pass."""
+
+import os
+from pathlib import Path
+from unittest import mock
 
 import torch
+import torch.distributed as dist
+from ranks import fork_ranks, run_ranks
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import init_device_mesh
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
-from p2pcodistill.core.distributed.transfers import _HostBuffers
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.shards import cut_like, to_local
+from p2pcodistill.core.distributed.transfers import Transfers, _HostBuffers
+from p2pcodistill.core.teachers.part import ModelPart
 
 
 def test_memory_is_used_again_only_when_no_view_of_it_is_left() -> None:
@@ -13,3 +26,46 @@ def test_memory_is_used_again_only_when_no_view_of_it_is_left() -> None:
     del view
     assert buffers.empty(90_000, torch.float16).data_ptr() == address
     assert len(buffers.empty(200_000, torch.float32).zero_()) == 200_000
+
+
+def rank_main(rank: int, folder: Path) -> None:
+    dist.init_process_group("gloo", f"file://{folder / 'store'}", rank=rank, world_size=4)
+    line = init_device_mesh("cpu", (4,))
+    square = init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "tensor"))
+    for data_mesh, tensor_mesh in [
+        (line, None),
+        (None, line),
+        (square, None),
+        (square["data"], square["tensor"]),
+    ]:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(5, 6), nn.Linear(6, 1))  # uneven and empty shards
+        values = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+        if tensor_mesh is not None:
+            parallelize_module(model, tensor_mesh, {"0": ColwiseParallel(), "1": RowwiseParallel()})
+        if data_mesh is not None:
+            fully_shard(model, mesh=data_mesh)
+        own = model.state_dict()
+        transfers = Transfers(ModelPart.of(model), values, Ranks(dist.group.WORLD))
+        for name, shard in transfers.distribute(values, dict.fromkeys(values, 1)):
+            assert torch.equal(shard, to_local(own[name]))
+            gathered = transfers.gather(name, own[name], 2)
+            assert rank != 2 or torch.equal(gathered, values[name])
+        shapes = {name: values[name].shape for name in ("0.weight", "1.weight")}
+        batch = torch.cat([values[name].flatten() for name in shapes])
+        with mock.patch.object(transfers, "_empty", wraps=transfers._empty) as allocate:
+            for name, got in transfers.scatter(batch if rank == 3 else None, shapes, 3):
+                assert torch.equal(
+                    got if line in (data_mesh, tensor_mesh) else cut_like(got, own[name]), to_local(own[name])
+                )
+        assert all(call.args[0] <= len(batch) for call in allocate.mock_calls)
+    dist.barrier()
+    os._exit(0)
+
+
+def test_on_any_mesh_each_rank_gets_its_shard_and_no_buffer_exceeds_the_tensors(tmp_path: Path) -> None:
+    run_ranks(__file__, tmp_path)
+
+
+if __name__ == "__main__":
+    fork_ranks(rank_main, 4)

@@ -12,13 +12,12 @@ from dataclasses import dataclass
 from datetime import timedelta
 from types import TracebackType
 
-import torch
 import torch.distributed as dist
 
 from p2pcodistill.core.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, CoreSpec
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.distributed.consensus import WAIT_TOLD_S
-from p2pcodistill.core.distributed.ranks import COLLECTIVE_TIMEOUT
+from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.group.job.key import read_job
 from p2pcodistill.core.group.job.link import JobLink
 from p2pcodistill.errors import AddressError, ConfigError, GroupError, IdentityError, MachineError, UserError
@@ -54,14 +53,13 @@ def attach(timeout_s: float, spec_type: type[CoreSpec] = CoreSpec) -> Attachment
             text = _checked(link, spec_type)
         except UserError as error:
             failure, text = type(error).__name__, str(error)
-    if group is not None:
-        failure, text = json.loads(_of_rank_zero(json.dumps([failure, text]).encode(), group))
+    failure, text = Ranks(group).broadcast_object([failure, text])
     if failure:
         raise _ERRORS.get(failure, GroupError)(text)
     return Attachment(_read(text, spec_type), link, group)
 
 
-def _meet() -> dist.ProcessGroup:
+def _meet() -> dist.ProcessGroup | None:
     """A new gloo group of all ranks. It cannot tell a rank that is late from one that will never come: after
     MEETING_TIMEOUT, it raises MachineError."""
     rank = dist.get_rank()
@@ -84,7 +82,7 @@ def _meet() -> dist.ProcessGroup:
         ) from None
     finally:
         timer.cancel()
-    group: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT)
+    group = new_gloo_group()
     dist.destroy_process_group(meeting)
     return group
 
@@ -101,14 +99,6 @@ def _checked(link: JobLink, spec_type: type[CoreSpec]) -> str:
         link.close(0, "has another release of p2pcodistill")
         raise ConfigError(f"install the same release of p2pcodistill as at the node: {error}") from None
     return link.spec
-
-
-def _of_rank_zero(data: bytes, group: dist.ProcessGroup) -> bytes:
-    num_bytes = torch.tensor([len(data)], device="cpu")
-    dist.broadcast(num_bytes, group=group, group_src=0)
-    buffer = bytearray(data.ljust(int(num_bytes))[: int(num_bytes)])
-    dist.broadcast(torch.frombuffer(buffer, dtype=torch.uint8), group=group, group_src=0)
-    return bytes(buffer)
 
 
 @contextlib.contextmanager

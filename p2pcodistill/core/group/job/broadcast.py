@@ -7,25 +7,19 @@ These get the same offers in the same order, because the ranks agree on them. A 
 from __future__ import annotations
 
 import contextlib
-import ctypes
-import math
 import time
 from collections.abc import Callable, Iterator, Sequence
-from datetime import timedelta
 
-import torch
 import torch.distributed as dist
 
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.core.distributed.stalls import mark_beside_training
+from p2pcodistill.core.distributed.background import BackgroundGroup
 from p2pcodistill.core.group.job.link import JobLink
 from p2pcodistill.core.group.receiving import NotDeliveredError, require_frame_size
 from p2pcodistill.errors import MachineError, RefusedError
 
 ABANDON_S = 10.0
 """A rank that is closing waits this long for the others to take part in a transfer."""
-_PART_BYTES = 4 << 20
-_GLANCE = timedelta(seconds=0.2)
 _NOTHING = -1
 
 
@@ -33,17 +27,13 @@ class FrameBroadcast:
     """The `FrameSource` of one rank of a job. `group` is None for a single rank, `link` on all ranks but rank 0."""
 
     def __init__(self, group: dist.ProcessGroup | None, link: JobLink | None, max_frame_bytes: int) -> None:
-        self._group, self._link, self._max_frame_bytes = group, link, max_frame_bytes
-        if group is not None:
-            mark_beside_training(group)
+        self._group = None if group is None else BackgroundGroup(group)
+        self._link = link
+        self._max_frame_bytes = max_frame_bytes
         self._sizes_bytes: dict[str, dict[str, int]] = {}
-        self._closed_s = math.inf
+        self._is_stopped = False
         self._has_ended = False
         self._failure: Exception | None = None
-        # Kept, so that gloo's threads never hold the last reference to a tensor (see `Agreement`).
-        self._number = torch.zeros(1, dtype=torch.int64, device="cpu")
-        self._buffer = bytearray(_PART_BYTES)
-        self._part = torch.frombuffer(self._buffer, dtype=torch.uint8)
 
     def require_working(self) -> None:
         """Raise MachineError if a transfer has failed: the ranks are no longer in step, and would never get a teacher."""
@@ -54,7 +44,9 @@ class FrameBroadcast:
 
     def stop(self) -> None:
         """See `FrameSource`. The other ranks hear of it at their next transfer, and make no more."""
-        self._closed_s = min(self._closed_s, time.monotonic())
+        if self._group is not None and not self._is_stopped:
+            self._group.deadline_s = time.monotonic() + ABANDON_S
+        self._is_stopped = True
 
     def deliver(
         self, offer: Offer, files: Sequence[ChainFile], apply: Callable[[ChainFile, memoryview], None]
@@ -86,7 +78,7 @@ class FrameBroadcast:
 
     def _first_needed(self, index: int) -> int:
         if not self._has_ended:
-            index = self._lowest(_NOTHING if self._closed_s < math.inf else index)
+            index = self._lowest(_NOTHING if self._is_stopped else index)
             self._has_ended = index == _NOTHING
         if self._has_ended:
             raise NotDeliveredError("a rank has ended its exchange")
@@ -107,8 +99,7 @@ class FrameBroadcast:
         if self._group is not None:
             with self._in_step():
                 frame = frame or bytearray(num_bytes)
-                for start in range(0, num_bytes, _PART_BYTES):
-                    self._broadcast(self._group, memoryview(frame)[start : start + _PART_BYTES])
+                self._group.broadcast(frame)
         return frame
 
     def _fetch(self, link: JobLink, teacher: str, file_name: str) -> bytearray:
@@ -116,7 +107,7 @@ class FrameBroadcast:
         require_frame_size(num_bytes, self._max_frame_bytes)
         frame = bytearray()
         for part in link.fetch(teacher, file_name, num_bytes):
-            if self._closed_s < math.inf:
+            if self._is_stopped:
                 raise NotDeliveredError("this rank has ended its exchange")
             frame += part
         require_frame_size(len(frame), self._max_frame_bytes)  # a damaged file may have become shorter
@@ -126,17 +117,7 @@ class FrameBroadcast:
         if self._group is None:
             return number
         with self._in_step():
-            self._number.fill_(number)
-            self._wait(self._group.allreduce(self._number, dist.ReduceOp.MIN))
-        return int(self._number)
-
-    def _broadcast(self, group: dist.ProcessGroup, part: memoryview) -> None:
-        if self._link is not None:
-            self._buffer[: len(part)] = part
-        self._part = torch.frombuffer(self._buffer, dtype=torch.uint8, count=len(part))
-        self._wait(group.broadcast(self._part, 0))
-        if self._link is None:
-            part[:] = memoryview(self._buffer)[: len(part)]
+            return self._group.min(number)
 
     @contextlib.contextmanager
     def _in_step(self) -> Iterator[None]:
@@ -146,14 +127,3 @@ class FrameBroadcast:
         except Exception as error:
             self._failure, self._has_ended = error, True
             raise NotDeliveredError("a transfer between the ranks has failed") from error
-
-    def _wait(self, work: dist.Work) -> None:
-        """Wait for the other ranks; after `stop`, not for long: they may be waiting for this one to end."""
-        while not work.is_completed():
-            if time.monotonic() - self._closed_s > ABANDON_S:
-                # Gloo cannot give up a collective, and destroying its group would wait for it: so that must never happen.
-                ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
-                raise TimeoutError("the other ranks do not take part")
-            with contextlib.suppress(RuntimeError):  # it takes longer, or has failed
-                work.wait(_GLANCE)
-        work.wait()

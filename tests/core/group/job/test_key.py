@@ -8,6 +8,7 @@ import sys
 import threading
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -91,7 +92,8 @@ def two_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_missing_key_leaves_no_rank_waiting(key, monkeypatch):
     key.unlink()
     broadcasts = []
-    monkeypatch.setattr(attaching, "_of_rank_zero", lambda data, _: broadcasts.append(data) or broadcasts[0])
+    ranks = SimpleNamespace(broadcast_object=lambda value: broadcasts.append(value) or broadcasts[0])
+    monkeypatch.setattr(attaching, "Ranks", lambda _: ranks)
     for rank in (0, 1):
         monkeypatch.setattr(dist, "get_rank", lambda rank=rank: rank)
         with pytest.raises(IdentityError, match="cannot read the job key"):
