@@ -39,7 +39,7 @@ def main(arguments: list[str]) -> None:
     """Train, then print all figures."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=demo_scenario().training.num_steps)
+    parser.add_argument("--steps", type=int, default=2000)
     parser.add_argument("--keep", type=Path, metavar="FOLDER")
     options = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory() as name:
