@@ -2,6 +2,7 @@
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
+from p2pcodistill.assembly.start_service import StartService
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.consortium.cards.service import CardService
 from p2pcodistill.consortium.last_day_service import LastDayService
@@ -14,9 +15,10 @@ SERVICES: tuple[ServiceFactory[NodeConfig, SiteState], ...] = (
     LastDayService.of,
     MemberListService.of,
     CardService.of,
+    StartService.of,
     SumService.of,
 )
 """Each factory gets the configuration as the services before it have left it. So the lead's list comes before the services
-that need the members."""
+that need the members. The service for sums takes all messages that no other has taken, and so comes last."""
 FEATURES = Features(SitePlan, SiteState, SERVICES)
 """All that the commands add to a node."""

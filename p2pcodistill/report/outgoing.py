@@ -10,7 +10,12 @@ from pathlib import Path
 
 from p2pcodistill.assembly.events import from_record
 from p2pcodistill.core.telemetry.log import EventTail
-from p2pcodistill.core.telemetry.node_events import FramePublished, MemberTrustChanged, NodeStarted
+from p2pcodistill.core.telemetry.node_events import (
+    FramePublished,
+    MemberTrustChanged,
+    NodeStarted,
+    StartServed,
+)
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.telemetry.training_events import RowsCounted
@@ -31,6 +36,7 @@ _EVENTS = frozenset(
         FramePublished,
         PartPublished,
         SumTaken,
+        StartServed,
     )
 )
 
@@ -40,6 +46,7 @@ class Kind(StrEnum):
 
     PART = "masked part of a sum"
     CONTRIBUTION = "contribution to the global model"
+    START = "checkpoint to start from"
     FRAME = "frame of weights or predictions"
 
 
@@ -140,6 +147,8 @@ def items_of(records: Iterable[Record]) -> Iterator[Item]:
                 title = f"{event.kind} of step {event.step}"
                 recipients = _others(students - distrusted, site)
                 yield Item(time_s, frame_kind, title, num_rows, event.num_bytes, recipients)
+            case StartServed():
+                yield Item(time_s, Kind.START, event.digest, None, event.num_bytes, (event.peer,))
             case PartPublished():
                 published.add((event.title, event.number))
                 recipients, partners = _others(event.recipients, site), _others(event.members, site)

@@ -36,7 +36,7 @@ class Service(Generic[ConfigT, StateT]):
         return {}
 
     # --- called by the site, in real and in virtual time -------------------------------------------------------------
-    # The site holds its lock during these coroutines. So they run one at a time, and must not call `Site.feed`.
+    # The site holds its lock during these coroutines. So they run one at a time, and call `Site.feed_locked`, not `feed`.
 
     def attach(self, site: Site) -> None:
         """The site has been made. This comes before the other hooks of this group."""
@@ -60,7 +60,7 @@ class Service(Generic[ConfigT, StateT]):
     async def hear_peer(self, peer: str, message: ServiceMessage | ServicePiece) -> list[gossip.Event] | None:
         """Take a message of `peer`, and return the events that gossip has to hear of; None if this service takes none.
 
-        These messages name no service, so only one service of a node can take them."""
+        These messages name no service, so they go to the first service of a node that takes them."""
         return None
 
     def explain(self, rejected: Rejected) -> Rejected | None:

@@ -149,7 +149,7 @@ class Site:
     async def feed(self, event: gossip.Event) -> None:
         """Pass one event to gossip and carry out what it decides, including everything that follows from it."""
         async with self._lock:
-            await self._feed_locked(event)
+            await self.feed_locked(event)
 
     async def receive(self, event: TransportEvent) -> None:
         """Take an event of the transport."""
@@ -177,12 +177,12 @@ class Site:
     async def tick(self) -> None:
         """Let time pass: notice what has stalled, measure, and remove the frames that nobody needs any more."""
         async with self._lock:
-            await self._feed_locked(gossip.Ticked())
+            await self.feed_locked(gossip.Ticked())
             for service in self._services:
                 await service.tick()
             now_s = self.world.clock()
             for begun in self._copies.give_up(now_s):
-                await self._feed_locked(begun)
+                await self.feed_locked(begun)
             self._refusals.flush(now_s)
             self.uploads.charge(now_s)
             if (rate_bytes_per_s := self.measurements.tick(now_s)) is not None:
@@ -207,12 +207,12 @@ class Site:
         async with self._lock:
             incarnation = self._store.incarnation + 1
             await self.world.aside(self._store.save_incarnation, incarnation)
-            await self._feed_locked(gossip.IncarnationRaised(incarnation))
+            await self.feed_locked(gossip.IncarnationRaised(incarnation))
             self.signer.begin_launch()
             for service in self._services:
                 await service.begin_launch()
             # The last ranks may have been asked for a keyframe, and have ended without it.
-            await self._feed_locked(gossip.KeyframeUnavailable())
+            await self.feed_locked(gossip.KeyframeUnavailable())
 
     async def change_status(self, member: str, status: Status, why: str | None = None) -> None:
         """`member` has this `status` from now on. `why` tells the user more than the status alone would."""
@@ -220,10 +220,10 @@ class Site:
             for service in self._services:
                 await service.change_status(member, status)
             if status is Status.ACTIVE:
-                await self._feed_locked(gossip.MemberRestored(member))
+                await self.feed_locked(gossip.MemberRestored(member))
             else:
                 is_retired = status is Status.RETIRED
-                await self._feed_locked(gossip.MemberRevoked(member, why or status.in_words, is_retired))
+                await self.feed_locked(gossip.MemberRevoked(member, why or status.in_words, is_retired))
 
     async def break_chain(self, broken: ChainBroken) -> None:
         """The ranks could not decode a teacher's checkpoint, or the site's own."""
@@ -243,7 +243,8 @@ class Site:
 
     # --- what it does ------------------------------------------------------------------------------------------------
 
-    async def _feed_locked(self, event: gossip.Event) -> None:
+    async def feed_locked(self, event: gossip.Event) -> None:
+        """`feed`, for a caller that holds the lock."""
         events, world = [event], self.world
         while events:
             for action in self.gossip.handle(events.pop(0), world.clock()):
@@ -255,7 +256,7 @@ class Site:
 
     async def _announce(self, signed: SignedManifest) -> None:
         """A frame of this site's ranks is in the store."""
-        await self._feed_locked(gossip.FramePublished(signed))
+        await self.feed_locked(gossip.FramePublished(signed))
         is_checkpoint = signed.part is not Part.FRAGMENT
         if self._reads_own and is_checkpoint and (offer := self.offers.extend(self.role.name)):
             await self.world.ranks.send(FrameOffered(offer))
@@ -367,7 +368,7 @@ class Site:
         kept = self.gossip.frames_in_use(now_s) | self.offers.frame_ids(store.loose_origins)
         relayed = store.origins.difference(self.role.teachers, [self.role.name])
         for frame_id in store.prune(keep_frame_ids=kept, relayed_origins=relayed):
-            await self._feed_locked(gossip.FrameLost(frame_id))
+            await self.feed_locked(gossip.FrameLost(frame_id))
 
     async def report(self, event: Event, cause: Cause | None = None) -> None:
         """Log `event`, and act on what it says of peers. Refusals are logged at a bounded rate."""

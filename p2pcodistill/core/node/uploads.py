@@ -30,9 +30,9 @@ MAX_BURST_BYTES = 1 << 20
 CHARGE_INTERVAL_S = 0.1
 """How often control messages are counted towards the caps, at most."""
 
-_PIECE_MARK = "piece:"
-"""In a request, this precedes the id of a service's body, which stands in place of a frame's id."""
-_Request: TypeAlias = tuple[str, int]
+ReadPiece: TypeAlias = Callable[[str, int], bytes]
+"""Gives the data for the id of a service's body, and the index of a piece."""
+_Request: TypeAlias = tuple[str, int, ReadPiece | None]
 
 
 class SentChunks:
@@ -47,12 +47,13 @@ class SentChunks:
         # By peer, for each of the last chunks: the bytes that were sent up to its end.
         self._sent: dict[str, dict[_Request, int]] = {}
 
-    def add(self, peer: str, request: _Request, num_bytes: int) -> None:
-        """Note that a chunk was just sent, in a message of `num_bytes`."""
+    def add(self, peer: str, request: _Request, num_bytes: int, *, is_empty: bool) -> None:
+        """Note that a chunk was just sent, in a message of `num_bytes`. A piece that `is_empty` delivers nothing."""
         self._num_bytes_sent[peer] = self._num_bytes_sent.get(peer, 0) + num_bytes
         sent = self._sent.setdefault(peer, {})
         sent.pop(request, None)
-        sent[request] = self._num_bytes_sent[peer]
+        if not is_empty:
+            sent[request] = self._num_bytes_sent[peer]
         if len(sent) > MAX_REQUESTS:
             del sent[next(iter(sent))]
 
@@ -98,12 +99,12 @@ class Uploads:
         self._waiting_since_s: dict[str, float] = {}
         self._served: dict[str, Goodput] = {}
         self._sent = SentChunks(world.transport.num_bytes_under_way)
-        self.read_piece: Callable[[str, int], bytes] = lambda _body_id, _index: b""
-        """Gives the data for a request of `serve_piece`. The service that serves pieces sets it."""
 
-    def serve(self, peer: str, frame_id: str, index: int) -> None:
-        """Queue a chunk for `peer`, unless it is queued or on its way already: an impatient peer does not get it twice."""
-        request = (frame_id, index)
+    def serve(self, peer: str, frame_id: str, index: int, read: ReadPiece | None = None) -> None:
+        """Queue a chunk for `peer`, unless it is queued or on its way already: an impatient peer does not get it twice.
+
+        With `read`, it is a piece of the service's body that has this id. Pieces take turns with chunks."""
+        request = (frame_id, index, read)
         if self._sent.is_under_way(peer, request):
             return
         if not self._shaper.num_waiting(peer):
@@ -112,10 +113,6 @@ class Uploads:
             why = f"{peer} asked for more than {MAX_REQUESTS} chunks at once"
             self._refusals.note(peer, OversizedError.reason, why, self._clock())
         self.asked.set()
-
-    def serve_piece(self, peer: str, body_id: str, index: int) -> None:
-        """Queue a piece of a service's body for `peer`. Pieces take turns with chunks."""
-        self.serve(peer, _PIECE_MARK + body_id, index)
 
     def forget(self, peer: str) -> None:
         """The session with `peer` is over."""
@@ -136,9 +133,13 @@ class Uploads:
         return self._served[peer].bytes_per_s if peer in self._served else None
 
     def delivered(self, origin: str) -> list[tuple[str, str, int]]:
-        """The last chunks of `origin` that connected peers have received: (peer, frame id, chunk index)."""
+        """The last pieces, and chunks of `origin`, that connected peers have received: (peer, frame id, chunk index)."""
         frame_ids = {stored.signed.frame_id for stored in self._store.frames(origin)}
-        return [(peer, *request) for peer, request in self._sent.received() if request[0] in frame_ids]
+        return [
+            (peer, frame_id, index)
+            for peer, (frame_id, index, read) in self._sent.received()
+            if read or frame_id in frame_ids
+        ]
 
     def serve_due(self) -> tuple[list[str], float | None]:
         """Send the chunks whose turn it is, up to a burst. Raises OSError if this site's own store cannot be read.
@@ -173,13 +174,10 @@ class Uploads:
 
     def _serve(self, peer: str, request: _Request, now_s: float, lost: list[str]) -> int:
         """Serve one request if there is room for it, and return the size of the chunk that was sent."""
-        frame_id, index = request
+        frame_id, index, read = request
         # A peer that asks again may have found the chunk damaged: the disk may have changed it.
         was_sent = self._sent.was_sent(peer, request)
-        piece = None
-        if frame_id.startswith(_PIECE_MARK):
-            body_id = frame_id.removeprefix(_PIECE_MARK)
-            piece = ServicePiece(body_id, index, self.read_piece(body_id, index))
+        piece = None if read is None else ServicePiece(frame_id, index, read(frame_id, index))
         try:
             data = piece.data if piece else self._store.read_chunk(frame_id, index, verify=was_sent)
         except OSError as error:
@@ -200,7 +198,7 @@ class Uploads:
         self._shaper.finish(peer, request)
         self._last_chunk_bytes[peer] = len(data) * self._bytes_scale
         num_bytes = len(payload[0]) + self._last_chunk_bytes[peer]
-        self._sent.add(peer, request, num_bytes)
+        self._sent.add(peer, request, num_bytes, is_empty=not data)
         self._spend(peer, num_bytes, now_s)
         self._served.setdefault(peer, Goodput()).add(num_bytes, now_s - self._waiting_since_s[peer], now_s)
         self._waiting_since_s[peer] = now_s

@@ -125,8 +125,19 @@ class MemberTrustChanged(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class StartServed(Event):
+    """The site has begun to send `peer` the checkpoint from which both start."""
+
+    name: ClassVar[str] = "start-served"
+    peer: str
+    digest: str
+    num_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class AdmissionAwaited(Event):
-    """The site cannot train before the lead has admitted it, or somebody else. `in_words` is the end of a sentence."""
+    """The site cannot train before the lead has admitted a member, or before it has the checkpoint to start from.
+    `in_words` is the end of a sentence."""
 
     name: ClassVar[str] = "admission-awaited"
     in_words: str

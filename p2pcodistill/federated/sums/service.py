@@ -45,11 +45,13 @@ class SumService(Service[NodeConfig, SiteState]):
         return cls(rules, FolderSumStore(RunPaths(run_folder_of(config, base_folder)).store / "sums"))
 
     def attach(self, site: Site) -> None:
-        """Make the party, and serve its pieces."""
+        """Make the party."""
         super().attach(site)
         role = site.role
         self.party = Party(role.name, role.run, role.identity, role.members, self._rules, self._store)
-        site.uploads.read_piece = lambda body_id, index: self.party.piece(bytes.fromhex(body_id), index)
+
+    def _read_piece(self, body_id: str, index: int) -> bytes:
+        return self.party.piece(bytes.fromhex(body_id), index)
 
     def is_delivered(self) -> bool:
         """Whether the peers have the total of the site's last sum."""
@@ -115,7 +117,7 @@ class SumService(Service[NodeConfig, SiteState]):
                     news = ServiceMessage(data)
                     world.transport.send(peer, lane_of(news), encode_message(news))
                 case Serve(peer, body_id, index):
-                    self.site.uploads.serve_piece(peer, body_id.hex(), index)
+                    self.site.uploads.serve(peer, body_id.hex(), index, self._read_piece)
                 case Blame(peer, reason):
                     events.append(gossip.TransportRefused(peer, reason))
                 case SumAnswered():

@@ -33,8 +33,7 @@ class Echo(Service):
         self.calls.append((member, status))
 
     async def hear_peer(self, peer, message):
-        self.site.uploads.read_piece = lambda _body_id, _index: message.data
-        self.site.uploads.serve_piece(peer, BODY_ID, 0)
+        self.site.uploads.serve(peer, BODY_ID, 0, lambda _body_id, _index: message.data)
         return []
 
     def explain(self, rejected):

@@ -1,0 +1,252 @@
+"""The service by which the checkpoint that a global model starts from reaches the members that lack it.
+
+A site that holds its start says so in a statement, and serves that checkpoint and no other. A site that lacks its start
+launches no workers. It fetches the checkpoint from one peer at a time, and then its node starts again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import struct
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from p2pcodistill.assembly.config import NodeConfig, run_folder_of
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.gossip import events as gossip
+from p2pcodistill.core.gossip.codec import send
+from p2pcodistill.core.gossip.fetching.window import Window
+from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece, Statement
+from p2pcodistill.core.gossip.protocol import DEFAULT_STALL_TIMEOUT_S, DEFAULT_WINDOW_BYTES
+from p2pcodistill.core.gossip.statements import Topic
+from p2pcodistill.core.node.process import Node
+from p2pcodistill.core.node.service import Service
+from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import AdmissionAwaited, PeerDisconnected, StartServed
+from p2pcodistill.errors import MalformedError, RefusedError
+from p2pcodistill.federated.global_model.checkpoints.download import PIECE_BYTES, Download
+from p2pcodistill.federated.global_model.checkpoints.store import (
+    MANIFEST_FILE,
+    MAX_MANIFEST_BYTES,
+    CheckpointStore,
+)
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+
+TOPIC_NAME = "start"
+MARK = b"checkpoint-file:"
+"""The id of a body is this, followed by the hash of a file."""
+REQUEST = struct.Struct(">32sI")
+"""The id of a body, and the index of a piece."""
+_HOLDING = struct.Struct(">16sI?")
+_MAX_PAUSE_S = 600.0
+
+
+class Holding(NamedTuple):
+    """What a member states of its start. It `is_initial` if these are the initial weights that one member gives to all."""
+
+    digest: bytes
+    manifest_bytes: int
+    is_initial: bool
+
+    @classmethod
+    def read(cls, statement: Statement) -> Holding:
+        """Raises MalformedError."""
+        with contextlib.suppress(struct.error):
+            holding = cls(*_HOLDING.unpack(statement.body))
+            if 0 < holding.manifest_bytes <= MAX_MANIFEST_BYTES:
+                return holding
+        raise MalformedError("it does not name a checkpoint")
+
+
+@dataclass(slots=True)
+class _Source:
+    """A peer to fetch from. After each failure, it is left alone for twice as long."""
+
+    window: Window = field(
+        default_factory=lambda: Window(
+            window_bytes=DEFAULT_WINDOW_BYTES, stall_timeout_s=DEFAULT_STALL_TIMEOUT_S
+        )
+    )
+    pause_s: float = DEFAULT_STALL_TIMEOUT_S
+    due_s: float = -math.inf
+
+
+class StartService(Service[NodeConfig, SiteState]):
+    """Serves or fetches the start that `config` names. A damaged copy in `store` counts as none."""
+
+    def __init__(self, config: GlobalModelConfig, store: CheckpointStore) -> None:
+        self._config = config
+        self._store = store
+        self._start = start = store.start_of(config)
+        self._is_missing = start is None or bool(start and store.damaged(start))
+        self._served: dict[str, Path] = {}  # by the id of a body
+        self._num_bytes = 0
+        self._holding = b""
+        self._recipients: set[str] = set()
+        self._download: Download | None = None
+        self._sources: defaultdict[str, _Source] = defaultdict(_Source)
+        self._peer: str | None = None
+        self._next_asked = 0
+        self._told = self.awaited
+
+    @classmethod
+    def of(cls, config: NodeConfig, base_folder: Path) -> StartService | None:
+        """See `ServiceFactory`."""
+        if config.global_model is None or config.only_relays:
+            return None
+        return cls(
+            config.global_model, CheckpointStore(RunPaths(run_folder_of(config, base_folder)).checkpoints)
+        )
+
+    @property
+    def topics(self) -> Mapping[str, Topic]:
+        """See `Service`."""
+        return {TOPIC_NAME: Topic("name of a start", _HOLDING.size, check=Holding.read)}
+
+    @property
+    def awaited(self) -> str | None:
+        """See `Service`."""
+        if not self._is_missing:
+            return None
+        if self._start is None:
+            return f"waits for the initial weights of {self._config.initial_weights_from}"
+        return (
+            f"waits for a neighbour that holds the checkpoint {self._start} and starts from it, too. If there is none, "
+            f"copy a sound folder of that name into {self._store.folder}, and start again"
+        )
+
+    async def run(self, node: Node[NodeConfig, SiteState]) -> None:
+        """Keep the means to launch the workers."""
+        self._restart_node = node.trust.restart_node
+
+    async def tick(self) -> None:
+        """See `Service`."""
+        await (self._fetch() if self._is_missing else self._offer())
+
+    async def observe(self, event: Event) -> None:
+        """Requests end with their session."""
+        if isinstance(event, PeerDisconnected) and event.peer == self._peer:
+            self._peer = None
+
+    async def hear_peer(self, peer: str, message: ServiceMessage | ServicePiece) -> list[gossip.Event] | None:
+        """Take what has the MARK. Revoked and retired members have no session, and so do not get here."""
+        if isinstance(message, ServicePiece):
+            if not message.body_id.startswith(MARK.hex()):
+                return None
+            await self._receive(peer, message)
+        elif not message.data.startswith(MARK):
+            return None
+        elif len(message.data) != REQUEST.size or peer not in self.site.role.students:
+            return [gossip.TransportRefused(peer, MalformedError.reason)]
+        else:
+            body_id, index = REQUEST.unpack(message.data)
+            if self._start and body_id.hex() in self._served and peer not in self._recipients:
+                self._recipients.add(peer)
+                await self.site.report(StartServed(peer, self._start, self._num_bytes))
+            self.site.uploads.serve(peer, body_id.hex(), index, self._read_piece)
+        return []
+
+    # --- serving -----------------------------------------------------------------------------------------------------
+
+    async def _offer(self) -> None:
+        """The ranks may only now have written the initial weights, and peers may recall an earlier statement."""
+        store, statements = self._store, self.site.gossip.statements
+        if not self._holding:
+            self._start = start = store.start_of(self._config)
+            if not start or not store.has(start):
+                return
+            manifest = store.manifest(start)
+            names = {start: MANIFEST_FILE} | {file.digest: name for name, file in manifest.files.items()}
+            self._served = {MARK.hex() + digest: store.path(start) / name for digest, name in names.items()}
+            self._num_bytes = manifest.num_bytes
+            manifest_bytes = (store.path(start) / MANIFEST_FILE).stat().st_size
+            self._holding = _HOLDING.pack(bytes.fromhex(start), manifest_bytes, start == store.initial)
+        stated = statements.newest(TOPIC_NAME).get(self.site.role.name)
+        if stated is None or stated.body != self._holding:
+            await self.site.feed_locked(gossip.Declared(TOPIC_NAME, self._holding))
+
+    def _read_piece(self, body_id: str, index: int) -> bytes:
+        with contextlib.suppress(KeyError, OSError), self._served[body_id].open("rb") as file:
+            file.seek(index * PIECE_BYTES)
+            return file.read(PIECE_BYTES)
+        return b""
+
+    # --- fetching ----------------------------------------------------------------------------------------------------
+
+    async def _fetch(self) -> None:
+        """Choose a peer, unless one is delivering."""
+        site, now_s = self.site, self.site.world.clock()
+        held = {name: Holding.read(each) for name, each in site.gossip.statements.newest(TOPIC_NAME).items()}
+        if self._start is None:
+            given = held.get(self._config.initial_weights_from or "")
+            if given is None or not given.is_initial:
+                return
+            self._start = given.digest.hex()
+            await site.world.aside(self._store.set_initial, self._start)
+        if self._peer is not None:
+            source = self._sources[self._peer]
+            if not source.window.is_stalled(now_s):
+                return
+            source.window.stall(now_s)
+            source.due_s = now_s
+        ready = site.gossip.peers_ready
+        holders = [name for name in ready if name in held and held[name].digest.hex() == self._start]
+        due = [name for name in holders if self._sources[name].due_s <= now_s]
+        self._peer = peer = min(due, key=lambda name: self._sources[name].due_s, default=None)
+        if peer is not None:
+            self._download = self._download or Download(self._store, self._start, site.world.store.room_bytes)
+            self._download.begin(held[peer].manifest_bytes)
+            self._sources[peer].window.void()
+            self._sources[peer].window.rest()
+            await self._ask(peer, self._download)
+        elif not holders:
+            await self._tell(self.awaited)
+
+    async def _ask(self, peer: str, download: Download) -> None:
+        assert download.file is not None
+        window = self._sources[peer].window
+        body_id = MARK.hex() + download.file.digest
+        if not window.num_asked_bytes:
+            self._next_asked = download.next_index
+        while 0 < (num_bytes := download.piece_bytes(self._next_asked)) <= window.credit_bytes:
+            window.ask(body_id, self._next_asked, num_bytes, self.site.world.clock())
+            request = ServiceMessage(REQUEST.pack(bytes.fromhex(body_id), self._next_asked))
+            await self.site.perform(send(peer, request))
+            self._next_asked += 1
+        percent = 10 * int(10 * download.done_share)
+        await self._tell(f"fetches the checkpoint {self._start} from {peer}: {percent} %")
+
+    async def _receive(self, peer: str, piece: ServicePiece) -> None:
+        """Any piece but the next one is the late answer to a request that is void."""
+        download, now_s = self._download, self.site.world.clock()
+        if download is None or peer != self._peer or piece.index != download.next_index:
+            return
+        source = self._sources[peer]
+        if not source.window.receive(piece.body_id, piece.index, now_s):
+            return
+        try:
+            await self.site.world.aside(download.append, piece.data)
+        except RefusedError as error:
+            self._peer = None
+            source.due_s = now_s + source.pause_s
+            source.pause_s = min(2 * source.pause_s, _MAX_PAUSE_S)
+            await self._tell(
+                f"cannot take the checkpoint {self._start} from {peer}, and will try again: {error}"
+            )
+            return
+        if download.file is not None:
+            await self._ask(peer, download)
+        else:
+            self._is_missing = False
+            await self._tell(f"has fetched the checkpoint {self._start}")
+            self._restart_node()
+
+    async def _tell(self, in_words: str | None) -> None:
+        if in_words and in_words != self._told:
+            self._told = in_words
+            await self.site.report(AdmissionAwaited(in_words))
