@@ -24,13 +24,14 @@ from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.config.strict import StrictModel, defaults_of, parse_model
 from p2pcodistill.core.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
 from p2pcodistill.core.node.plan import CorePlan, WorkersDescription
-from p2pcodistill.core.runfolder import RunPaths, stage_of
+from p2pcodistill.core.runfolder import RunPaths, recorded_number, stage_of
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.privacy.config import ledger_of, privacy_spec_of
 from p2pcodistill.federated.privacy.ledger import read_current, require_plan
 from p2pcodistill.federated.sums.config import has_head, with_sums
 from p2pcodistill.training.config import TaskConfig
 
+_TASK_REVISION = 2
 _INTERVALS = (
     "report_interval_steps",
     "evaluation_interval_steps",
@@ -55,6 +56,8 @@ class RunDescription(StrictModel):
     """The stage of the global model. With a later stage, the members, the data and the training may change."""
     head_from_sums: bool = False
     """Whether `[sums]` gives the model its start."""
+    task_revision: int = 1
+    """How the task's keys are read: 1 up to 0.3.0. A run keeps its revision, and with it its model's shape and its split."""
     task: TaskConfig
     training: TrainingConfig
     codistillation: CodistillationConfig
@@ -74,8 +77,10 @@ class SitePlan(CorePlan[NodeConfig]):
         """This site's task, with absolute paths."""
         if config.uses_task:
             self.model_digest = digest_model(self.task)
+        self._task_revision = recorded_number(self.run_folder, "task_revision") or _TASK_REVISION
+        self.task = self.task.as_of(self._task_revision)
         self.teacher_tasks = {
-            peer.name: self._task_of(peer)
+            peer.name: self._task_of(peer).as_of(self._task_revision)
             for peer in config.peers
             if peer.task is not None and peer.name in self.teachers
         }
@@ -183,6 +188,7 @@ class SitePlan(CorePlan[NodeConfig]):
             "privacy": False,
             "stage": 1,
             "head_from_sums": False,
+            "task_revision": 1,
         }
         tolerance["may_change"] += [f"training.{key}" for key in _INTERVALS]
         if config.global_model is not None or not config.has_own_training:
@@ -201,6 +207,7 @@ class SitePlan(CorePlan[NodeConfig]):
             privacy=config.privacy is not None,
             stage=self.stage,
             head_from_sums=has_head(config),
+            task_revision=self._task_revision,
             task=config.task,
             training=config.training,
         )

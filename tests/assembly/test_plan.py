@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -59,3 +60,23 @@ def test_what_a_peers_task_cannot_say_is_told(
 ) -> None:
     with pytest.raises(ConfigError, match=f"the task of the peer 'b'.*{why}"):
         plan_with(peer_task, tmp_path, **tables)
+
+
+@pytest.mark.parametrize(
+    ("is_old", "vocab_size", "num_held_out"), [(True, None, 32_768), (False, 320, 65_536)]
+)
+def test_a_run_of_0_3_0_keeps_its_embedding_and_its_split(
+    tmp_path: Path, is_old: bool, vocab_size: int | None, num_held_out: int
+) -> None:
+    stored = Path(__file__).with_name("stored-padded-config.json").read_text()
+    table = {key: json.loads(stored)[key] for key in ("name", "task", "training")} | {"run_folder": "run"}
+    del table["task"]["max_held_out_bytes"]
+    Identity.generate().save(tmp_path / "lab.key")
+    if is_old:
+        (tmp_path / "run").mkdir()
+        (tmp_path / "run" / "config.json").write_text(stored)
+    for _ in range(2):
+        plan = SitePlan(parse_model(NodeConfig, table, source="lab.toml"), base_folder=tmp_path)
+        plan.open_run_folder().close()
+        assert plan.task.architecture_options.get("vocab_size") == vocab_size
+        assert plan.task.max_held_out_bytes == num_held_out

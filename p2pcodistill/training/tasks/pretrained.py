@@ -139,6 +139,7 @@ def load_network(name: str, revision: str, kind: str, **options: Any) -> tuple[A
             ignore_mismatched_sizes=True,
             output_loading_info=True,
             trust_remote_code=False,
+            use_kernels=False,  # code from the hub, too, which transformers 5.25 to 5.27 fetch by default
             **options,
         )
         network.base_commit = commit

@@ -43,6 +43,7 @@ from p2pcodistill.training.config import CustomTaskConfig
 from p2pcodistill.training.data.digest import digest_of_data
 from p2pcodistill.training.tasks.base import Evaluation, Predictions
 from p2pcodistill.training.tasks.device import require_same_device
+from p2pcodistill.training.tasks.fine_tuning.network_model import collect_router_losses
 from p2pcodistill.training.trainer.accumulation import accumulate_gradient
 from p2pcodistill.training.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 from p2pcodistill.training.trainer.corrected_data import load_fitting
@@ -251,7 +252,8 @@ class Training:
         def next_loss() -> Tensor:
             inputs, targets = self._task.next_batch()
             with self.learner.autocast():
-                logits, state = self._task.forward(self.student, inputs, self._state)
+                with collect_router_losses(self._model) as router_losses:
+                    logits, state = self._task.forward(self.student, inputs, self._state)
                 corrected = self._codistiller.correct(logits)
                 loss = self._task.loss(corrected, targets)
                 distillation = self._codistiller.loss(logits, inputs, targets)
@@ -259,7 +261,7 @@ class Training:
             losses.append(loss.detach())
             if (distillation_loss := self._codistiller.last_distillation_loss) is not None:
                 distillation_losses.append(distillation_loss)
-            return self._smoothing.smooth(loss, corrected, targets) + distillation
+            return self._smoothing.smooth(loss, corrected, targets) + sum(router_losses, distillation)
 
         self._optimizer.zero_grad()
         accumulate_gradient(self.student, self._config.gradient_accumulation_steps, next_loss)

@@ -30,7 +30,7 @@ class Answerer(NetworkModel):
 
     def forward(self, tokens_BT: Tensor, mask_BT: Tensor, places_BW: Tensor) -> Tensor:
         """Logits take most of the memory, so the last layer is only given the `places_BW` that they are needed at. Padding
-        follows all tokens, which cannot see it, and needs no mask."""
+        follows all tokens, which cannot see it."""
         narrowed = []
 
         def narrow(_: nn.Module, given: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
@@ -38,7 +38,7 @@ class Answerer(NetworkModel):
             return (at_places(given[0], places_BW), *given[1:])
 
         with self.network.get_output_embeddings().register_forward_pre_hook(narrow):
-            logits: Tensor = self.network(input_ids=tokens_BT, use_cache=False).logits
+            logits = self.causal_logits(tokens_BT, mask_BT)
         return logits if narrowed else at_places(logits, places_BW)
 
 

@@ -9,6 +9,7 @@ Axes of tensors: B documents (streams), T tokens of a window, V tokens of the vo
 from __future__ import annotations
 
 import json
+import logging
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from p2pcodistill.training.tasks.confinement import refuse_foreign_parts
 from p2pcodistill.training.tasks.fine_tuning.network_model import NetworkModel
 
 _MAX_CONFIG_BYTES = 1 << 20
+_logger = logging.getLogger("p2pcodistill")
 
 
 class HuggingFaceModel(NetworkModel):
@@ -33,8 +35,7 @@ class HuggingFaceModel(NetworkModel):
 
     def forward(self, tokens_BT: Tensor, state: None = None) -> tuple[Tensor, None]:
         """Return (logits_BTV, None). Each token is predicted from those before it in the window."""
-        logits_BTV: Tensor = self.network(input_ids=tokens_BT, use_cache=False).logits
-        return logits_BTV, None
+        return self.causal_logits(tokens_BT), None
 
 
 def make_hugging_face_model(config: LanguageModelConfig, num_tokens: int) -> HuggingFaceModel:
@@ -57,7 +58,7 @@ def make_hugging_face_model(config: LanguageModelConfig, num_tokens: int) -> Hug
         known = transformers.AutoConfig.for_model(model_type)
         # Special tokens of another vocabulary mean nothing here, and a padding token would never be learnt.
         options |= {
-            "vocab_size": num_tokens,
+            "vocab_size": _embedding_rows(config, options.get("vocab_size"), num_tokens),
             "bos_token_id": None,
             "eos_token_id": None,
             "pad_token_id": None,
@@ -89,6 +90,19 @@ def make_hugging_face_model(config: LanguageModelConfig, num_tokens: int) -> Hug
     model = HuggingFaceModel(network.float())
     model.keeps_weights_file = True  # programs written for 0.2.0 read it
     return model
+
+
+def _embedding_rows(config: LanguageModelConfig, stated: Any, num_tokens: int) -> int:
+    """A larger `vocab_size` in the options pads the embedding. The one in a config.json may be of another tokenizer."""
+    num_rows: int = max(num_tokens, config.architecture_options.get("vocab_size", 0))
+    if stated not in (None, num_rows):
+        _logger.warning(
+            "the architecture's vocab_size (%r) is replaced by the number of tokens (%d): check task.tokenizer, or pad "
+            "the embedding with a larger vocab_size in task.architecture_options",
+            stated,
+            num_tokens,
+        )
+    return num_rows
 
 
 @torch.no_grad()

@@ -42,7 +42,7 @@ MAX_PREDICTION_BYTES = 64 << 20
 _STREAMS, _WINDOWS_PER_STREAM = 16, (8, 64)
 """How many streams held-out text is read as: fewer if they would be too short, more if too long."""
 _MAX_LOGITS = 1 << 26
-"""The logits of a window of more streams than that."""
+"""The logits that evaluation computes at once, unless a training batch has more."""
 _VOCABULARY_FILE = "vocabulary.json"
 
 
@@ -84,6 +84,7 @@ class LanguageModelTask:
         if not isinstance(config, LanguageModelConfig):
             raise ConfigError(f"task.name must be 'language-model' here, not {config.name!r}")
         self._config, self._device = config, device
+        self._batch_size = spec.training.batch_size
         self._vocabulary = vocabulary_of(config)
         if config.vocabulary is not None and rank == 0:
             keep_vocabulary(config.vocabulary, spec.model_path.with_name(_VOCABULARY_FILE))
@@ -131,7 +132,7 @@ class LanguageModelTask:
         """
         sum_nats = torch.zeros((), dtype=torch.float64, device=self._device)
         num_predictions = 0
-        for logits_BTV, targets_BT in self._read_held_out(model):
+        for _, logits_BTV, targets_BT in self._read_held_out(model):
             sum_nats += self.loss(logits_BTV, targets_BT).double() * targets_BT.numel()
             num_predictions += targets_BT.numel()
         loss = float(sum_nats) / num_predictions
@@ -154,13 +155,10 @@ class LanguageModelTask:
         chosen_BT = chosen_BT.view(-1, stream_tokens - 1)
         probabilities_NC: list[Tensor] = []
         labels_N: list[Tensor] = []
-        start = 0
-        for logits_BTV, targets_BT in self._read_held_out(model):
-            end = start + targets_BT.shape[1]
-            in_window_BT = chosen_BT[:, start:end].to(self._device)
+        for place, logits_BTV, targets_BT in self._read_held_out(model):
+            in_window_BT = chosen_BT[place].to(self._device)
             probabilities_NC.append(logits_BTV[in_window_BT].float().softmax(-1).cpu())
             labels_N.append(targets_BT[in_window_BT].cpu())
-            start = end
         return Predictions(torch.cat(probabilities_NC), torch.cat(labels_N))
 
     @property
@@ -174,16 +172,17 @@ class LanguageModelTask:
         stream_tokens = len(held_out) // num_streams
         return held_out[: num_streams * stream_tokens].view(num_streams, stream_tokens)
 
-    def _read_held_out(self, model: nn.Module) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield (logits_BTV, targets_BT) for one window of the held-out text after another."""
+    def _read_held_out(self, model: nn.Module) -> Iterator[tuple[tuple[slice, slice], Tensor, Tensor]]:
+        """Yield (place, logits_BTV, targets_BT) for one batch of held-out windows after another."""
         window_tokens = self._config.window_tokens
+        num_rows = max(self._batch_size, _MAX_LOGITS // (window_tokens * self._vocabulary.size))
         text_BT = self._held_out_BT.to(self._device).long()
-        state = None
+        states = dict.fromkeys(range(0, len(text_BT), num_rows))
         for start in range(0, text_BT.shape[1] - 1, window_tokens):
-            targets_BT = text_BT[:, start + 1 : start + 1 + window_tokens]
-            inputs_BT = text_BT[:, start : start + targets_BT.shape[1]]
-            logits_BTV, state = model(inputs_BT, state)
-            yield logits_BTV, targets_BT
+            for row in states:
+                place = (slice(row, row + num_rows), slice(start, start + window_tokens))
+                logits_BTV, states[row] = model(text_BT[:, :-1][place], states[row])
+                yield place, logits_BTV, text_BT[:, 1:][place]
 
     def state_dict(self) -> dict[str, Any]:
         """This rank's position in its data."""

@@ -18,6 +18,7 @@ from p2pcodistill.core.runfolder import OWN_MODEL_FILE
 from p2pcodistill.core.teachers.bank import State, map_tensors
 from p2pcodistill.federated.own_model.own_model import OwnModel
 from p2pcodistill.federated.own_model.own_training import Measured, student_of
+from p2pcodistill.training.tasks.fine_tuning.network_model import collect_router_losses
 from p2pcodistill.training.trainer.accumulation import accumulate_gradient
 from p2pcodistill.training.trainer.home.verdict import PRIVATE_NOTICE, PRIVATE_NOTICE_FILE, measure
 from p2pcodistill.training.trainer.label_smoothing import LabelSmoothing
@@ -103,10 +104,11 @@ class OwnLoop:
         task = self._learner.task
         inputs, targets = task.next_batch()
         with self._learner.autocast():
-            logits, state = task.forward(self._student, inputs, self._state)
+            with collect_router_losses(self._learner.model) as router_losses:
+                logits, state = task.forward(self._student, inputs, self._state)
             loss, distillation = task.loss(logits, targets), self._own.loss(logits, inputs)
         self._state = map_tensors(Tensor.detach, state)
-        return self._smoothing.smooth(loss, logits, targets) + distillation
+        return self._smoothing.smooth(loss, logits, targets) + sum(router_losses, distillation)
 
     def state_dict(self) -> dict[str, Any]:
         """See `Loop`."""

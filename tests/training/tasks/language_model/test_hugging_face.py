@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import sys
 from pathlib import Path
@@ -9,11 +10,14 @@ from typing import Any
 
 import pytest
 import torch
+from training.tasks.language_model.test_task import CPU, spec_of
 
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.language_model.hugging_face import make_hugging_face_model
+from p2pcodistill.training.tasks.language_model.task import LanguageModelTask
+from p2pcodistill.training.trainer.loop import Training
 
 OPTIONS = {
     "gpt2": {"n_layer": 1, "n_embd": 16, "n_head": 2, "n_positions": 16},
@@ -128,3 +132,27 @@ def test_a_missing_library_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "transformers", None)
     with pytest.raises(ConfigError, match=r"pip install '\.\[language-model\]'"):
         make_hugging_face_model(config_of("gpt2"), 300)
+
+
+@pytest.mark.parametrize(("stated", "num_rows"), [(320, 320), (100, 300)])
+def test_a_vocab_size_is_kept_or_its_change_is_told(
+    stated: int, num_rows: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    model = make_hugging_face_model(config_of("llama", vocab_size=stated, **OPTIONS["llama"]), 300)
+    assert model.network.lm_head.out_features == num_rows
+    assert ("vocab_size" in caplog.text) == (stated != num_rows)
+
+
+def test_the_loop_has_the_gradient_of_the_librarys_loss_with_its_router(tmp_path: Path) -> None:
+    config = config_of("mixtral", num_key_value_heads=2, router_aux_loss_coef=5.0, **OPTIONS["llama"])
+    spec = spec_of(tmp_path, config.model_copy(update={"data": (Path(__file__),)}))
+    trainer = Training(spec, CPU, None)
+    network = copy.deepcopy(trainer.student.network)
+    inputs_BT, targets_BT = LanguageModelTask(spec, rank=0, num_ranks=1, device=CPU).next_batch()
+    output = network(
+        inputs_BT, labels=inputs_BT, shift_labels=targets_BT.contiguous(), output_router_logits=True
+    )
+    output.loss.backward()
+    torch.testing.assert_close(trainer.compute_gradient(), output.loss - 5 * output.aux_loss)
+    for ours, theirs in zip(trainer.student.parameters(), network.parameters(), strict=True):
+        torch.testing.assert_close(ours.grad, theirs.grad)

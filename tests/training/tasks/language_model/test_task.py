@@ -302,3 +302,21 @@ def test_predictions_are_spread_over_the_held_out_text_and_capped(
     few = task.predict(model)
     assert few.probabilities_NC.shape == (100, 256)
     assert len(set(few.labels_N.tolist())) > 20
+
+
+def test_large_logits_are_evaluated_in_training_batches_with_the_same_result(
+    data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = LanguageModelConfig(data=(data,), max_held_out_bytes=600, **SMALL)
+    task = LanguageModelTask(spec_of(tmp_path, config, batch_size=2), rank=0, num_ranks=1, device=CPU)
+    model = task.make_model()
+    sizes: list[int] = []
+    model.register_forward_pre_hook(lambda _, given: sizes.append(len(given[0])))
+    loss = task.evaluate(model).loss
+    probabilities_NC = task.predict(model).probabilities_NC
+    assert max(sizes) > 2
+    sizes.clear()
+    monkeypatch.setattr("p2pcodistill.training.tasks.language_model.task._MAX_LOGITS", 1)
+    assert task.evaluate(model).loss == pytest.approx(loss)
+    torch.testing.assert_close(task.predict(model).probabilities_NC, probabilities_NC)
+    assert max(sizes) == 2
