@@ -3,16 +3,28 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any
 
+import torch.distributed as dist
 from torch import Tensor, nn
 
 from p2pcodistill.core.codistill.codistiller import CoreCodistiller
+from p2pcodistill.core.codistill.collaboration import Collaboration
+from p2pcodistill.core.codistill.exchange import Exchange
+from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.selection import Predictions
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.strategies.base import Strategy
+from p2pcodistill.core.strategies.optimizers import GivenOptimizers
+from p2pcodistill.core.teachers.bank import Forward
+from p2pcodistill.core.teachers.criterion import Criterion
+from p2pcodistill.core.teachers.outputs import OutputKind
+from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model.collaboration import GlobalCollaboration
+from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
 from p2pcodistill.federated.sums.summing import Sums, SumSetup
 
@@ -23,14 +35,35 @@ class Codistiller(CoreCodistiller):
     Every rank of a group has one, and calls `step` after every update and `load_state_dict` at the same points.
 
     Memory: one copy of the model per teacher, smaller with a lower `teacher_precision`; with `published_average_decay`, one
-    for the average on rank 0. On the host, the exchange also keeps the fp16 reference of each chain.
+    for the average on rank 0. On the host, the exchange also keeps the fp16 reference of each chain. The ranks share
+    those of a large model among them.
 
     Args:
         model: The student, or the part of it that travels.
         config: When and how it learns from its teachers.
+        exchange: The connection to the node; None for a student on its own.
+        teachers: A table for each exchange interval, used in turn, that maps each neighbour that teaches then to its
+            positive weight. There is a single table if the graph never changes, and none without teachers.
+        num_students: The neighbours that learn from this student. If there are none, it publishes nothing.
+        forward: As for `join`.
+        criterion: As for `join`.
+        outputs: As for `join`.
+        class_axis: As for `join`.
+        clock: Monotonic seconds, for the age of teachers and the time of steps.
+        process_group: A gloo group of all ranks. By default, one is created if there is more than one rank.
+        snapshots_on_device: Whether what is published stays on the model's device, as with `frames.device`.
+        run: The name of the run that the teachers' versions belong to.
+        published: As for `join`.
+        shared: The predictions on shared examples, if these travel in place of weights.
+        teacher_models: As for `join`.
+        make_teacher: As for `join`.
+        strategies: Called after those that `config` and `shared` select.
+        sleep: None if nothing here may wait, as in virtual time: the caller has to `poll` while the student `is_held`.
+        collaboration: How the site works with the others; by default, it learns from `teachers`.
+        progress: Knows the length of the site's own training; by default, none is known.
+        optimizer: As for `join`.
         own_model_share: That key of `[global_model]`.
         sums: What masked sums need; None without the table `[sums]`.
-        **options: The keywords of `CoreCodistiller`, of which `exchange` and `teachers` are required.
     """
 
     def __init__(
@@ -38,12 +71,54 @@ class Codistiller(CoreCodistiller):
         model: nn.Module | ModelPart,
         config: CodistillationConfig,
         *,
+        exchange: Exchange | None,
+        teachers: Sequence[Mapping[str, float]],
+        num_students: int = 1,
+        forward: Forward | None = None,
+        criterion: Criterion | None = None,
+        outputs: OutputKind | None = None,
+        class_axis: int = -1,
+        clock: Callable[[], float] = time.monotonic,
+        process_group: dist.ProcessGroup | None = None,
+        snapshots_on_device: bool = False,
+        run: str = "",
+        published: Published = "all",
+        shared: Predictions | None = None,
+        teacher_models: Mapping[str, nn.Module | ModelPart] = MappingProxyType({}),
+        make_teacher: Callable[[], nn.Module] | None = None,
+        strategies: Sequence[Strategy] = (),
+        sleep: Callable[[float], None] | None = time.sleep,
+        collaboration: Collaboration | None = None,
+        progress: Progress | None = None,
+        optimizer: GivenOptimizers | None = None,
         own_model_share: float = 0.0,
         sums: SumSetup | None = None,
-        **options: Any,
     ) -> None:
-        super().__init__(model, config, **options)
-        self._global = self._collaboration if isinstance(self._collaboration, GlobalCollaboration) else None
+        super().__init__(
+            model,
+            config,
+            exchange=exchange,
+            teachers=teachers,
+            num_students=num_students,
+            forward=forward,
+            criterion=criterion,
+            outputs=outputs,
+            class_axis=class_axis,
+            clock=clock,
+            process_group=process_group,
+            snapshots_on_device=snapshots_on_device,
+            run=run,
+            published=published,
+            shared=shared,
+            teacher_models=teacher_models,
+            make_teacher=make_teacher,
+            strategies=strategies,
+            sleep=sleep,
+            collaboration=collaboration,
+            progress=progress,
+            optimizer=optimizer,
+        )
+        self._global = collaboration if isinstance(collaboration, GlobalModel) else None
         self._has_global_weights = False
         self.sums = Sums(sums, self._ranks, self.hears_stop if self.is_connected else None, self._sleep)
         """Masked sums across members, in the form that does not block; see `sum`."""
@@ -58,8 +133,8 @@ class Codistiller(CoreCodistiller):
         return self.sums.stop_requested or super().stop_requested
 
     @property
-    def exchanging(self) -> GlobalCollaboration | None:
-        """The strategy of the global model, for integrations with libraries; None without one."""
+    def exchanging(self) -> GlobalModel | None:
+        """This rank's side of the global model, for integrations with libraries; None without one."""
         return self._global
 
     @property
@@ -95,7 +170,7 @@ class Codistiller(CoreCodistiller):
         shift_K = self.logit_shift
         if shift_K is None or self._global is None or not self._global.corrects_labels:
             return logits
-        axis = self._gate.outputs.class_axis
+        axis = self.context.gate.outputs.class_axis
         if logits.shape[axis] != len(shift_K):
             raise ConfigError(
                 f"class_counts= has {len(shift_K)} classes, and the logits have {logits.shape[axis]}: count every class, "

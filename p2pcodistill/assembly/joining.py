@@ -32,10 +32,9 @@ from p2pcodistill.core.teachers.criterion import Criterion
 from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.telemetry.training_events import RowsCounted
-from p2pcodistill.federated.global_model.collaboration import GlobalCollaboration
+from p2pcodistill.federated.global_model.collaboration import GlobalModel, LocalTraining
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.member import Roster
-from p2pcodistill.federated.global_model.strategy import GlobalModel, LocalTraining
 from p2pcodistill.federated.privacy.config import PrivacySpec
 from p2pcodistill.federated.privacy.selection import private_global_model
 from p2pcodistill.federated.privacy.training import PrivateTraining
@@ -198,7 +197,7 @@ class _Features(core.Extension):
 
     def choose(
         self, privacy: PrivacySpec | None, global_model: GlobalModelConfig | None, roster: Roster
-    ) -> GlobalCollaboration | None:
+    ) -> GlobalModel | None:
         """The global model, if the site has that table; None for a site that learns from teachers. Raises ConfigError."""
         private = private_global_model(
             self.private, privacy, self.model, self.local.optimizer, self.strategies, global_model, roster

@@ -21,7 +21,7 @@ from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.teachers import outputs
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.losses import distillation_loss
-from p2pcodistill.federated.global_model.strategy import GlobalModel
+from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.training.trainer import loop
 
 

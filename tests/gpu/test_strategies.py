@@ -19,11 +19,9 @@ from torch.nn import functional as F
 import p2pcodistill
 from p2pcodistill.core import strategies
 from p2pcodistill.core.strategies import base
-from p2pcodistill.core.strategies.collaboration import CollaboratingStrategy
 from p2pcodistill.core.teachers.bank import map_tensors
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated import global_model
-from p2pcodistill.federated.global_model.collaboration import GlobalCollaboration
 
 FedProx = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "fedprox.py"))["FedProx"]
 NUM_STEPS = INTERVAL_STEPS + 8
@@ -60,7 +58,7 @@ WAYS = {
     "averaging": Way("Averaging", {"codistillation": AVERAGING}, event="WeightsAveraged"),
     "shared examples": Way("SharedDistillation", options=lambda: shared_examples("cpu", has_labels=False)),
     "a global model": Way(
-        "GlobalModel",
+        "FrozenTeacher",
         {"global_model": {}},
         lambda: {
             "weight": 100,
@@ -74,7 +72,7 @@ VARIANTS = {
     "int8 teachers on half a batch": distilling(teacher_precision="int8", teacher_batch_share=0.5, loss="kl"),
     "frames made on the GPU": Way("Distillation", {"frames": {"device": "model"}}),
     "an outer optimizer": Way(
-        "GlobalModel",
+        "FrozenTeacher",
         {"global_model": {"outer_optimizer": "orthogonal"}},
         lambda: {"num_steps": NUM_STEPS},
         "GlobalModelFinished",
@@ -97,15 +95,12 @@ RARER = {
 }
 
 
-INTERFACES = (CollaboratingStrategy, GlobalCollaboration)
-
-
 def all_strategies():
     walks = [pkgutil.walk_packages(each.__path__, f"{each.__name__}.") for each in (strategies, global_model)]
     for module in itertools.chain(*walks):
         for kind in vars(importlib.import_module(module.name)).values():
             is_defined_here = isinstance(kind, type) and kind.__module__ == module.name != base.__name__
-            if is_defined_here and issubclass(kind, base.Strategy) and kind not in INTERFACES:
+            if is_defined_here and issubclass(kind, base.Strategy):
                 yield kind
 
 

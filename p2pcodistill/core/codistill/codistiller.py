@@ -24,13 +24,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.codistill.calling import needs_targets
+from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.exchange import Exchange
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.schedule import Schedule, follower_of
-from p2pcodistill.core.codistill.selection import Predictions, select_strategies
+from p2pcodistill.core.codistill.selection import Predictions, with_added
 from p2pcodistill.core.codistill.setup_checks import SetupChecks
 from p2pcodistill.core.codistill.training_log import Number, TrainingLog, to_float
 from p2pcodistill.core.codistill.with_teachers import WithTeachers
@@ -39,7 +39,6 @@ from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.strategies.base import Batch, Context, Evaluate, Strategy, Teaching, unmeasured
 from p2pcodistill.core.strategies.checks.opacus import refuse_opacus
-from p2pcodistill.core.strategies.collaboration import CollaboratingStrategy, Collaboration
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
 from p2pcodistill.core.teachers.bank import Forward, TeacherBank, forward_stateless
 from p2pcodistill.core.teachers.criterion import Criterion
@@ -59,36 +58,10 @@ POLL_S = 0.01
 class CoreCodistiller:
     """One student's side of codistillation. `p2pcodistill.Codistiller` adds the methods of the features.
 
-    Every rank of a group has one, and calls `step` after every update and `load_state_dict` at the same points.
-
-    Memory: one copy of the model per teacher, smaller with a lower `teacher_precision`; with `published_average_decay`, one
-    for the average on rank 0. On the host, the exchange also keeps the fp16 reference of each chain. The ranks share
-    those of a large model among them.
-
     Args:
-        model: The student, or the part of it that travels.
-        config: When and how it learns from its teachers.
-        exchange: The connection to the node; None for a student on its own.
-        teachers: A table for each exchange interval, used in turn, that maps each neighbour that teaches then to its
-            positive weight. There is a single table if the graph never changes, and none without teachers.
-        num_students: The neighbours that learn from this student. If there are none, it publishes nothing.
-        forward: As for `join`.
-        criterion: As for `join`.
-        outputs: As for `join`.
-        class_axis: As for `join`.
-        clock: Monotonic seconds, for the age of teachers and the time of steps.
-        process_group: A gloo group of all ranks. By default, one is created if there is more than one rank.
-        snapshots_on_device: Whether what is published stays on the model's device, as with `frames.device`.
-        run: The name of the run that the teachers' versions belong to.
-        published: As for `join`.
-        shared: The predictions on shared examples, if these travel in place of weights.
-        teacher_models: As for `join`.
-        make_teacher: As for `join`.
-        strategies: Called after those that `config` and `shared` select.
-        sleep: None if nothing here may wait, as in virtual time: the caller has to `poll` while the student `is_held`.
-        collaboration: A strategy that replaces the exchange with teachers; by default, the student learns from `teachers`.
-        progress: Knows the length of the site's own training; by default, none is known.
-        optimizer: As for `join`.
+        model, config, exchange, teachers, num_students, forward, criterion, outputs, class_axis: As for `Codistiller`.
+        clock, process_group, snapshots_on_device, run, published, shared, teacher_models: As for `Codistiller`.
+        make_teacher, strategies, sleep, collaboration, progress, optimizer: As for `Codistiller`.
     """
 
     def __init__(
@@ -113,103 +86,89 @@ class CoreCodistiller:
         make_teacher: Callable[[], nn.Module] | None = None,
         strategies: Sequence[Strategy] = (),
         sleep: Callable[[float], None] | None = time.sleep,
-        collaboration: CollaboratingStrategy | None = None,
+        collaboration: Collaboration | None = None,
         progress: Progress | None = None,
         optimizer: GivenOptimizers | None = None,
     ) -> None:
-        self._progress, self._optimizers = progress or Progress(), Optimizers.of(optimizer)
+        self._exchange = exchange
+        self._run = run
+        self._sleep = sleep
+        self._progress = progress or Progress()
+        self._optimizers = Optimizers.of(optimizer)
         if process_group is None and (exchange is not None or self._progress.budget_tokens):
             process_group = new_gloo_group()
-        added, strategies = strategies, select_strategies(config, shared, strategies, collaboration)
-        self._strategies = strategies
-        self._has_own_strategies = bool(added)
+        self._ranks = Ranks(process_group)
+        if collaboration is None and exchange is not None:
+            collaboration = WithTeachers(
+                exchange,
+                teachers,
+                teacher_models,
+                published=published,
+                has_students=num_students > 0,
+                snapshots_on_device=snapshots_on_device,
+            )
+        self._collaboration = collaboration = collaboration or Collaboration()
+
+        self._has_own_strategies = bool(strategies)
+        self._strategies = strategies = with_added(collaboration.strategies(config, shared), strategies)
         self._teaching = next((each for each in strategies if isinstance(each, Teaching)), Teaching())
         stand_in = next((each.stand_in for each in strategies if each.stand_in is not None), None)
         self._exchanges_weights = stand_in is None
         self._are_logits_left_as_given = stand_in is None and all(
             each.gathers_logits or type(each).loss is Strategy.loss for each in strategies
         )
-        mixes_weights = any(each.tries_weights for each in strategies)
-        self._sleep = sleep
-        self._finishing: Evaluate | None = None
-        schedule = [dict(table) for table in teachers] if exchange and collaboration is None else []
-        _check_schedule(schedule)
-        names = list(dict.fromkeys(name for table in schedule for name in table))
-        if exchange is not None:
-            _check_teacher_models(teacher_models, names, has_predictions=stand_in is not None)
-        tries_means = bool(names) and mixes_weights
-        self._ranks = Ranks(process_group)
+        self._passes_targets = None if forward is None and stand_in is None else False
+
         part = ModelPart.of(model, published) if stand_in is None else stand_in.part
         if stand_in is None and make_teacher is not None:
             part = replace(part, make_copy=make_teacher)
         # Ranks may join before DDP has given them all the same weights.
         part = part.with_digest_of(self._ranks.broadcast)
-        self._model = part.module if stand_in is None else stand_in.student
-        if exchange is not None and has_shards(self._model):
+        student = part.module if stand_in is None else stand_in.student
+        if exchange is not None and has_shards(student):
             _check_for_shards(config, has_predictions=stand_in is not None)
         self._setup_checks = None
         if exchange is not None and stand_in is None:
-            takes_weights = mixes_weights or collaboration is not None
+            takes_weights = collaboration.writes_weights or any(each.tries_weights for each in strategies)
             self._setup_checks = SetupChecks(part, self._ranks, self._optimizers, takes_weights=takes_weights)
-        self._config = config
-        self._run, self._clock = run, clock
-        self._exchange = exchange
-        self._bank = TeacherBank(
-            part,
-            names,
-            forward_stateless if stand_in is not None or forward is None else forward,
-            precision=config.teacher_precision,
-            tries_means=tries_means,
-            models={name: ModelPart.of(other, published) for name, other in teacher_models.items()},
-        )
-        self._gate = Gate(
-            names,
-            config.gate_margin,
-            self._bank.device,
-            criterion=criterion,
-            loss=config.loss,
-            tries_means=tries_means,
-        )
-        self.set_outputs(outputs, class_axis=class_axis)
-        self._ages = AgeClock(clock)
-        self._limits = Limits(config)
-        with_teachers = None
-        if exchange is not None and collaboration is None:
-            with_teachers = WithTeachers(
-                exchange,
-                *(config, strategies, self._ranks, self._bank, self._gate, self._ages, self._limits),
-                has_students=num_students > 0,
-                snapshots_on_device=snapshots_on_device,
-                tells_start=stand_in is None and (published == "trained" or mixes_weights),
-            )
-        self._collaboration = collaboration or with_teachers or Collaboration()
-        self._num_steps, self._has_stepped = 0, False
-        self._passes_targets = None if forward is None and stand_in is None else False
+
+        self._num_steps = 0
+        self._has_stepped = False
         self._stop_vote = preemption.StopVote(
-            process_group, config.agreement_interval_steps, clock, self.hears_stop
+            self._ranks.group, config.agreement_interval_steps, clock, self.hears_stop
         )
-        self._log = TrainingLog(self._model, self.report, clock=clock)
+        self._log = TrainingLog(student, self.report, clock=clock)
         self.exchange_s = 0.0
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
         teachers."""
-        self.context = context = Context(
-            model=self._model,
+        no_teachers = TeacherBank(part, (), forward_stateless)
+        alone = Context(
+            model=student,
             config=config,
-            schedule=schedule,
-            teachers=self._bank,
-            gate=self._gate,
-            limits=self._limits,
+            schedule=[],
+            teachers=no_teachers,
+            gate=Gate((), config.gate_margin, no_teachers.device, criterion=criterion, loss=config.loss),
+            limits=Limits(config),
             ranks=self._ranks,
-            link=with_teachers,
+            link=None,
             clock=clock,
             report=self.report,
             forward=forward or forward_stateless,
-            exchange=None if collaboration is None else exchange,
+            exchange=exchange,
         )
+        self.context = collaboration.setup(alone, strategies)
         """What the strategies work with."""
+        if exchange is not None:
+            _check_teacher_models(
+                teacher_models, self.context.teachers.teachers, has_predictions=stand_in is not None
+            )
+        self.set_outputs(outputs, class_axis=class_axis)
         for strategy in strategies:
-            strategy.setup(context)
-        self._unfinished = [strategy for strategy in strategies if strategy.has_ending]
+            strategy.setup(self.context)
+
+        self._endings = [collaboration.finish] if collaboration.writes_weights else []
+        self._endings += [strategy.finish for strategy in strategies if strategy.has_ending]
+        self._finishing: Evaluate | None = None
         self._has_ending_changed = False
 
     def __deepcopy__(self, memo: Any) -> Self:
@@ -236,13 +195,15 @@ class CoreCodistiller:
                     "shared= is for classifiers, with one class for each example: exchange weights instead"
                 )
             said = Outputs("classes")
-        only_distils = self.has_teachers and self._config.weight > 0 and len(self._strategies) == 1
+        only_distils = self.has_teachers and self.context.config.weight > 0 and len(self._strategies) == 1
         if said.kind == "none" and only_distils:
             raise ConfigError(
                 'with outputs="none", no predictions are compared, so this site would learn nothing from its teachers: set '
                 "averaging_share under [codistillation], or add the table [global_model]"
             )
-        self._gate.outputs, self._gate.criterion = said, criterion or self._gate.criterion
+        gate = self.context.gate
+        gate.outputs = said
+        gate.criterion = criterion or gate.criterion
 
     @property
     def distils(self) -> bool:
@@ -282,7 +243,7 @@ class CoreCodistiller:
     @property
     def has_teachers(self) -> bool:
         """Whether this student is meant to have teachers at any time."""
-        return bool(self._bank.teachers)
+        return bool(self.context.teachers.teachers)
 
     @property
     def stop_requested(self) -> bool:
@@ -297,17 +258,17 @@ class CoreCodistiller:
     @property
     def teacher_versions(self) -> dict[str, Version]:
         """(incarnation, step) of each teacher whose checkpoint has been loaded; the same on every rank."""
-        return self._bank.versions
+        return self.context.teachers.versions
 
     @property
     def finished_teachers(self) -> frozenset[str]:
         """On rank 0: the teachers that have finished, and whose last checkpoint has been loaded or refused."""
-        return self._collaboration.finished
+        return frozenset() if self.context.link is None else self.context.link.finished
 
     @property
     def teacher_staleness_steps(self) -> dict[str, int]:
         """How many steps each teacher in use is behind the newest version that it has announced; the same on every rank."""
-        return dict(self._limits.staleness_steps)
+        return dict(self.context.limits.staleness_steps)
 
     @property
     def teacher_models(self) -> dict[str, nn.Module]:
@@ -316,7 +277,7 @@ class CoreCodistiller:
         With shared examples, there are none: only their predictions are here."""
         if not self._exchanges_weights:
             return {}
-        return {name: self._bank.teachers[name].module for name in self._bank.versions}
+        return {name: self.context.teachers.teachers[name].module for name in self.context.teachers.versions}
 
     @property
     def teacher_weights(self) -> dict[str, float]:
@@ -391,11 +352,13 @@ class CoreCodistiller:
         logits = cast("Tensor | None", logits)  # from here on, `HeadLogits` pass for a tensor
         terms: list[Tensor | None] = []
         if torch.is_grad_enabled():
-            self._progress.note_batch(logits, targets, self._gate.outputs.class_axis)
+            self._progress.note_batch(logits, targets, self.context.gate.outputs.class_axis)
             is_compared = needs_logits or self.distils
             if logits is not None and (needs_logits or self._collaboration.takes_batches):
                 if self._passes_targets is None:
-                    self._passes_targets = is_compared and needs_targets(self._model, logits, inputs, targets)
+                    self._passes_targets = is_compared and needs_targets(
+                        self.context.model, logits, inputs, targets
+                    )
                 if self._passes_targets:
                     inputs = (inputs, targets)
                 given = logits if self._are_logits_left_as_given else gather_logits(logits, keeps_head=False)
@@ -404,7 +367,7 @@ class CoreCodistiller:
         if found := [term for term in terms if term is not None]:
             return sum(found[1:], found[0])
         return torch.zeros(
-            (), dtype=torch.float32, device=self._bank.device if logits is None else logits.device
+            (), dtype=torch.float32, device=self.context.teachers.device if logits is None else logits.device
         )
 
     def step(self, *, is_last: bool = False, num_tokens: int | None = None) -> None:
@@ -423,18 +386,19 @@ class CoreCodistiller:
         """
         self._check_call("step")
         if not self._has_stepped:  # a script may wrap its model after it has joined
-            refuse_opacus(self._model)
-        self._num_steps, self._has_stepped = self._num_steps + 1, True
+            refuse_opacus(self.context.model)
+        self._num_steps += 1
+        self._has_stepped = True
         if self._setup_checks is not None:
             self._setup_checks.after_update()
-        start_s = time.perf_counter()
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
-        self._collaboration.count_tokens(num_tokens)
         for strategy in self._strategies:
             strategy.after_update(self._num_steps)
-        took_s = self._collaboration.exchange(self._num_steps, is_last=is_last)
-        self.wait()
-        self.exchange_s += time.perf_counter() - start_s if took_s is None else took_s
+        self.exchange_s += self._collaboration.step(self._num_steps, num_tokens, is_last=is_last)
+        if self.is_held:
+            start_s = time.perf_counter()
+            self.wait()
+            self.exchange_s += time.perf_counter() - start_s
         if self.is_connected and self._stop_vote.is_carried(self._num_steps):
             self._collaboration.stop()
         if self._setup_checks is not None:
@@ -524,7 +488,7 @@ class CoreCodistiller:
         """
         self._check_call("finish")
         self.publish()
-        if self._collaboration.needs_ending or evaluate is not unmeasured:
+        if self._collaboration.writes_weights or evaluate is not unmeasured:
             self._finishing = evaluate
             self.wait()
 
@@ -556,12 +520,12 @@ class CoreCodistiller:
     def _count_from(self, step: int) -> None:
         self._num_steps = step
         self._log = TrainingLog(
-            self._model,
+            self.context.model,
             self.report,
             step,
             self.exchange_s,
             num_tokens=self._progress.num_tokens,
-            clock=self._clock,
+            clock=self.context.clock,
         )
 
     def note_held_out_loss(self, loss: Number) -> None:
@@ -579,8 +543,8 @@ class CoreCodistiller:
     def reset_state(self) -> None:
         """Let every teacher start its next batch without a carried state, as the student does after a document or an
         epoch."""
-        for name in self._bank.teachers:
-            self._bank.forget_state(name)
+        for name in self.context.teachers.teachers:
+            self.context.teachers.forget_state(name)
 
     def publish(self, *, has_changed: bool = False) -> None:
         """At the end of training, publish the student as it is now (or its average), unless `step` has just done so.
@@ -596,7 +560,7 @@ class CoreCodistiller:
     @property
     def may_take_final_mean(self) -> bool:
         """Whether `try_final_mean` may still change the student."""
-        return bool(self._unfinished) and not self.stop_requested
+        return bool(self._endings) and not self.stop_requested
 
     def try_final_mean(self, evaluate: Callable[[], float]) -> bool | None:
         """After the last update and `publish`, on every rank: give the student the mean of its own and its teachers' last
@@ -613,10 +577,10 @@ class CoreCodistiller:
             changed it.
         """
         while self.may_take_final_mean:
-            has_changed = self._unfinished[0].finish(evaluate, self._num_steps)
+            has_changed = self._endings[0](evaluate, self._num_steps)
             if has_changed is None:
                 return None
-            del self._unfinished[0]
+            del self._endings[0]
             self._has_ending_changed |= has_changed
         has_changed, self._has_ending_changed = self._has_ending_changed, False
         return has_changed
@@ -660,7 +624,7 @@ class CoreCodistiller:
             raise ValueError(
                 f"{', '.join(metrics)} can only be logged together with the val_loss measured on the same data"
             )
-        if val_loss is not None and self._gate.criterion is None:
+        if val_loss is not None and self.context.gate.criterion is None:
             self.note_held_out_loss(val_loss)
         if self._exchange is not None and self._ranks.rank == 0:
             self._log.add(
@@ -687,13 +651,7 @@ class CoreCodistiller:
             "num_steps": self._num_steps,
             "num_tokens": self._progress.num_tokens,
             "exchange_s": self.exchange_s,
-            "teachers": self._bank.state_dict(),
-            "counters": self._bank.counters(),
-            "ages": self._ages.state_dict(),
-            "teacher_batch_share": self._config.teacher_batch_share,
-            "gate": self._gate.state_dict(),
-            "held_out_loss": self._gate.held_out_loss,
-            **self._collaboration.saved_entries(),
+            **self._collaboration.state_dict(),
             **self._further_entries(),
             **{each.name: state for each in self._strategies if (state := each.state_dict()) is not None},
         }
@@ -711,25 +669,17 @@ class CoreCodistiller:
         """
         published_step = self._collaboration.earliest_resumed_step
         _check_resumed_steps(*self._ranks.min_max(state["num_steps"]), published_step=published_step)
-        self.exchange_s, self._progress.num_tokens = state["exchange_s"], state.get("num_tokens", 0)
+        self.exchange_s = state["exchange_s"]
+        self._progress.num_tokens = state.get("num_tokens", 0)
         self._count_from(state["num_steps"])
-        # In another run, the versions of other sites start again.
         is_same_run = state.get("run", self._run) == self._run
-        teachers, ages = (state["teachers"], state["ages"]) if is_same_run else ({}, {})
-        self._bank.load_state_dict(teachers)
         self._load_further_entries(state if is_same_run else {})
-        if state.get("teacher_batch_share", 1.0) != self._config.teacher_batch_share:
-            self.reset_state()  # carried states are for as many rows as teachers ran on
-        self._bank.note_counters(state.get("counters", ()))
-        self._ages.load_state_dict(ages)
-        self._gate.load_state_dict(state["gate"])
-        self._gate.held_out_loss = state["held_out_loss"]
         for strategy in self._strategies:
             if (saved := state.get(strategy.name)) is not None and (
                 is_same_run or not strategy.is_tied_to_run
             ):
                 strategy.load_state_dict(saved)
-        self._collaboration.resume(state, had_teachers=bool(teachers))
+        self._collaboration.load_state_dict(state, is_same_run=is_same_run)
         for strategy in self._strategies:
             strategy.restart(self._num_steps, teacher=None)
 
@@ -754,12 +704,6 @@ class CoreCodistiller:
 
 
 # --- what is refused, because the keywords of `join`, the site's file and a saved state do not go together ---------------
-
-
-def _check_schedule(schedule: Sequence[Mapping[str, float]]) -> None:
-    """Raise ValueError for a teacher's weight that cannot be used."""
-    if not all(0 < weight < float("inf") for table in schedule for weight in table.values()):
-        raise ValueError("the weights of teachers must be positive and finite")
 
 
 def _check_resumed_steps(lowest: int, highest: int, *, published_step: int) -> None:
@@ -788,7 +732,9 @@ def _check_for_shards(config: CodistillationConfig, *, has_predictions: bool) ->
         )
 
 
-def _check_teacher_models(models: Collection[str], teachers: Sequence[str], *, has_predictions: bool) -> None:
+def _check_teacher_models(
+    models: Collection[str], teachers: Collection[str], *, has_predictions: bool
+) -> None:
     """Raise ConfigError if there are models for others than the `teachers`, or for neighbours that only send predictions."""
     if models and has_predictions:
         raise ConfigError(

@@ -18,37 +18,32 @@ Predictions: TypeAlias = SharedPredictions
 
 _OWN_KEYS = frozenset(
     {"run", "num_steps", "exchange_s", "teachers", "counters", "ages", "teacher_batch_share", "gate"}
-    | {"held_out_loss", "noted_held_out_loss", "average", "start", "masked_sums", "num_tokens"}
+    | {
+        "held_out_loss",
+        "noted_held_out_loss",
+        "average",
+        "start",
+        "masked_sums",
+        "num_tokens",
+        "global_model",
+    }
 )
 """What the codistiller saves beside the states of its strategies."""
 
 
-def select_strategies(
-    config: CodistillationConfig,
-    shared: Predictions | None,
-    added: Sequence[Strategy],
-    replacing: Strategy | None,
-) -> list[Strategy]:
-    """The strategies that the settings ask for, then the `added` ones, in the order in which they are called. A
-    strategy that is `replacing` the exchange with teachers also replaces the strategies that learn from teachers.
-
-    Raises ConfigError for settings that do not go together, and for what cannot be added.
-    """
-    strategies: list[Strategy] = []
+def teacher_strategies(config: CodistillationConfig, shared: Predictions | None) -> list[Strategy]:
+    """The ways of learning from teachers that the settings ask for. Raises ConfigError if these do not go together."""
     if shared is not None:
         config.require_no_weights()
+    distillation = Distillation() if shared is None else SharedDistillation(shared)
+    return [distillation, Averaging()] if config.averaging_share > 0 else [distillation]
+
+
+def with_added(built_in: Sequence[Strategy], added: Sequence[Strategy]) -> list[Strategy]:
+    """All strategies, in the order in which they are called. Raises ConfigError for what cannot be `added`."""
     if not isinstance(added, Sequence):
         raise ConfigError(f"strategies= takes a list: write strategies=[{type(added).__name__}(...)]")
-    if replacing is None:
-        strategies.append(Distillation() if shared is None else SharedDistillation(shared))
-        if config.averaging_share > 0:
-            strategies.append(Averaging())
-    elif shared is not None:
-        raise ConfigError(
-            "with shared examples, no weights travel, but [global_model] needs them: remove one of the two"
-        )
-    else:
-        strategies.append(replacing)
+    strategies = [*built_in]
     for strategy in added:
         if not isinstance(strategy, Strategy):
             raise ConfigError(f"strategies= takes instances of p2pcodistill.Strategy, not {strategy!r}")

@@ -4,91 +4,126 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
 from p2pcodistill.core.codistill.publishing import FragmentPublisher, Publisher
 from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
-from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.series.teachers import TeacherFragments, TeacherLayout
-from p2pcodistill.core.strategies.base import Strategy
-from p2pcodistill.core.strategies.collaboration import Collaboration
-from p2pcodistill.core.teachers.bank import TeacherBank
+from p2pcodistill.core.strategies.base import Context, Strategy
+from p2pcodistill.core.teachers.bank import TeacherBank, forward_stateless
 from p2pcodistill.core.teachers.gate import Gate
+from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.schedule import agreement_is_due, exchange_is_due
-from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.telemetry.training_events import StartTaken
 from p2pcodistill.errors import GroupError
 
 
 class WithTeachers(Collaboration):
-    """One rank's dealings with `exchange`, for the student of `bank`. All ranks create theirs at the same time.
+    """Owns the bank of teachers and their gate. It is also the `Link` of the strategies, and calls those of their methods
+    that concern the exchange.
 
-    This is also the `Link` of the `strategies`, and calls those of their methods that concern the exchange. With
-    `tells_start`, what is published tells which weights the student began with.
+    `schedule` and `models` are the codistiller's `teachers` and `teacher_models`. Raises ValueError for a teacher's weight
+    that cannot be used.
     """
 
     def __init__(
         self,
         exchange: Exchange,
-        config: CodistillationConfig,
-        strategies: Sequence[Strategy],
-        ranks: Ranks,
-        bank: TeacherBank,
-        gate: Gate,
-        ages: AgeClock,
-        limits: Limits,
+        schedule: Sequence[Mapping[str, float]],
+        models: Mapping[str, nn.Module | ModelPart],
         *,
+        published: Published,
         has_students: bool,
         snapshots_on_device: bool,
-        tells_start: bool,
     ) -> None:
-        self._exchange, self._config = exchange, config
-        self._bank, self._strategies = bank, strategies
-        is_rank_zero = ranks.rank == 0
+        if not all(0 < weight < float("inf") for table in schedule for weight in table.values()):
+            raise ValueError("the weights of teachers must be positive and finite")
+        self._exchange = exchange
+        self._schedule = [dict(table) for table in schedule]
+        self._models = {name: ModelPart.of(model, published) for name, model in models.items()}
+        self._published = published
+        self._has_students = has_students
+        self._snapshots_on_device = snapshots_on_device
+
+    def setup(self, context: Context, strategies: Sequence[Strategy]) -> Context:
+        """Make a copy of the student for each teacher."""
+        self._config = config = context.config
+        self._strategies = strategies
+        names = list(dict.fromkeys(name for table in self._schedule for name in table))
+        has_stand_in = any(strategy.stand_in is not None for strategy in strategies)
+        mixes_weights = any(strategy.tries_weights for strategy in strategies)
+        tries_means = bool(names) and mixes_weights
+        self._compares_on_host = has_stand_in or tries_means
+        self._bank = bank = TeacherBank(
+            context.teachers.student,
+            names,
+            forward_stateless if has_stand_in else context.forward,
+            precision=config.teacher_precision,
+            tries_means=tries_means,
+            models=self._models,
+        )
+        self._models.clear()  # the bank has copies
+        self._gate = gate = Gate(
+            names,
+            config.gate_margin,
+            bank.device,
+            criterion=context.gate.criterion,
+            loss=config.loss,
+            tries_means=tries_means,
+        )
+        self._ages = AgeClock(context.clock)
         self.start = Start(bank.student.read())
         """The weights that the student began with."""
-        self.start.take_over(ranks.broadcast)
-        self._compares_on_host = any(
-            strategy.stand_in is not None or (strategy.tries_weights and bank.teachers)
-            for strategy in strategies
+        self.start.take_over(context.ranks.broadcast)
+        tells_start = not has_stand_in and (self._published == "trained" or mixes_weights)
+        self._make_publisher(context.ranks, tells_start=tells_start)
+        self.rounds = TeacherRounds(
+            self._exchange, context.ranks, bank, gate, self._ages, context.limits, strategies
         )
+        return replace(context, schedule=self._schedule, teachers=bank, gate=gate, link=self, exchange=None)
+
+    def _make_publisher(self, ranks: Ranks, *, tells_start: bool) -> None:
+        bank = self._bank
+        exchange = self._exchange
+        is_rank_zero = ranks.rank == 0
         self._publisher: Publisher | None = None
-        own_layout, rpc = _deal_fragments(exchange, bank, ranks, has_students=has_students)
+        own_layout, rpc = _deal_fragments(exchange, bank, ranks, has_students=self._has_students)
         if own_layout is not None and isinstance(exchange, SeriesExchange):
             self._publisher = FragmentPublisher(
                 bank.student,
-                config,
+                self._config,
                 exchange,
                 own_layout,
                 ranks,
                 rpc,
-                on_device=snapshots_on_device,
+                on_device=self._snapshots_on_device,
                 start=self.start,
                 tells_start=tells_start,
             )
-        elif has_students and (is_rank_zero or bank.student.is_sharded):
+        elif self._has_students and (is_rank_zero or bank.student.is_sharded):
             self._publisher = Publisher(
                 bank.student,
-                config,
+                self._config,
                 exchange,
-                on_device=snapshots_on_device,
+                on_device=self._snapshots_on_device,
                 start=self.start,
                 tells_start=tells_start,
                 is_rank_zero=is_rank_zero,
             )
         if rpc.world_size > 1:
             ranks.barrier()  # rank 0 may call the others from now on
-        self.rounds = TeacherRounds(exchange, ranks, bank, gate, ages, limits, strategies)
 
     @property
     def newest(self) -> Mapping[str, Version]:
@@ -138,7 +173,7 @@ class WithTeachers(Collaboration):
         """The last step that this rank has published; 0 before the first."""
         return 0 if self._publisher is None else self._publisher.last_step or 0
 
-    def exchange(self, step: int, *, is_last: bool) -> float:
+    def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:
         """Do what is due after an update. Returns the seconds that it took."""
         is_due = exchange_is_due(self._config, step)
         if is_due or self.rounds.may_swap:
@@ -209,22 +244,37 @@ class WithTeachers(Collaboration):
         self._publisher.publish_at_end(step, is_last=is_last)
         return time.perf_counter() - start_s
 
-    def saved_entries(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """See `Collaboration`."""
         return {
+            "teachers": self._bank.state_dict(),
+            "counters": self._bank.counters(),
+            "ages": self._ages.state_dict(),
+            "teacher_batch_share": self._config.teacher_batch_share,
+            "gate": self._gate.state_dict(),
+            "held_out_loss": self._gate.held_out_loss,
             "noted_held_out_loss": self.rounds.held_out_loss,  # of this rank alone, until the next round
             "average": None if self._publisher is None else self._publisher.state_dict(),
             "start": self.start.state_dict(),
         }
 
-    def resume(self, state: Mapping[str, Any], *, had_teachers: bool) -> None:
-        """See `Collaboration`."""
-        self.rounds.held_out_loss = state.get("noted_held_out_loss", state["held_out_loss"])
+    def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
+        """Wait until the teachers that `state` lists are loaded again."""
+        teachers = state.get("teachers", {}) if is_same_run else {}
+        self._bank.load_state_dict(teachers)
+        if state.get("teacher_batch_share", 1.0) != self._config.teacher_batch_share:
+            for name in self._bank.teachers:
+                self._bank.forget_state(name)  # carried states are for as many rows as teachers ran on
+        self._bank.note_counters(state.get("counters", ()))
+        self._ages.load_state_dict(state.get("ages", {}) if is_same_run else {})
+        self._gate.load_state_dict(state.get("gate", {}))
+        self._gate.held_out_loss = state.get("held_out_loss")
+        self.rounds.held_out_loss = state.get("noted_held_out_loss", self._gate.held_out_loss)
         if self._publisher is not None:
-            self._publisher.load_state_dict(state["average"])
+            self._publisher.load_state_dict(state.get("average"))
         if (start := state.get("start")) is not None:
             self.start.load_state_dict(start)
-        if had_teachers:
+        if teachers:
             self.rounds.find_teachers(state["num_steps"])
         self.rounds.restart(state["num_steps"])
 

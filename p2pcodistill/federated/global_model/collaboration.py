@@ -1,70 +1,700 @@
-"""What training loops and integrations can ask of the global model, besides what they can ask of any collaboration."""
+"""Every rank's side of the global model. Rank 0 decides as the `Coordinator`, and all ranks change their weights as it says.
+
+An outer step begins in `GlobalModel.step`. `_exchange` copies the weights to the host, where they become a pseudo-gradient,
+and `_sync` applies the outer steps of all members to the weights. A *turn* is a group of fragments that are synced together.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
-from contextlib import AbstractContextManager, nullcontext
-from typing import Any, NamedTuple
+import contextlib
+import functools
+import itertools
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+import torch
+import torch.distributed as dist
 from torch import Tensor
 
-from p2pcodistill.core.strategies.collaboration import CollaboratingStrategy
-from p2pcodistill.federated.global_model.events import GlobalModelFinished
+from p2pcodistill.core.checkpoint.fragments import turns_between
+from p2pcodistill.core.codistill.collaboration import Collaboration
+from p2pcodistill.core.codistill.selection import Predictions
+from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.core.distributed.rpc import RankRpc
+from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy, unmeasured
+from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS, steps_of
+from p2pcodistill.core.strategies.optimizers import Optimizers
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model import vectors
+from p2pcodistill.federated.global_model.background import Background, background_for
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.contribution import Layout, Metadata
+from p2pcodistill.federated.global_model.coordinator import Coordinator, Orders, as_mask, from_mask
+from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
+from p2pcodistill.federated.global_model.elastic import BudgetPace
+from p2pcodistill.federated.global_model.ending import Ending, Result
+from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
+from p2pcodistill.federated.global_model.guards.harm import find_harmful, suspects_of
+from p2pcodistill.federated.global_model.history import History, Roster
+from p2pcodistill.federated.global_model.interim import Interim, interim_of
+from p2pcodistill.federated.global_model.member import Member, Origin
+from p2pcodistill.federated.global_model.mismatches import DIRECTION_STEPS, Mismatches, output_layer_of
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.pace import Pace
+from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
+from p2pcodistill.federated.global_model.shares import class_rarities
+from p2pcodistill.federated.global_model.training.frozen_teacher import FrozenTeacher
+from p2pcodistill.federated.global_model.training.local_training import LocalTraining as LocalTraining
+from p2pcodistill.federated.global_model.training.local_training import budget_of, counts_of, weight_of
+from p2pcodistill.federated.global_model.training.outer_memory import TRIED_AFTER_UPDATES, lack_of_room
+from p2pcodistill.federated.global_model.training.standing_in import global_model_in
+from p2pcodistill.federated.global_model.training.start import StartWeights, kept
+from p2pcodistill.federated.global_model.training.weights import Weights, forget_moments
+from p2pcodistill.federated.global_model.work import Interval, Work
+
+if TYPE_CHECKING:
+    from p2pcodistill.core.codistill.exchange import MemberExchange
+
+_CHECKPOINT_BYTES = 14
+"""For each weight, at most: the start, the contribution, the momentum, and the pseudo-gradient since the last exchange."""
+
+T = TypeVar("T")
 
 
-class Interim(NamedTuple):
-    """The global model at some step of a run. Of the members that are `behind`, it only has so many steps. The student
-    has it within the context of `in_place`, and its own weights again afterwards."""
+class GlobalModel(Collaboration):
+    """All members of `roster` train one model; the package's docstring has the formula."""
 
-    behind: Mapping[str, int]
-    in_place: Callable[[], AbstractContextManager[None]]
+    writes_weights = True
+    _tells_first_updates = True
 
-
-class GlobalCollaboration(CollaboratingStrategy):
-    """The interface of `strategy.GlobalModel`. All properties are the same on every rank."""
-
-    result: GlobalModelFinished | None = None
-    """On rank 0, once `finish` is done: what went into the model."""
-
-    @property
-    def logit_shift(self) -> Tensor | None:
-        """What turns the logits for all members' class frequencies into those for the site's; None: nothing."""
-        return None
-
-    @property
-    def corrects_labels(self) -> bool:
-        """Whether the loss on labels has the `logit_shift` in the next update."""
-        return False
+    def __init__(self, config: GlobalModelConfig, roster: Roster, local: LocalTraining) -> None:
+        """Raises ConfigError for a weight or class counts that no site can have."""
+        self._config = config
+        self._roster = roster
+        self._local = local
+        self.describe_site()
+        self._orders = Orders(is_held=True)
+        self._coordinator: Coordinator | None = None
+        self._background: Background | None = None
+        self._saved: Mapping[str, Any] | None = None
+        self._ending: Ending | None = None
+        self._teacher = FrozenTeacher(config, has_others=bool(roster.others))
+        self.result: GlobalModelFinished | None = None
+        """On rank 0, once `finish` is done: what went into the model."""
+        self.logit_shift: Tensor | None = None
+        """What turns the logits for all members' class frequencies into those for the site's."""
+        self._gone: list[str] = []
+        """Members that had finished far ahead when the training checkpoint was written."""
+        self._is_launched = self._has_begun = self._has_published_last = False
+        self._due: frozenset[int] = frozenset()
+        """The turns that wait for their exchange."""
+        self._has_rest = False
+        """Whether the last exchange has left out fragments that have unsynced updates."""
+        self._data_digest = self._trained_digest = ""
+        self._interval = Interval()
 
     @property
     def wants_class_counts(self) -> bool:
         """Whether it is worth counting the classes of the site's data."""
-        return False
-
-    def interim(self, step: int, *, is_urgent: bool) -> Interim | None:
-        """On rank 0, between two updates of a model that is not sharded: the global model with what all members have learnt
-        up to the exchange at `step`. None while some of that is still to come, unless it `is_urgent`; and None if the site
-        only knows one in which members are far ahead."""
-        return None
-
-    def global_weights(self) -> AbstractContextManager[None]:
-        """On every rank, between two updates: see `Codistiller.global_weights`."""
-        return nullcontext()
+        return self._config.may_correct_label_shift
 
     def describe_site(self, **known: Any) -> None:
-        """Before the first `poll`: replace the `optimizer`, `weight`, `class_counts`, `num_steps` or `num_tokens` of `join`.
-
-        A library's loop may only know them once training begins. Raises ConfigError like `join`.
-        """
+        """Before the first `poll`: replace the `optimizer`, `weight`, `class_counts`, `num_steps` or `num_tokens` of `join`,
+        which a library's loop may only know once training begins. Raises ConfigError like `join`."""
+        self._local = local = replace(self._local, **known)
+        self._optimizers = Optimizers.of(local.optimizer)
+        self._weight = weight_of(self._config, local.weight)
+        self._budget_tokens = budget_of(self._config, local.num_tokens)
+        self._num_steps = 0 if self._budget_tokens else steps_of(local.num_steps)
+        self._class_counts = counts_of(local.class_counts) if self.wants_class_counts else None
 
     def describe_data(self, digest: str) -> None:
-        """Before the first `poll`: a `digest` of the site's training data, by which it notices when they change. It stays at
-        the site."""
+        """Before the first `poll`: a `digest` by which the site notices changes to its training data. It is never sent."""
+        self._data_digest = digest
+
+    def strategies(self, config: CodistillationConfig, shared: Predictions | None) -> list[Strategy]:
+        if shared is not None:
+            raise ConfigError(
+                "with shared examples, no weights travel, but [global_model] needs them: remove one of the two"
+            )
+        return [self._teacher]
+
+    def setup(self, context: Context, strategies: Sequence[Strategy]) -> Context:
+        self._context = context
+        self._part = context.teachers.student
+        assert context.exchange is not None, "a site on its own has no global model"
+        self._link = cast("MemberExchange", context.exchange)
+        self._is_rank_zero = context.ranks.rank == 0
+        self._layout = Layout(self._part.read())
+        self._owners = self._make_owners()
+        self._weights = Weights(self._part, self._layout, self._owners, context.ranks)
+        self._owners.pair(self._weights)
+        self._weights.paired(self._weights.held)
+        self._reads_on_all_ranks = self._part.is_sharded or self._owners.is_spread
+        self._start = StartWeights.read(context, self._weights, self._owners)
+        self._num_updates = 0
+        self._may_lack_room = self._config.outer_optimizer == "orthogonal"
+        self._check_room()
+        return context
+
+    def _check_room(self) -> None:
+        """On every rank. It is a warning, given once, because the run can go on."""
+        if self._may_lack_room and (warning := lack_of_room(self._weights.held, self._context.ranks)):
+            self._may_lack_room = False
+            self._context.report(WorkerWarned(warning))
+
+    def _make_owners(self) -> Owners:
+        rank, num_ranks = self._context.ranks.place
+        sizes = self._layout.fragment_sizes
+        folder = self._link.folder
+        if folder is not None and not folder.is_dir():  # of a job, only rank 0 has one
+            folder = Path(tempfile.gettempdir())
+        if len(sizes) == 1 or num_ranks == 1 or num_ranks != dist.get_world_size():
+            owners = Owners(sizes, rank=rank, folder=folder)
+        else:
+            owners = Owners(sizes, RankRpc.of_all_ranks(), rank=rank, folder=folder)
+            self._link.after_close(owners.close)
+        needed_bytes = _CHECKPOINT_BYTES * owners.num_weights
+        if len(sizes) > 1 and folder is not None and shutil.disk_usage(folder).free < needed_bytes:
+            warning = (
+                f"each training checkpoint passes up to {needed_bytes / 1e9:.3g} GB through {folder}, which has less room: "
+                "make room there, or give a job another TMPDIR"
+            )
+            self._context.report(WorkerWarned(warning))
+        return owners
 
     def take_start(self, fitted_to: Collection[str] = ()) -> None:
-        """Before the first `poll`, on every rank: the model's weights as they are now are the start, in place of those with
-        which it joined. All members need the same. A start that a training checkpoint holds is kept.
+        """Like `read_start`, for weights that come from the members' data: training begins again whenever one of them is
+        revoked. `fitted_to` names the members to whose rows the head has been fitted."""
+        self._start = replace(self._start, fitted_to=[*fitted_to])
+        self.read_start()
 
-        Such a start is taken to come from the members' data, so training begins again whenever one is revoked.
-        `fitted_to` names the members to whose rows its head has been fitted.
+    def read_start(self) -> None:
+        """Before the launch, on every rank: the model's present weights are the start, unless one was resumed."""
+        assert self._coordinator is None, "nothing has been built on the start yet"
+        start = StartWeights.read(self._context, self._weights, self._owners)
+        if not self._start.is_resumed:
+            self._start = replace(start, fitted_to=self._start.fitted_to)
+
+    # --- during training ---------------------------------------------------------------------------------------------
+
+    @property
+    def takes_batches(self) -> bool:
+        return self.distils
+
+    @property
+    def distils(self) -> bool:
+        return self._config.distils
+
+    @property
+    def is_held(self) -> bool:
+        return self._orders.is_held
+
+    @property
+    def stop_requested(self) -> bool:
+        return self._orders.stop_requested
+
+    @property
+    def published_steps(self) -> int:
+        return self._orders.step
+
+    @property
+    def progress(self) -> float | None:
+        return self._orders.progress if self._budget_tokens else None
+
+    @property
+    def corrects_labels(self) -> bool:
+        """Whether the loss on labels has the `logit_shift` in the next update."""
+        return not self._orders.omits_shift
+
+    def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:
+        if self._budget_tokens and num_tokens is None:
+            raise ConfigError(UNCOUNTED_TOKENS)
+        start_s = time.perf_counter()
+        self._num_updates += 1
+        if self._num_updates == TRIED_AFTER_UPDATES:
+            self._check_room()
+        if self._coordinator is not None:
+            self._coordinator.has_batches = self._teacher.has_batches
+        self._has_published_last = False
+        self._interval = self._interval.after_update(num_tokens or 0)
+        if self._has_begun:
+            self._note_direction(step)
+            self._exchange_if_due(self._turns_ending_at(step), step)
+        else:  # this update was made without the others' contributions, and is replaced by them
+            self.poll()
+        self._exchange_if_stopped()
+        return time.perf_counter() - start_s
+
+    def _turns_ending_at(self, step: int) -> frozenset[int]:
+        """The turns are spread evenly over an interval. With a budget, the member says when one ends."""
+        if self._budget_tokens or step == self._num_steps:
+            return frozenset()
+        num_turns = self._owners.num_turns
+        interval_steps = self._context.config.exchange_interval_steps
+        return turns_between(
+            (step - 1) * num_turns // interval_steps, step * num_turns // interval_steps, num_turns
+        )
+
+    def _note_direction(self, step: int) -> None:
+        """Once in a run with a budget or with turns, on every rank; see `mismatches`."""
+        is_due = self._budget_tokens and not self._orders.step and self._interval.num_steps == DIRECTION_STEPS
+        if self._owners.num_turns > 1:
+            is_due = step == DIRECTION_STEPS
+        if not is_due or (self._coordinator is None and not self._reads_on_all_ranks):
+            return
+        coordinator = self._coordinator
+        weights = self._weights
+        vector_N = weights.paired(vectors.empty(self._owners.size))
+        if coordinator is not None:
+            coordinator.collect()
+            self._owners.each(coordinator.correction.without_progress().fill, vector_N)
+        weights.meet()
+        weights.read_less(vector_N)
+        weights.meet()
+        if coordinator is not None and coordinator.mismatches is not None:
+            coordinator.mismatches.note_direction(vector_N, DIRECTION_STEPS)
+
+    def _exchange_if_due(self, ending: frozenset[int], step: int) -> None:
+        """An exchange that finds the background busy is put off until that is free, but by no more than an interval."""
+        context = self._context
+        is_overdue = bool(ending & self._due)
+        self._due |= ending
+        is_awaited = self._due or self._orders.is_busy or self._budget_tokens
+        if is_awaited or context.ranks.world_size == 1 or step % context.config.agreement_interval_steps == 0:
+            self._sync(waits=is_overdue)
+        if self._due and not (self._orders.is_busy or self.stop_requested):
+            self._exchange(self._due, in_background=self._background is not None)
+            if self._background is None:
+                self._sync()
+
+    def poll(self) -> None:
+        if not self._is_launched:
+            self._launch()
+        self._sync()
+        self._exchange_if_stopped()
+
+    def _launch(self) -> None:
+        """Once, on every rank: build on the start, and on the training checkpoint if one was loaded."""
+        self._is_launched = True
+        self._background = background_for(self._layout.num_weights, self._config, self._link)
+        buffers, unpublished = self._read_resumed()
+        weights = self._weights
+        self._vector_N = self._owners.pair(weights.new_vector(self._owners.size))
+        vector = weights.paired(CorrectionVector(weights.held, self._owners, self._vector_N, weights.wait))
+        if self._is_rank_zero:
+            self._coordinator = self._make_coordinator(buffers, unpublished, vector)
+
+    def stop(self) -> None:
+        if self._coordinator is not None:
+            self._coordinator.collect()
+            self._coordinator.member.stop_requested = True
+        self.poll()
+
+    def _exchange_if_stopped(self) -> None:
+        """So that a restart loses nothing. The request may also come while the site waits for others."""
+        if self.stop_requested and self._has_unsynced_updates:
+            self._exchange()
+
+    @property
+    def _has_unsynced_updates(self) -> bool:
+        """Whether the weights have learnt something that the site has not contributed."""
+        return self._has_begun and (self._interval.num_steps > 0 or self._has_rest)
+
+    def interim(self, step: int, *, is_urgent: bool) -> Interim | None:
+        """On rank 0, between two updates of a model that is not sharded: the global model with all members' work up to
+        `step`. None while some of that is missing, unless it `is_urgent`; also None if members are far ahead."""
+        if self._coordinator is None or (self._coordinator.is_busy() and not is_urgent):
+            return None
+        self._coordinator.collect()
+        return interim_of(self._coordinator.member, self._part, step, is_urgent=is_urgent)
+
+    def global_weights(self) -> contextlib.AbstractContextManager[None]:
+        """See `Codistiller.global_weights`."""
+        if not self._has_begun:
+            return contextlib.nullcontext()
+        if self._coordinator is not None:
+            self._coordinator.collect()
+        known = None if self._coordinator is None else self._coordinator.member.known
+        return global_model_in(self._weights, known, self._start.buffers, self._context.ranks)
+
+    def publish_last(self, step: int, *, has_changed: bool) -> float:
+        if self._has_begun and not self._has_published_last and not self.stop_requested:
+            self._exchange(is_final=True)
+            self._has_published_last = True
+        return 0.0
+
+    def _make_coordinator(
+        self, buffers: Mapping[str, Tensor], unpublished: Unpublished | None, vector: CorrectionVector
+    ) -> Coordinator:
+        context = self._context
+        layout = self._layout
+        counts = self._class_counts
+        metadata = Metadata(
+            num_steps=self._num_steps,
+            interval_steps=context.config.exchange_interval_steps,
+            weight=self._weight,
+            class_rarities=b"" if counts is None else class_rarities(counts),
+            history=History(self._config.stage, heard={}),
+            work=Work(self._config.outer_optimizer, self._budget_tokens),
+        )
+        empty = layout.nothing(metadata, self._start.buffers, self._owners)
+        saved = None
+        if self._saved is not None:
+            saved = Saved.of(self._saved, replace(empty, buffers=buffers), unpublished, self._owners)
+        context.report(GlobalModelJoined([*self._roster.others], self._weight, counts is not None))
+        spread = layout, self._weights.held, self._owners
+        origin = Origin(
+            *spread,
+            self._start.weights_N,
+            self._start.samples,
+            empty,
+            self._num_spent(),
+            self._start.fitted_to is not None,
+        )
+        pace = BudgetPace if self._budget_tokens else Pace
+        member = Member(self._roster, self._config, origin, saved, self._link, context.clock, pace)
+        coordinator = Coordinator(
+            member, Correction(member.known, vector), self._background, context, counts, self._gone
+        )
+        coordinator.head_members = frozenset(self._start.fitted_to or [])
+        if self._tells_first_updates:
+            coordinator.mismatches = Mismatches(member, output_layer_of(self._part, layout))
+        return coordinator
+
+    def _num_spent(self) -> int:
+        """How many of its planned steps the site cannot make any more, even if it has to begin again."""
+        return 0
+
+    def _exchange(
+        self, turns: frozenset[int] | None = None, *, is_final: bool = False, in_background: bool = False
+    ) -> None:
+        """Contribute what the fragments of these `turns` have learnt since their last time.
+
+        Without `turns`, training stops or ends, and all are contributed. A script may ask for that on rank 0 alone, unless
+        its model is sharded, so rank 0 then has the owning ranks read their weights.
         """
+        coordinator = self._coordinator
+        weights = self._weights
+        owners = self._owners
+        vector_N = self._vector_N
+        is_called = turns is None and owners.is_spread and not self._part.is_sharded
+        is_together = self._reads_on_all_ranks and (not is_called)
+        turns = turns or owners.all_turns
+        interval = self._interval
+        self._interval = Interval()
+        self._due = frozenset()
+        self._has_rest = turns != owners.all_turns
+        self._orders.is_busy |= in_background
+        if coordinator is None and not is_together:
+            return
+
+        def read(method: Callable[[Tensor, frozenset[int]], T], chosen: frozenset[int]) -> T:
+            if is_called:
+                owners.each(_without_result, method, vector_N, chosen)
+                return method(vector_N, frozenset())
+            result = method(vector_N, chosen)
+            weights.meet()
+            return result
+
+        self._part.check_frozen()
+        wants = [0, 0]
+        if coordinator is not None:
+            coordinator.collect()
+            tells_importance = coordinator.member.wants_importance and not (is_final or is_called)
+            wants = [tells_importance, as_mask(coordinator.correction.excess & turns)]
+        wants_importance, mask = self._broadcast(wants) if is_together else wants
+        exponents_N = None
+        excess = from_mask(mask)
+        if wants_importance and self._optimizers is not None:
+            exponents_N = owners.pair(weights.new_vector(owners.size, torch.int8))
+            weights.read_exponents(self._optimizers, exponents_N, turns)
+        if excess:  # early frames; at the end, also what the other ranks cannot be asked to take any more
+            read(weights.read_less, excess)
+        buffers = read(weights.read, turns - excess)
+        if coordinator is not None:
+            job = functools.partial(
+                coordinator.contribute,
+                interval,
+                turns,
+                buffers,
+                exponents_N,
+                is_final=is_final,
+                measured_again=excess,
+            )
+            if in_background and self._background is not None:
+                self._background.start(job)
+            else:
+                job()
+        if excess:
+            if is_together:
+                weights.meet()
+            read(weights.read, excess)
+            if coordinator is not None and not coordinator.member.has_diverged:
+                coordinator.correction.measure(excess)
+
+    def _sync(self, *, waits: bool = False) -> None:
+        """Bring what has arrived into the weights of all ranks. Unless it `waits`, nothing has while the member is busy."""
+        coordinator = self._coordinator
+        ranks = self._context.ranks
+        job = None
+        if coordinator is not None:
+            self._orders, job = self._decide(coordinator, waits=waits)
+        if ranks.world_size > 1:
+            self._orders = Orders.from_numbers(self._broadcast(self._orders.as_numbers()))
+        orders = self._orders
+        weights = self._weights
+        self._teacher.share = orders.teaching_share
+        self._due |= orders.due
+        if orders.drops_interval:
+            self._interval = Interval()
+            self._due = frozenset()
+            self._has_rest = False
+        if orders.resets_optimizer and self._optimizers is not None:
+            forget_moments(self._optimizers)
+        if orders.replaces:
+            weights.write(self._global_model())
+            if not self._has_begun:
+                self._has_begun = True
+                self._interval = Interval()
+                self._has_rest = False
+                self._saved = None
+        if orders.subtracts:
+            weights.subtract(weights.from_owners(self._vector_N, orders.subtracts, as_shards=True))
+            weights.meet()
+        if coordinator is not None and (orders.replaces or orders.subtracts):
+            coordinator.correction.clear(self._owners.all_turns if orders.replaces else orders.subtracts)
+        if orders.loads_teacher:
+            self._teacher.load(self._layout, self._global_model)
+        if orders.shifts_labels and self._class_counts is not None:
+            shift_K = torch.empty(len(self._class_counts), dtype=torch.float32, device="cpu")
+            if coordinator is not None and coordinator.shift_K is not None:
+                shift_K = coordinator.shift_K
+            ranks.broadcast(shift_K)
+            self.logit_shift = shift_K.to(self._context.teachers.device)
+        if job is not None and self._background is not None:
+            self._background.start(job)
+
+    def _decide(self, coordinator: Coordinator, *, waits: bool) -> tuple[Orders, Callable[[], None] | None]:
+        """The orders, and what the background is to do once they have been carried out."""
+        before = self._orders
+        member = coordinator.member
+        if not waits and coordinator.is_busy():
+            assert self._background is not None
+            self._link.inbox()  # the node takes this for a sign of life
+            if self._due:
+                self._background.is_wanted.set()
+            lasting = before.stop_requested, before.is_held, before.step, before.teaching_share
+            return Orders(*lasting, before.progress, before.omits_shift, is_busy=True), None
+        coordinator.collect()
+        job = coordinator.listen(in_background=self._background is not None and self._has_begun)
+        if not self._has_begun:
+            coordinator.correction.replace()
+        orders = coordinator.decide(
+            self._interval if self._has_begun else Interval(),
+            may_correct=not self._has_published_last,
+            due=self._due,
+        )
+        if not self._has_begun and member.has_greeted and orders.step > (self._saved or {}).get("step", 0):
+            # Its last frame is later than any checkpoint.
+            self._weights.write_running_statistics(member.own.buffers)
+        orders.is_busy = job is not None and not (orders.due or orders.stop_requested)
+        return orders, job if orders.is_busy else None
+
+    def _global_model(self, without: str | None = None) -> Iterator[tuple[str, Tensor]]:
+        """On every rank: its weights as rank 0 knows them, `without` the contribution of one member."""
+        if self._coordinator is not None:
+            self._coordinator.correction.fill(without)
+        self._weights.meet()
+        yield from self._weights.from_owners(self._vector_N)
+        self._weights.meet()
+
+    def _broadcast(self, numbers: Sequence[float]) -> list[float]:
+        """The numbers of rank 0."""
+        tensor = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+        self._context.ranks.broadcast(tensor)
+        repeated: list[float] = tensor.tolist()
+        return repeated
+
+    # --- the end -----------------------------------------------------------------------------------------------------
+
+    def finish(self, evaluate: Evaluate, step: int) -> bool | None:
+        """Give the student the global model. With a real `evaluate`, also name the members that harm it at this site."""
+        if not self._has_begun:
+            self.poll()
+            return None
+        self.publish_last(step, has_changed=False)
+        member = result = None
+        if self._coordinator is not None:
+            self._coordinator.collect()
+            member = self._coordinator.member
+            self._ending = self._ending or Ending(member)
+            result = self._ending.poll()
+        is_done, stop = self._broadcast([result is not None, member is not None and member.stop_requested])
+        self._orders.stop_requested = bool(stop) and not is_done
+        if not is_done:
+            return None
+        harmful = {} if evaluate is unmeasured else self._find_harmful(evaluate, result)
+        self._adopt(result)
+        if self._ending is not None and result is not None:
+            self.result = replace(
+                self._ending.describe(result), harmful=harmful, has_unseen_data=self._has_unseen_data()
+            )
+            self._context.report(self.result)
+        return True
+
+    def _has_unseen_data(self) -> bool:
+        """Whether the site has other data than it has trained on, as far as their size and their digest show."""
+        member = None if self._coordinator is None else self._coordinator.member
+        if member is None or member.has_trained or not member.own.metadata.step:
+            return False
+        is_resized = self._config.weight is None and member.own.metadata.weight != self._weight
+        return is_resized or len({self._trained_digest, self._data_digest} - {""}) > 1
+
+    def _adopt(self, result: Result | None, without: str | None = None) -> None:
+        """Give all ranks the global model that rank 0 has as its `result`, `without` the contribution of one member."""
+        buffers = self._start.buffers if result is None else self._start.buffers | result.buffers
+        for tensor in buffers.values():
+            if tensor.numel():
+                self._context.ranks.broadcast(tensor.reshape(-1).view(torch.uint8))
+        self._weights.write(itertools.chain(self._global_model(without), buffers.items()))
+        if self._coordinator is not None:
+            self._coordinator.correction.clear(self._owners.all_turns)
+
+    def _find_harmful(self, evaluate: Evaluate, result: Result | None) -> dict[str, list[float]]:
+        suspects = (
+            []
+            if self._coordinator is None
+            else suspects_of(self._roster.site, self._coordinator.member.known)
+        )
+        num_suspects = int(self._broadcast([len(suspects)])[0])
+        if not num_suspects:
+            return {}
+        losses = []
+        for without in [None, *(suspects if self._is_rank_zero else [None] * num_suspects)]:
+            self._adopt(result, without)
+            losses.append(evaluate())
+        return find_harmful(losses[0], dict(zip(suspects, losses[1:], strict=False)))
+
+    def close(self) -> None:
+        if self._background is None:
+            return
+        try:
+            self._background.collect()
+        except Exception as error:  # raising it would hide any other, and leave the link to the node open
+            why = str(error) or type(error).__name__
+            self._context.report(WorkerWarned(f"the exchange that was under way has failed: {why}"))
+        self._background.close()
+
+    # --- restarts ----------------------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        if not self._is_rank_zero:
+            return {}
+        coordinator = self._coordinator
+        owners = self._owners
+        if coordinator is not None:
+            coordinator.collect()
+        state: dict[str, Any] = {
+            "start": vectors.as_tensor(owners.gathered(self._start.weights_N)),
+            "samples": self._start.samples.state_dict(),
+            "own": self._saved,
+            "gone": self._gone,
+            "is_start_pooled": self._start.fitted_to is not None,
+            "head_members": self._start.fitted_to or [],
+            "data_digest": self._trained_digest,
+        }
+        if coordinator is not None and (member := coordinator.member).has_greeted:
+            if self._has_unsynced_updates:
+                member.note_training()
+            if member.has_trained or self._interval.num_steps:
+                state["data_digest"] = self._data_digest
+            state["gone"] = coordinator.gone
+            outer = None if member.outer is None else (owners.make(member.outer.velocity), member.outer.share)
+            saved = Saved(member.own, before=member.partitions.before, outer=outer)
+            state["own"] = saved.state_dict(owners) | {"unpublished": self._describe_unpublished(coordinator)}
+        return {"global_model": state}
+
+    def _describe_unpublished(self, coordinator: Coordinator) -> dict[str, Any] | None:
+        """The pseudo-gradient since the last exchange, which only the training checkpoint saves from a crash."""
+        owners = self._owners
+        interval = self._interval._asdict()
+        if (unpublished := coordinator.member.unpublished) is not None:
+            return unpublished.interval._asdict() | {
+                "progress": vectors.as_tensor(owners.gathered(unpublished.progress_N))
+            }
+        if not self._has_unsynced_updates:
+            return None
+        if coordinator.correction.replaces:  # training has diverged
+            return interval | {"progress": vectors.zeros(owners.num_weights, torch.float32)}
+        aligned = coordinator.correction.without_progress()
+        if len(self._layout.fragments) > 1:  # these go to the disk part by part
+            is_sharded = self._part.is_sharded
+            whole = (
+                owners.gathered(aligned) if is_sharded else owners.joined(self._weights.whole_less(aligned))
+            )
+            return interval | {"aligned" if is_sharded else "progress": vectors.as_tensor(whole)}
+        aligned.fill(vector_N := vectors.empty(owners.size))
+        if self._part.is_sharded:  # this rank cannot read the weights alone
+            return interval | {"aligned": vector_N}
+        self._weights.read_less(vector_N)
+        return interval | {"progress": vector_N}
+
+    def _read_resumed(self) -> tuple[Mapping[str, Tensor], Unpublished | None]:
+        """The buffers of the training checkpoint, and the inverse of that description. On every rank, while the model has
+        the checkpoint's weights."""
+        saved = (self._saved or {}).get("unpublished")
+        weights = self._weights
+        pseudo_gradient_N = None
+        has_checkpoint = self._saved is not None or self._part.is_sharded
+        buffers = weights.read(None) if has_checkpoint else self._start.buffers
+        is_aligned = saved is not None and "aligned" in saved
+        if self._broadcast([is_aligned])[0] if self._reads_on_all_ranks else is_aligned:
+            pseudo_gradient_N = weights.paired(vectors.empty(self._owners.size))
+            if saved is not None:
+                self._owners.deal_into(pseudo_gradient_N, saved["aligned"])
+            weights.meet()
+            weights.read_less(pseudo_gradient_N)
+            weights.meet()
+        weights.wait()
+        if saved is None:
+            return buffers, None
+        owners = self._owners
+        pseudo_gradient_N = (
+            owners.dealt(saved["progress"])
+            if pseudo_gradient_N is None
+            else owners.set_aside(pseudo_gradient_N)
+        )
+        return buffers, Unpublished(
+            pseudo_gradient_N, Interval(saved["num_steps"], saved.get("num_tokens", 0)), buffers
+        )
+
+    def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
+        """The global model replaces the weights of a training checkpoint."""
+        saved = state.get("global_model") if is_same_run else None
+        if saved is not None and self._is_rank_zero and self._coordinator is None:
+            self._start = replace(
+                self._start,
+                weights_N=self._owners.make(kept, self._owners, self._owners.dealt(saved["start"])),
+                fitted_to=saved.get("head_members", []) if saved.get("is_start_pooled") else None,
+                is_resumed=True,
+            )
+            self._start.samples.load_state_dict(saved["samples"])
+            self._saved = saved["own"]
+            self._gone = saved.get("gone", [])
+            self._trained_digest = saved.get("data_digest", "")
+        self._has_begun = False
+        self._due = frozenset()
+        self._orders.is_held = True
+
+
+@remote
+def _without_result(function: Callable[..., object], *arguments: object) -> None:
+    function(*arguments)

@@ -1,4 +1,4 @@
-"""Rank 0's side of the strategy: it has the member do its work, and tells all ranks what follows for their weights."""
+"""Rank 0's side of the global model: it has the member do its work, and tells all ranks what follows for their weights."""
 
 from __future__ import annotations
 
@@ -88,8 +88,12 @@ class Coordinator:
         class_counts: Sequence[float] | None,
         gone: Sequence[str],
     ) -> None:
-        self.member, self.correction, self._background = member, correction, background
-        self._context, self._class_counts, self._gone = context, class_counts, gone
+        self.member = member
+        self.correction = correction
+        self._background = background
+        self._context = context
+        self._class_counts = class_counts
+        self._gone = gone
         self.shift_K: Tensor | None = None
         """What follows the order `shifts_labels`."""
         self.mismatches: Mismatches | None = None
@@ -99,9 +103,8 @@ class Coordinator:
         self.head_members: frozenset[str] = frozenset()
         """The members to whose rows the head of the start has been fitted."""
         self._changed: set[str] = set()
-        self._standing_in: frozenset[int] = (
-            frozenset()
-        )  # the turns whose weights hold all their last progress
+        self._standing_in: frozenset[int] = frozenset()
+        """The turns whose weights still hold their whole last pseudo-gradient."""
         self._far_ahead: list[str] = []
         self._teaching: dict[str, float] = {}
         """The members that teach instead of training along, each with its share in that."""
@@ -125,9 +128,9 @@ class Coordinator:
         if self._background is not None:
             self._background.collect()
 
-    def listen(self, *, is_beside: bool) -> Callable[[], None] | None:
-        """Take in what has arrived. If that `is_beside` training, return the job that does it, if one is needed."""
-        if not is_beside:
+    def listen(self, *, in_background: bool) -> Callable[[], None] | None:
+        """Take in what has arrived. If that is done `in_background`, return the job that does it, if one is needed."""
+        if not in_background:
             self._changed |= self.member.listen()
         elif self.member.read_inbox():
             return self._listen_for_a_while
@@ -135,7 +138,9 @@ class Coordinator:
 
     def _listen_for_a_while(self) -> None:
         assert self._background is not None
-        member, is_wanted, end_s = self.member, self._background.is_wanted, time.monotonic() + MAX_LISTENING_S
+        member = self.member
+        is_wanted = self._background.is_wanted
+        end_s = time.monotonic() + MAX_LISTENING_S
         self._changed |= member.listen()
         while not is_wanted.is_set() and time.monotonic() < end_s and member.arrivals.wait(_DECODING_POLL_S):
             self._changed |= member.listen()
@@ -152,14 +157,15 @@ class Coordinator:
     ) -> None:
         """Contribute the weights of these `turns`, which have been read into the correction. The correction does not
         follow the global model in the turns that will be `measured_again`."""
-        member, correction = self.member, self.correction
-        progress_N = correction.measure(turns)
+        member = self.member
+        correction = self.correction
+        pseudo_gradient_N = correction.measure(turns)
         if correction.replaces:  # these steps went on from weights that had diverged
             exponents_N = None
         correction.stop_following(measured_again)
         if self.mismatches is not None:
-            self.mismatches.note_interval(progress_N, interval, turns)
-        member.contribute(progress_N, interval, turns, buffers, exponents_N, is_final=is_final)
+            self.mismatches.note_interval(pseudo_gradient_N, interval, turns)
+        member.contribute(pseudo_gradient_N, interval, turns, buffers, exponents_N, is_final=is_final)
         self._standing_in |= turns
         if member.has_diverged:
             correction.replace()
@@ -171,11 +177,13 @@ class Coordinator:
 
     def decide(self, interval: Interval, *, may_correct: bool, due: frozenset[int]) -> Orders:
         """After `collect`. A site that is held is corrected once it goes on, except in the turns that are `due`."""
-        member, correction = self.member, self.correction
+        member = self.member
+        correction = self.correction
         resets_optimizer = member.fire(Trigger.OPTIMIZERS_RESET)
         drops_interval = member.falls_behind()
         if drops_interval:
-            interval, due = Interval(), frozenset()
+            interval = Interval()
+            due = frozenset()
             correction.replace()
         is_held = member.must_wait(interval)
         if member.catch_up():
@@ -190,12 +198,14 @@ class Coordinator:
         orders.resets_optimizer = resets_optimizer
         if not member.has_greeted:
             return orders
-        changed, self._changed = self._changed, set()
+        changed = self._changed
+        self._changed = set()
         for warning in self.mismatches.new_warnings() if changed and self.mismatches else ():
             self._context.report(WorkerWarned(warning))
         if changed or correction.replaces:
             self._far_ahead = member.pace.far_ahead([*self._far_ahead, *self._gone])
-            before, self._teaching = self._teaching, self._teachers()
+            before = self._teaching
+            self._teaching = self._teachers()
             orders.loads_teacher = bool(
                 changed.intersection(self._teaching) or self._teaching.keys() - before.keys()
             )
@@ -215,7 +225,8 @@ class Coordinator:
         metadata_of = member.vetting.metadata_of
         pooled = [(name, metadata.history.stage, metadata.weight) for name, metadata in metadata_of.items()]
         if pooled != self._pooled:
-            self._pooled, weights = pooled, member.known.weights
+            self._pooled = pooled
+            weights = member.known.weights
             self._pool_buffers()
             if self._class_counts is not None:
                 orders.shifts_labels = True
@@ -234,12 +245,12 @@ class Coordinator:
         )
 
     def _holds_back(self, turn: int, interval: Interval) -> bool:
-        """Whether the correction of a `turn` waits: for the late frames for which the site's own progress stands in, or, if
+        """Whether the correction of a `turn` waits: for late frames, for which its own pseudo-gradient stands in, or, if
         nothing but early frames have come, for the site's own exchange."""
         if turn in self._standing_in:
             return bool(self.member.pace.late(turn))
-        has_progress = interval.num_steps > 0 or self.member.owners.num_turns > 1
-        return has_progress and turn not in self.member.news
+        has_updates = interval.num_steps > 0 or self.member.owners.num_turns > 1
+        return has_updates and turn not in self.member.news
 
     def _pool_buffers(self) -> None:
         """Let a model that scales its inputs by statistics of its data take those of all members, as that of `table` does.
@@ -256,7 +267,8 @@ class Coordinator:
         of its training that it has done counts: a model that has hardly begun to learn would hold the others back."""
         if not (self.member.config.distils and self.has_batches) or self._context.gate.outputs.kind == "none":
             return {}
-        metadata_of, weights = self.member.others, self.member.known.weights
+        metadata_of = self.member.others
+        weights = self.member.known.weights
         done = {
             name: (metadata_of[name].history.stage - 1 + metadata_of[name].done_share)
             / self.member.config.stage

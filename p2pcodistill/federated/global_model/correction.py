@@ -1,12 +1,12 @@
 """The one vector that passes between the training thread and the member: the weights on their way out, and what has to be
 taken from them on its way in.
 
-    a site's weights = the global model as it knows it + progress + excess
+    a site's weights = the global model as it knows it + pseudo-gradient + excess
 
-An exchange turns all progress into excess, since the site's share of it then is in the global model. Whatever changes the
-global model changes the excess by as much in the other direction. Taking the excess from the weights leaves the progress
-that they have made meanwhile, so training need not wait for any of this. While the excess stays in the weights, the site's
-own progress stands in for the frames that are still on their way.
+An exchange turns the whole pseudo-gradient into excess, since the site's share of it then is in the global model.
+Whatever changes the global model changes the excess by as much in the other direction. Taking the excess from the weights
+leaves what they have learnt meanwhile, so training need not wait for any of this. While the excess stays in the weights,
+the site's own pseudo-gradient stands in for the frames that are still on their way.
 
 Weights in half precision cannot hold the global model. For them, it counts as they would round it.
 
@@ -107,7 +107,7 @@ class Correction:
         self.excess: frozenset[int] = frozenset()
         """The turns in which the vector holds something to take from the weights."""
         self.replaces = True
-        """Whether the weights are to be replaced instead, with all their progress."""
+        """Whether the weights are to be replaced instead, with all their pseudo-gradient."""
         self._unfollowed: frozenset[int] = frozenset()
         known.on_change = self._follow
 
@@ -116,7 +116,7 @@ class Correction:
         self.excess, self.replaces, self._unfollowed = self.excess.difference(turns), False, frozenset()
 
     def replace(self) -> None:
-        """The weights have no progress that is worth keeping."""
+        """The weights have no pseudo-gradient that is worth keeping."""
         self.excess, self.replaces = frozenset(), True
 
     def stop_following(self, turns: Collection[int]) -> None:
@@ -124,8 +124,8 @@ class Correction:
         self._unfollowed = frozenset(turns)
 
     def measure(self, turns: Collection[int]) -> Tensor:
-        """These `turns` of the vector have been filled with weights. Returns it with their progress, until the global model
-        changes. Weights that are to be replaced have none."""
+        """These `turns` of the vector have been filled with weights. Returns it with their pseudo-gradient, until the
+        global model changes. Weights that are to be replaced have none."""
         self._each(self._vector.measure, self._known.sum(), turns)
         if self.replaces:
             self._each(self._vector.zero, turns)
@@ -138,7 +138,7 @@ class Correction:
         self._each(self._vector.fill, self._known.sum(without))
 
     def without_progress(self) -> WithoutProgress:
-        """What the weights would be without their progress, until the global model or the correction changes."""
+        """What the weights would be without their pseudo-gradient, until the global model or the correction changes."""
         return self._known.owners.make(self._vector.without_progress, self._known.sum(), self.excess)
 
     def _follow(self, before: Sum, turns: Collection[int]) -> None:

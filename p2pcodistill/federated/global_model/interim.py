@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple
 
 from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.federated.global_model.collaboration import Interim
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.pace import FAR_AHEAD_INTERVALS, intervals_ahead
@@ -19,8 +19,16 @@ from p2pcodistill.federated.global_model.training.weights import Weights
 from p2pcodistill.federated.global_model.vectors import as_tensor
 
 
+class Interim(NamedTuple):
+    """`behind` maps each lagging member to its last included step. Inside `with in_place():`, the model holds the global
+    weights."""
+
+    behind: Mapping[str, int]
+    in_place: Callable[[], contextlib.AbstractContextManager[None]]
+
+
 def interim_of(member: Member, part: ModelPart, step: int, *, is_urgent: bool) -> Interim | None:
-    """See `GlobalCollaboration.interim`. The `member` must not be at work, and `part` not be sharded."""
+    """See `GlobalModel.interim`. The `member` must not be at work, and `part` not be sharded."""
     own, others = member.own.metadata, member.others
     reached = min(step, own.step)
     ahead_of = intervals_ahead(own, others, reached - own.step)

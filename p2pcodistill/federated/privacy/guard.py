@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.strategies.base import Context, Evaluate
+from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.collaboration import GlobalModel, LocalTraining
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.member import Roster
-from p2pcodistill.federated.global_model.strategy import GlobalModel, LocalTraining
 from p2pcodistill.federated.privacy.config import PrivacyPlan, without_private_paths
 
 
@@ -33,9 +33,10 @@ class GuardedGlobalModel(GlobalModel):
         self._num_charged = num_charged
         self._accepted: dict[str, Tensor] = {}
 
-    def setup(self, context: Context) -> None:
-        super().setup(context)
+    def setup(self, context: Context, strategies: Sequence[Strategy]) -> Context:
+        context = super().setup(context, strategies)
         self.accept()
+        return context
 
     def _watched(self) -> dict[str, Tensor]:
         """Until training begins, the global model replaces any weights, so a script may load its checkpoint."""
@@ -67,9 +68,6 @@ class GuardedGlobalModel(GlobalModel):
         self._require_charged(super().published_steps)
         return self._num_charged()
 
-    def count_tokens(self, num_tokens: int | None) -> None:
-        """The sizes of private batches stay at the site, so shares go by steps."""
-
     def _num_spent(self) -> int:
         return self._num_charged()
 
@@ -85,26 +83,27 @@ class GuardedGlobalModel(GlobalModel):
             super().poll()
         self._require_charged(super().published_steps)
 
-    def after_update(self, step: int) -> None:
+    def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:
+        """The sizes of private batches stay at the site, so shares go by steps."""
         with self._guarded():
-            super().after_update(step)
+            return super().step(step, 0, is_last=is_last)
 
-    def before_last_publish(self, step: int) -> None:
+    def publish_last(self, step: int, *, has_changed: bool) -> float:
         with self._guarded():
-            super().before_last_publish(step)
+            return super().publish_last(step, has_changed=has_changed)
 
     def finish(self, evaluate: Evaluate, step: int) -> bool | None:
         with self._guarded():
             return super().finish(evaluate, step)
 
-    def state_dict(self) -> dict[str, Any] | None:
+    def state_dict(self) -> dict[str, Any]:
         """The next launch publishes the progress that a training checkpoint holds."""
         self.verify()
         return super().state_dict()
 
-    def restart(self, step: int, *, teacher: str | None) -> None:
-        self._require_charged(step)
-        super().restart(step, teacher=teacher)
+    def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
+        self._require_charged(state["num_steps"])
+        super().load_state_dict(state, is_same_run=is_same_run)
         self.accept()
 
 

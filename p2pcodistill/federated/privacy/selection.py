@@ -9,7 +9,7 @@ from torch import nn
 from p2pcodistill.core.strategies.base import Strategy
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model.collaboration import GlobalCollaboration
+from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.member import Roster
 from p2pcodistill.federated.privacy.config import PrivacySpec
@@ -24,7 +24,7 @@ def private_global_model(
     added: Sequence[Strategy],
     config: GlobalModelConfig | None,
     roster: Roster,
-) -> GlobalCollaboration | None:
+) -> GlobalModel | None:
     """The global model of a private site; None at any other site. Raises ConfigError unless the site's file and its script
     both ask for privacy, or neither does."""
     if spec is None and private is None:

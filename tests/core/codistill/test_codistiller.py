@@ -399,7 +399,7 @@ def test_without_students_nothing_is_averaged(exchange: ScriptedExchange) -> Non
     ):
         for _ in range(6):
             codistiller.step()
-        assert codistiller.state_dict()["average"] is None
+        assert codistiller.state_dict().get("average") is None
 
 
 def test_an_evaluation_has_no_distillation_loss(exchange: ScriptedExchange) -> None:

@@ -19,7 +19,7 @@ from federated.global_model.labs import (
 
 from benchmarks.as_if_large import as_if_large
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, WorkerWarned
-from p2pcodistill.federated.global_model import strategy
+from p2pcodistill.federated.global_model import collaboration
 from p2pcodistill.federated.global_model.events import (
     BudgetSpent,
     GlobalModelFinished,
@@ -94,7 +94,7 @@ def test_progress_from_a_training_checkpoint_does_not_make_a_site_take_its_link_
         ticks = itertools.count()  # virtual time stands still within a step
         return Member(*others, lambda: clock() + 1e-6 * next(ticks), pace)
 
-    monkeypatch.setattr(strategy, "Member", with_running_clock)
+    monkeypatch.setattr(collaboration, "Member", with_running_clock)
     faults = [fault("kill", 3.7), fault("restart", 3.8)]  # after a checkpoint, and before the next exchange
     run = with_budget(num_tokens=BUDGET // 2, late_steps=2.5, faults=faults)
 

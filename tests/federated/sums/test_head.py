@@ -22,9 +22,9 @@ from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.telemetry.training_events import TaskDescribed, WorkerWarned
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
-from p2pcodistill.federated.global_model.strategy import GlobalModel
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.discriminant import Moments, OneOfClasses, SeveralLabels
 from p2pcodistill.federated.sums.events import RowsLacking, StepsJudged, SumTaken
@@ -390,8 +390,9 @@ def test_labels_are_not_corrected_while_all_train_from_a_head_that_fits_their_ro
             is_corrected.append(not torch.equal(corrected, logits))
         return corrected
 
-    def load_older(strategy, state):
-        load(strategy, {key: value for key, value in state.items() if key != "head_members"})
+    def load_older(collaboration, state, **keywords):
+        del state["global_model"]["head_members"]
+        load(collaboration, state, **keywords)
 
     monkeypatch.setattr(Codistiller, "correct", watch)
     if trouble == "older checkpoint":

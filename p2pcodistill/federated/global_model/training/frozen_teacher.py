@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 import torch
 from torch import Tensor
 from torch.nn.modules.batchnorm import _NormBase
 
-from p2pcodistill.core.strategies.base import Batch, Context
+from p2pcodistill.core.strategies.base import Batch, Context, Teaching
+from p2pcodistill.core.strategies.checks.inference import Inference
 from p2pcodistill.core.strategies.distillation import distil_from
 from p2pcodistill.core.teachers.bank import State
 from p2pcodistill.core.teachers.copying import in_training_mode
@@ -18,6 +19,7 @@ from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.precision import PackedTensor, copy_packed
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.training.weights import Weights
 
@@ -27,16 +29,23 @@ TRIAL_UPDATE = 3
 _logger = logging.getLogger("p2pcodistill")
 
 
-class FrozenTeacher:
+class FrozenTeacher(Teaching):
     """A frozen copy of the global model as those members left it. One forward pass teaches for all of them.
 
     A member may leave hours into a run. So the copy is tried in an early update, and dropped again until it is needed. If
     it cannot be made or run, the site says so then, and trains without it. All ranks call the same methods.
     """
 
-    def __init__(self, context: Context, layout: Layout, *, may_be_needed: bool) -> None:
-        self._context, self._layout = context, layout
-        self._is_usable = may_be_needed
+    name = "frozen_global_model"
+    gathers_logits = True
+
+    def __init__(self, config: GlobalModelConfig, *, has_others: bool) -> None:
+        self._config = config
+        self._is_usable = config.distils and has_others
+        self.share = 0.0
+        """The share of all members' weight for which it teaches now."""
+        self.has_batches = False
+        """Whether the script shows its logits. Without these, nobody can teach."""
         self._part: ModelPart | None = None
         self._packed: Mapping[str, PackedTensor] = {}
         self._has_weights = False
@@ -44,18 +53,22 @@ class FrozenTeacher:
         self._num_updates = 0
         self._failure = ""
 
-    def runs(self, *, is_wanted: bool) -> bool:
-        """Whether `loss` runs the copy in the next update: on trial, or with weights whose teaching `is_wanted`."""
-        is_tried = self._num_updates + 1 == TRIAL_UPDATE
-        return self._part is not None and (is_tried or (is_wanted and self._has_weights))
+    def setup(self, context: Context) -> None:
+        self._context = context
+        self._inference = Inference(context, distils=self._config.distils)
 
-    def load(self, read_weights: Callable[[], Iterable[tuple[str, Tensor]]]) -> None:
+    def running(self, step: int) -> Collection[str]:
+        """The copy runs on trial, or while it has weights and a `share`."""
+        runs = self._num_updates + 1 == TRIAL_UPDATE or (self.share > 0 and self._has_weights)
+        return (self.name,) if runs and self._part is not None else ()
+
+    def load(self, layout: Layout, read_weights: Callable[[], Iterable[tuple[str, Tensor]]]) -> None:
         """Teach from now on with the whole tensors that `read_weights` returns. It is not called if nobody can teach."""
         if self._is_usable and self._part is None:
             self._make()
         if self._part is None:
             return
-        weights = Weights(self._part, self._layout)
+        weights = Weights(self._part, layout)
         with in_training_mode(self._part.module):
             weights.write(self._without_packed(read_weights()))
             weights.wait()
@@ -68,14 +81,19 @@ class FrozenTeacher:
             else:
                 packed.copy_(values.to(packed.device))
 
-    def loss(self, batch: Batch, *, is_wanted: bool) -> Tensor | None:
+    def loss(self, batch: Batch, step: int) -> Tensor | None:
         """How far the student's predictions on `batch` are from those of the copy; None unless that teaches."""
-        if self._part is None or self._failure or not self.runs(is_wanted=is_wanted):
+        self.last_loss = None
+        self.has_batches = True
+        if self._config.distils:
+            batch = self._inference.check(batch)
+        if self._part is None or self._failure or not self.running(step):
             return None
         try:
-            if is_wanted and self._has_weights:
+            if self.share > 0 and self._has_weights:
                 psi, self._state = distil_from(self._part.module, self._context, batch, self._state)
-                return psi
+                self.last_loss = psi.detach()
+                return self._config.distillation_weight * self.share * psi
             # With its gradient, whose memory has to be there as well.
             tried = batch._replace(logits=batch.logits.detach().requires_grad_())
             torch.autograd.backward(distil_from(self._part.module, self._context, tried, None)[0])
@@ -85,13 +103,14 @@ class FrozenTeacher:
             self._failure = _why(error)
         return None
 
-    def after_update(self, *, has_batches: bool) -> None:
-        """Begin or end the trial. A script that `has_batches` shows its logits; without these, nobody can teach."""
+    def after_update(self, step: int) -> None:
+        """Begin or end the trial."""
+        self._inference.after_update(step)
         self._num_updates += 1
         if self._is_usable and self._num_updates <= TRIAL_UPDATE:
             self._agree()
         is_due = self._num_updates + 1 == TRIAL_UPDATE and self._context.gate.outputs.kind != "none"
-        if not has_batches or (self._num_updates == TRIAL_UPDATE and not self._has_weights):
+        if not self.has_batches or (self._num_updates == TRIAL_UPDATE and not self._has_weights):
             self._drop()
         elif is_due and self._is_usable and self._part is None:
             self._make()

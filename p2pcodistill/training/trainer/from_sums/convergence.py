@@ -17,7 +17,7 @@ from torch import nn
 
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.core.files.atomic import write_durably
-from p2pcodistill.federated.global_model.collaboration import Interim
+from p2pcodistill.federated.global_model.interim import Interim
 from p2pcodistill.federated.sums.asking import BRIEFLY, NO_WAIT
 from p2pcodistill.federated.sums.config import takes_head
 from p2pcodistill.federated.sums.events import ConvergenceJudged

@@ -1,0 +1,106 @@
+"""How a site works with the others: the protocol between the codistiller and `WithTeachers` or `GlobalModel`.
+
+All ranks make the same calls, and all properties are the same on every rank unless they say otherwise. Every `step` is the
+number of completed updates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from p2pcodistill.core.codistill.selection import Predictions, teacher_strategies
+from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy
+
+
+class Collaboration:
+    """One rank's work with other sites. The defaults are those of a site that trains alone."""
+
+    writes_weights = False
+    """Whether it changes the model's weights between updates, and leaves its result in them in `finish`."""
+
+    def strategies(self, config: CodistillationConfig, shared: Predictions | None) -> list[Strategy]:
+        """The built-in strategies, which are called before those of the script. Raises ConfigError."""
+        return teacher_strategies(config, shared)
+
+    def setup(self, context: Context, strategies: Sequence[Strategy]) -> Context:
+        """Called once, with a `context` that has no teachers. Returns the context for the `strategies`."""
+        return context
+
+    @property
+    def distils(self) -> bool:
+        """Whether the student may learn from the predictions of other models at any time."""
+        return False
+
+    @property
+    def takes_batches(self) -> bool:
+        """Whether the built-in strategies have any use for the batches that are passed to `loss`."""
+        return True
+
+    def note_held_out_loss(self, loss: float) -> None:
+        """The student has this finite `loss` on held-out data."""
+
+    # --- between two updates -----------------------------------------------------------------------------------------
+
+    def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:
+        """Send and receive what is due after an update of `num_tokens`. Returns the seconds that count as exchange."""
+        return 0.0
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the next update has to wait for other sites."""
+        return False
+
+    def poll(self) -> None:
+        """Called again and again while the site `is_held`."""
+
+    @property
+    def progress(self) -> float | None:
+        """The share of a budget of tokens that all sites together have spent; None if they share no budget."""
+        return None
+
+    # --- starts and restarts -----------------------------------------------------------------------------------------
+
+    def start_from_teacher(self, step: int, *, last_step: int) -> int | None:
+        """Give the student a teacher's weights, if there are any yet. Returns the step to count on from."""
+        return None
+
+    @property
+    def published_steps(self) -> int:
+        """The site's updates, also of earlier launches, that other sites have built on. They must not be made again."""
+        return 0
+
+    @property
+    def earliest_resumed_step(self) -> int:
+        """This rank cannot go back to a training checkpoint before this step."""
+        return 0
+
+    def state_dict(self) -> dict[str, Any]:
+        """Entries for the codistiller's state. Rank 0 may be the only one to call this."""
+        return {}
+
+    def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
+        """Continue from the codistiller's `state`, which another kind of collaboration may have saved. Unless it
+        `is_same_run`, the versions of other sites have started again."""
+
+    # --- the end -----------------------------------------------------------------------------------------------------
+
+    def stop(self) -> None:
+        """The ranks have agreed to stop after this update."""
+
+    @property
+    def stop_requested(self) -> bool:
+        """Whether the ranks have agreed to stop."""
+        return False
+
+    def publish_last(self, step: int, *, has_changed: bool) -> float:
+        """Publish at the end of training; see `Codistiller.publish`. Returns the seconds that count as exchange."""
+        return 0.0
+
+    def finish(self, evaluate: Evaluate, step: int) -> bool | None:
+        """Like `Strategy.finish`, and called before that."""
+        return False
+
+    def close(self) -> None:
+        """Called before the connection to the node is closed: hand over what is still being worked on."""
