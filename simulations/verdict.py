@@ -108,8 +108,7 @@ class World:
 
         def at(rows: Sample) -> Summing[OtherSites]:
             fit = yield from fit_regression(rows, problem)
-            pooling, parameters_P = yield from pool(rows, problem, fit)
-            return OtherSites(parameters_P, fit.others, pooling)
+            return OtherSites(fit.parameters_P, fit.others, pool(rows, problem, fit))
 
         return first_of([*map(at, samples)])
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.design import Design
-from p2pcodistill.training.regression.likelihood import Quadratic, Sample, means_of
+from p2pcodistill.training.regression.likelihood import Quadratic, Sample
 from p2pcodistill.training.regression.newton import Problem, fit_regression, minimise
 from p2pcodistill.training.regression.pooling import Pooling
 from p2pcodistill.training.regression.study import LONE_PRECISION, Study, null_intercepts
@@ -60,7 +60,6 @@ class OtherSites:
             "parameters": self.parameters_P,
             "centre": pooling.centre_P,
             "covariance": pooling.covariance_PP,
-            "spread": np.array(pooling.spread),
             "intercepts": pooling.intercepts_PP,
             "slopes": pooling.slopes_PP,
             "dispersion": np.array([pooling.dispersion]),
@@ -79,7 +78,6 @@ class OtherSites:
         pooling = Pooling(
             arrays["centre"],
             arrays["covariance"],
-            (float(arrays["spread"][0]), float(arrays["spread"][1])),
             arrays["intercepts"],
             arrays["slopes"],
             arrays["dispersion"].item(),
@@ -114,8 +112,5 @@ def _dispersion(design: Design, sample: Sample) -> float:
     """As in `newton.Fit`, from the errors of the site's lone model. One more error of 1 keeps it above 0."""
     if sample.family not in ("gaussian", "poisson"):
         return 1.0
-    means_N = means_of(sample.family, sample.linear(fit_alone(design, sample)))[:, 0]
-    squares_N = (sample.labels_N - means_N) ** 2
-    if sample.family == "gaussian":
-        return float((squares_N.sum() + 1) / len(sample))
-    return max(1.0, float(np.mean(squares_N / means_N.clip(1e-6))))
+    squares = sample.pearson(fit_alone(design, sample))
+    return (squares + 1) / len(sample) if sample.family == "gaussian" else max(1.0, squares / len(sample))

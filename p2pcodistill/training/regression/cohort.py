@@ -1,8 +1,8 @@
 """The pooled cohort. Only figures that enough people stand behind are summed.
 
 The first sum shows whether the sites mean the same model, and has nothing of their rows. Then they find the `common_values`,
-and take categories together until no cell is few (see `thresholds`): first in all rows, and then in each class. The last sum
-has the names and counts of what remains, and the means and deviations.
+and take categories together until no cell is few (see `thresholds`): first in all rows, and then in each class. They also
+withhold a column of each of the `combinations` that is few. The last sum has the names, counts, means and deviations.
 
 Axes of arrays: N rows, G groups of rows (all of them, and then each class), K classes, L categories of a column.
 """
@@ -21,6 +21,7 @@ import numpy as np
 
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.regression.columns import Coded, Columns
+from p2pcodistill.training.regression.combinations import find_combinations
 from p2pcodistill.training.regression.common_values import (
     CommonValues,
     find_common_values,
@@ -49,8 +50,8 @@ GAP, OTHER = "", "(Other)"
 """The category of empty cells, and that of all the rare ones. Those of the data are in lower case."""
 JOINER = " OR "
 """Between the names of categories that are taken together."""
-_RULES = "p2pcodistill 0.3.0 or later"
-"""A setting of every site, by which the totals of earlier releases are known."""
+_MAX_COMBINED = 2000
+"""So many categories and codes are searched for combinations. No model has more."""
 _MAX_NAMED = 3
 _NARROW = 1e-4
 """A deviation that is a smaller share of its mean has lost half of its digits."""
@@ -72,6 +73,7 @@ class Numbers:
     has_two_values: bool = False
     """Or fewer, all of which are `usual`."""
     has_few_gaps: bool = False
+    has_few_gaps_in_a_class: bool = False
     origin: float = 0.0
     """What is subtracted from the values before they and their squares are summed; see `_centred`."""
 
@@ -140,6 +142,10 @@ class Cohort:
     """The order of the `categories`, in the columns that have one."""
     joints: dict[str, dict[str, str]] = field(default_factory=dict)
     """By column, the ordered categories that are counted with a neighbour, each with their name among the `categories`."""
+    withheld: dict[str, set[str]] = field(default_factory=dict)
+    """The columns that are not summed, each with those in whose combination it would pick out a few people."""
+    withheld_here: set[str] = field(default_factory=set)
+    """Those that would do so among this site's rows."""
 
     @property
     def num_rows(self) -> int:
@@ -156,11 +162,12 @@ class Cohort:
         """The largest that any of these sites asks for."""
         return self.thresholds.min_rows
 
-    def level_of(self, column: str, category: str) -> str:
-        """Among the `categories` of `column`, the one that counts the rows of `category`."""
-        category = self.joints.get(column, {}).get(category, category)
-        is_named = category in self.categories[column] and category != OTHER
-        return category if is_named else self.hosts.get(column, OTHER)
+    def level_N(self, column: str, coded: Coded) -> Array:
+        """For each row, the place among the `categories` of `column` at which it is counted."""
+        places = {level: place for place, level in enumerate(self.categories[column])}
+        places |= {name: places[joint] for name, joint in self.joints.get(column, {}).items()}
+        rest = places[self.hosts.get(column, OTHER)]
+        return np.array([places.get(name, rest) for name in coded.names], np.int64)[coded.index_N]
 
     def members_of(self, column: str, level: str) -> list[str]:
         """The names in the data that one of the `categories` of `column` has."""
@@ -196,6 +203,10 @@ class _Screening:
     """On each column's `_sets_of`."""
     told_by_class: set[str] = field(default_factory=set)
     """The columns of numbers whose means in each class may be summed."""
+    few_gaps_by_class: set[str] = field(default_factory=set)
+    withheld: dict[str, set[str]] = field(default_factory=dict)
+    withheld_by_class: set[str] = field(default_factory=set)
+    withheld_here: set[str] = field(default_factory=set)
 
     def level_N(self, column: str) -> Array:
         """Each row's index in `levels`."""
@@ -245,7 +256,9 @@ class _Screening:
     def is_told(self, column: str) -> bool:
         """Whether the mean of a column of numbers may be summed."""
         verdict = self.numbers[column]
-        return not (verdict.is_empty_C[_VALUES] or verdict.is_few_C[_VALUES:].any())
+        return not (
+            verdict.is_empty_C[_VALUES] or verdict.is_few_C[_VALUES:].any() or column in self.withheld
+        )
 
     def has_two_values(self, column: str) -> bool:
         """See `Numbers`."""
@@ -270,9 +283,12 @@ def describe_cohort(
     few people or too many categories, and SumAnewError.
     """
     require_short_names(own)
-    thresholds = yield from agree_on_thresholds(len(own) > 0, settings, min_rows, secret or os.urandom(32))
+    thresholds = yield from agree_on_thresholds(
+        len(own) > 0, settings, min_rows, secret or os.urandom(32), "0.4.0"
+    )
     screening = _Screening(own, (yield from find_common_values(own, thresholds, declared or {})), thresholds)
     classes = yield from _screen_all_rows(screening)
+    yield from _screen_combinations(screening)
     has_classes = bool(own.num_classes) and not classes.is_few_C.any()
     screening.by_class = {name: [(*range(len(levels)),)] for name, levels in screening.levels.items()}
     if has_classes:
@@ -293,17 +309,18 @@ def describe_site(own: Columns, like: Cohort) -> Cohort:
         )
     categories = {}
     for name, coded in own.categories.items():
-        places = {level: place for place, level in enumerate(like.categories[name])}
-        lookup = np.array([places[like.level_of(name, each)] for each in coded.names], np.int64)
-        categories[name] = dict(zip(places, _counts_of(own, lookup[coded.index_N], len(places)), strict=True))
+        counts_LG = _counts_of(own, like.level_N(name, coded), len(like.categories[name]))
+        categories[name] = dict(zip(like.categories[name], counts_LG, strict=True))
     return Cohort(own.by_group(np.ones(len(own))), numbers, categories, num_people=own.num_people)
 
 
 def agree_on_thresholds(
-    adds: bool, settings: Sequence[str], min_rows: int, secret: bytes
+    adds: bool, settings: Sequence[str], min_rows: int, secret: bytes, release: str = "0.3.0"
 ) -> Summing[Thresholds]:
-    """The first sum, which has nothing of the rows. See `describe_cohort` for the arguments and the errors."""
-    settings = [*settings, _RULES]
+    """The first sum, which has nothing of the rows. All sites need the `release` in which the later sums last changed.
+    See `describe_cohort` for the other arguments and the errors."""
+    rules = f"p2pcodistill {release} or later"
+    settings = [*settings, rules]
     lot: Key = (_Kind.LOT, 0, *hashed(f"lot {secret.hex()}"))
     keys = [lot, (_Kind.MIN_ROWS, min(min_rows, MAX_IN_KEY), 0, 0)]
     keys += [(_Kind.SETTING, 0, *hashed(setting)) for setting in settings]
@@ -318,15 +335,17 @@ def agree_on_thresholds(
             "no site may add its rows: too few have the rows that their sums.min_rows asks for, or the company that "
             "sums.min_members does; add rows or members, or lower these keys"
         )
-    if (_Kind.SETTING, 0, *hashed(_RULES)) not in counts:
+    if (updated := counts.get((_Kind.SETTING, 0, *hashed(rules)))) is None:
         raise SumAnewError  # the stored total of an earlier release
+    if updated.num_sites < sum(asked.values()):
+        raise ConfigError(f"not all members have {rules}: update the others, and start all again")
     _require_agreement(counts, settings, sum(asked.values()))
     lots = [key for key in counts if key[0] == _Kind.LOT]
     return Thresholds(max(asked), sum(asked.values()), lots.index(lot) if lot in lots else None, secret)
 
 
 def _judge(
-    thresholds: Thresholds, name: str, cells: Mapping[_Name, tuple[Array, bool]]
+    thresholds: Thresholds, name: str, cells: Mapping[_Name, tuple[Array, Array | bool]]
 ) -> Summing[dict[_Name, Verdict]]:
     """One test of several `cells`, each with this site's counts, and whether a member's own are subtracted."""
     counts = [np.zeros(0), *(counts_C.ravel() for counts_C, _ in cells.values())]
@@ -357,7 +376,7 @@ def _screen_all_rows(screening: _Screening) -> Summing[Verdict]:
     cells = cells_of(own.categories)
     for name, values_N in own.numbers.items():
         sets = _sets_of(values_N, common.usual[name])
-        cells[name] = np.concatenate([count_people(each - 1, 1, own.groups_N) for each in sets]), True
+        cells[name] = np.array([*map(own.people_in, sets)]), True
     everybody, classes = 0, 1
     cells[everybody] = np.array([own.num_people]), True
     cells[classes] = count_people(own.class_N, own.num_classes or 1, own.groups_N)[: own.num_classes], True
@@ -380,6 +399,40 @@ def _screen_all_rows(screening: _Screening) -> Summing[Verdict]:
     return first[classes]
 
 
+def _screen_combinations(screening: _Screening) -> Summing[None]:
+    """Of each combination that is few, withhold the last column, which has the fewest categories."""
+    own = screening.own
+    sets: list[tuple[str, Array]] = []
+    for name, levels in sorted(screening.levels.items(), key=lambda of: -len(of[1])):
+        level_N = screening.level_N(name)
+        places = {*range(len(levels))} - {screening.meaning_of(name).gap}
+        sets += [(name, level_N == place) for place in sorted(places) if 1 < len(levels) <= MAX_STEPS]
+    for name, usual in screening.common.usual.items():
+        if len(usual) > 1 and screening.is_told(name):
+            sets += [(name, own.numbers[name] == value) for value in usual[1:]]
+    for number in itertools.count():
+        title = f"combinations-{number}"
+        sets = [each for each in sets[:_MAX_COMBINED] if each[0] not in screening.withheld]
+        found, people_RG = yield from find_combinations(title, own, sets, screening.thresholds.min_rows)
+        cells = {"all": (people_RG[:, 0], True), "classes": (people_RG[:, 1:], False)}
+        verdicts = yield from _judge(screening.thresholds, title, cells)
+        for index, places in enumerate(found):
+            *others, name = columns = [sets[place][0] for place in places]
+            if not screening.withheld.keys().isdisjoint(columns):
+                continue
+            if verdicts["all"].is_few_C[index]:
+                screening.withheld[name] = {*others}
+                if name in screening.levels:
+                    screening.levels[name] = [(*range(len(screening.common.categories[name]) + 1),)]
+                    screening.hosts[name] = ()
+            elif verdicts["classes"].is_few_C.reshape(len(found), -1)[index].any():
+                screening.withheld_by_class.add(name)
+            if 0 < people_RG[index, 0] < screening.thresholds.min_rows:
+                screening.withheld_here.add(name)
+        if not verdicts["all"].is_few_C.any():
+            return
+
+
 def _screen_classes(screening: _Screening) -> Summing[None]:
     """Find what may be summed in each class."""
     own, by_class = screening.own, screening.by_class
@@ -388,10 +441,13 @@ def _screen_classes(screening: _Screening) -> Summing[None]:
         cell_N = np.where(index_N < 0, -1, index_N * own.num_classes + own.class_N)
         return count_people(cell_N, size * own.num_classes, own.groups_N)
 
-    cells: dict[str, tuple[Array, bool]] = {}
+    cells: dict[str, tuple[Array, Array | bool]] = {}
     for name in filter(screening.is_told, own.numbers):
-        sets = _sets_of(own.numbers[name], screening.common.usual[name])[_UNUSUAL:]
-        cells[name] = np.array([in_classes(each - 1, 1) for each in sets]), not screening.has_two_values(name)
+        sets = _sets_of(own.numbers[name], screening.common.usual[name])
+        subtracts_C = np.repeat(np.arange(len(sets)) != _GAPS, own.num_classes) & (
+            not screening.has_two_values(name)
+        )
+        cells[name] = np.array([in_classes(each - 1, 1) for each in sets]), subtracts_C
     by_class |= {name: [(each,) for each in range(len(levels))] for name, levels in screening.levels.items()}
     columns = [*by_class]
     for number in itertools.count():
@@ -399,9 +455,12 @@ def _screen_classes(screening: _Screening) -> Summing[None]:
             group_N = _group_of(by_class[name], len(screening.levels[name]))[screening.level_N(name)]
             cells[name] = in_classes(group_N, len(by_class[name])), False
         found = yield from _judge(screening.thresholds, f"classes-{number}", cells)
-        screening.told_by_class.update(
-            name for name in found.keys() & own.numbers if not found[name].is_few_C.any()
-        )
+        for name in found.keys() & own.numbers:
+            gaps_K, others_C = np.split(found[name].is_few_C, [own.num_classes])
+            if gaps_K.any():
+                screening.few_gaps_by_class.add(name)
+            if not others_C.any() and name not in screening.withheld_by_class:
+                screening.told_by_class.add(name)
         columns, cells = [name for name in columns if found[name].is_few_C.any()], {}
         for name in columns:
             is_few_L = found[name].is_few_C.reshape(-1, own.num_classes).any(axis=1)
@@ -436,6 +495,7 @@ def _sum_columns(screening: _Screening, *, has_classes: bool) -> Summing[Cohort]
         figures[name, "codes"] = codes, screening.is_told(name) and screening.has_two_values(name)
     for name, levels in screening.levels.items():
         apart = {group[0] for group in screening.by_class[name] if len(group) == 1 and has_classes}
+        apart = set() if name in screening.withheld_by_class else apart
         is_told_LG = np.array([told_G(True, place in apart) for place in range(len(levels))])
         figures[name, "counts"] = _counts_of(own, screening.level_N(name), len(levels)), is_told_LG
         for index in itertools.chain(*screening.named(name)):
@@ -444,6 +504,7 @@ def _sum_columns(screening: _Screening, *, has_classes: bool) -> Summing[Cohort]
     totals = {key: np.where(figures[key][1], total, np.nan) for key, total in zip(figures, sums, strict=True)}
 
     cohort = Cohort(totals["", "rows"], {}, {}, thresholds, int(totals["", "people"]))
+    cohort = replace(cohort, withheld=screening.withheld, withheld_here=screening.withheld_here)
     for name, verdict in screening.numbers.items():
         count_G, sum_G, squares_G = totals[name, "moments"]
         num_zeros, num_ones = np.nan_to_num(totals[name, "codes"]).astype(int).tolist()
@@ -457,6 +518,7 @@ def _sum_columns(screening: _Screening, *, has_classes: bool) -> Summing[Cohort]
             usual=tuple(sorted(others, key=others.__getitem__)),
             has_two_values=screening.has_two_values(name),
             has_few_gaps=bool(verdict.is_few_C[_GAPS]),
+            has_few_gaps_in_a_class=name in screening.few_gaps_by_class,
         )
     for name, levels in screening.levels.items():
         names, ranks = [], screening.meaning_of(name).ranks

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from p2pcodistill.training.regression.summing import Array
+from p2pcodistill.training.regression.thresholds import count_people
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,3 +57,12 @@ class Columns:
         """The sums_G of `values_N`."""
         sums = np.bincount(self.class_N, values_N, self.num_classes or 1)
         return np.concatenate([[sums.sum()], sums[: self.num_classes]])
+
+    def people_in(self, is_in_N: Array) -> int:
+        """How many have any of these rows."""
+        return int(is_in_N.sum()) if self.groups_N is None else len(np.unique(self.groups_N[is_in_N]))
+
+    def people_by_group(self, is_in_N: Array) -> Array:
+        """The same as counts_G."""
+        counts = count_people(np.where(is_in_N, self.class_N, -1), self.num_classes or 1, self.groups_N)
+        return np.array([self.people_in(is_in_N), *counts[: self.num_classes]])

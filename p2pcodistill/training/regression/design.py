@@ -156,7 +156,7 @@ class Terms:
     def of(cls, cohort: Cohort, numbers: Sequence[str], *, by_class: bool) -> Terms:
         """All that the `cohort` tells of these `numbers` and of its categories. With `by_class`, only what it tells of each
         class, since a gradient has these figures."""
-        terms = cls({}, {})
+        terms = cls({}, {}, {name: {*others} for name, others in cohort.withheld.items()})
         for name in numbers:
             column = cohort.numbers[name]
             if not column.is_thin(cohort.min_rows):
@@ -270,7 +270,7 @@ def _why(name: str, cohort: Cohort, terms: Terms) -> str:
 
 def _notes_on_numbers(name: str, cohort: Cohort, terms: Terms, scale: Scale) -> Iterator[str]:
     column, min_rows = cohort.numbers[name], cohort.min_rows
-    if column.is_thin(min_rows):
+    if column.is_thin(min_rows) and name not in terms.causes:
         yield f"{name!r} is left out: fewer than {min_rows} people have a value, or another than the usual one"
         return
     if name not in terms.numbers:

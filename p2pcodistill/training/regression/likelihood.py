@@ -115,6 +115,12 @@ class Sample:
                 losses_N = _RiskSets(self, linear_N).losses_N
         return losses_N
 
+    def pearson(self, parameters_P: Array) -> float:
+        """The sum of the squared errors of numbers, or of counts in units of their variances."""
+        means_N = means_of(self.family, self.linear(parameters_P))[:, 0]
+        variances_N = means_N.clip(1e-300) if self.family == "poisson" else 1.0
+        return float(((self.labels_N - means_N) ** 2 / variances_N).sum())
+
     def expand(self, parameters_P: Array) -> Quadratic:
         """The loss of all rows at `parameters_P`, which is not finite if they are far off."""
         size, terms_ND = len(parameters_P), self.terms_ND
@@ -130,7 +136,7 @@ class Sample:
             else:
                 means_N = means_NK[:, -1]
                 variances = {"gaussian": np.ones(len(self)), "poisson": means_N}
-                hessian_PP = _gram(terms_ND, variances.get(self.family, means_N * means_NK[:, 0]))
+                hessian_PP = gram(terms_ND, variances.get(self.family, means_N * means_NK[:, 0]))
             value = float(self.losses(linear_NK).sum())
             return Quadratic(
                 parameters_P, value, (self._residuals(means_NK).T @ terms_ND).ravel(), hessian_PP
@@ -169,7 +175,8 @@ def means_of(family: str, linear_NK: Array) -> Array:
     return means
 
 
-def _gram(terms_ND: Array, weights_N: Array) -> Array:
+def gram(terms_ND: Array, weights_N: Array) -> Array:
+    """The weighted sums_DD of the products of each two terms."""
     gram_DD = np.zeros((terms_ND.shape[1],) * 2)
     for start in range(0, len(terms_ND), _BATCH_ROWS):
         batch = slice(start, start + _BATCH_ROWS)
@@ -186,7 +193,7 @@ def _multinomial_hessian(terms_ND: Array, means_NK: Array) -> Array:
         hessian_PP -= weighted.T @ weighted
     for output in range(num_outputs):
         block = slice(output * num_terms, (output + 1) * num_terms)
-        hessian_PP[block, block] += _gram(terms_ND, means_NK[:, output])
+        hessian_PP[block, block] += gram(terms_ND, means_NK[:, output])
     return hessian_PP
 
 
@@ -239,6 +246,6 @@ class _RiskSets:
         expected_N = self._while_at_risk(np.ones(len(self._time_E)))
         means_DE = np.array([self._at_risk(self._hazards_N * term_N) for term_N in self._terms_ND.T])
         means_DE /= self._totals_E
-        hessian_PP = _gram(self._terms_ND, expected_N) - means_DE @ means_DE.T
+        hessian_PP = gram(self._terms_ND, expected_N) - means_DE @ means_DE.T
         gradient_P = (expected_N - self._is_event_N) @ self._terms_ND
         return Quadratic(parameters_P, float(self.losses_N.sum()), gradient_P, hessian_PP)

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from numpy.typing import ArrayLike
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.regression.likelihood import Quadratic, Sample, means_of
+from p2pcodistill.training.regression.likelihood import Quadratic, Sample
 from p2pcodistill.training.regression.summing import Array, Summing, add_up, fits, symmetric, upper
 
 PENALTIES = tuple(2.0**power for power in range(-6, 15))
@@ -53,7 +53,7 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class Fit:
-    """With intercepts by site, that in `parameters_P` is their mean, weighted by their precisions."""
+    """With intercepts by site, that in `parameters_P` is the one that suits the rows of all sites."""
 
     parameters_P: Array
     covariance_PP: Array
@@ -72,8 +72,8 @@ class Fit:
     """The penalty and the loss of the other sites' rows, as far as the last sum shows it."""
 
 
-def fit_regression(sample: Sample, problem: Problem) -> Summing[Fit]:
-    """Fit the rows of all sites, of which this one adds `sample`.
+def fit_regression(sample: Sample, problem: Problem, name: str = "newton") -> Summing[Fit]:
+    """Fit the rows of all sites, of which this one adds `sample`, by sums of this `name`.
 
     Raises DataError if the outcomes are completely separated, or the steps do not converge.
     """
@@ -85,8 +85,10 @@ def fit_regression(sample: Sample, problem: Problem) -> Summing[Fit]:
     best: Quadratic | None = None
     last_P = np.zeros_like(point_P)
     for number in range(_MAX_STEPS):
-        summed = yield from _sum_at(f"newton-{number}", sample, point_P, problem.has_site_intercepts)
-        loss = summed.total + anchor
+        own, total, pearson = yield from _sum_at(
+            f"{name}-{number}", sample, point_P, problem.has_site_intercepts
+        )
+        loss = total + anchor
         if best is not None and not _is_no_worse(loss + ridge * penalty, best + ridge * penalty):
             point_P = (point_P + best.point_P) / 2
             continue
@@ -122,10 +124,10 @@ def fit_regression(sample: Sample, problem: Problem) -> Summing[Fit]:
         last_P = step_P
         if is_last:
             if problem.has_site_intercepts:
-                point_P[sample.is_intercept_P] = summed.intercepts_K
+                point_P[sample.is_intercept_P] = yield from _common_intercepts(name, sample, point_P, problem)
             num_estimated = is_free_P.sum() + problem.has_site_intercepts * problem.num_sites
             freedom = max(1.0, float(problem.num_rows - num_estimated))
-            squares = {"gaussian": 2 * best.at(point_P).value, "poisson": summed.pearson}
+            squares = {"gaussian": 2 * best.at(point_P).value, "poisson": pearson}
             dispersion = max(squares.get(sample.family, freedom) / freedom, 1e-12)
             covariance_PP = np.zeros_like(problem.ridge_PP)
             covariance_PP[np.ix_(is_free_P, is_free_P)] = np.linalg.inv(objective.hessian_PP)
@@ -139,7 +141,7 @@ def fit_regression(sample: Sample, problem: Problem) -> Summing[Fit]:
                 freedom if sample.family == "gaussian" else math.inf,
                 aliases,
                 step_P * runs_away,
-                best - summed.own + ridge * penalty + held,
+                best - own + ridge * penalty + held,
             )
     raise DataError(
         "the regression does not converge: look for impossible values in the columns, or raise task.penalty"
@@ -170,24 +172,24 @@ def _is_no_worse(tried: Quadratic, best: Quadratic) -> bool:
     )
 
 
-@dataclass(frozen=True, slots=True)
-class _Summed:
-    own: Quadratic
-    total: Quadratic
-    pearson: float
-    intercepts_K: Array
+def _common_intercepts(name: str, sample: Sample, point_P: Array, problem: Problem) -> Summing[Array]:
+    """Those that suit the slopes of `point_P` on all rows. A mean of the sites' own would help to tell their parts apart."""
+    start_K = point_P[sample.is_intercept_P]
+    common = Problem(start_K, np.diag(0 * start_K), np.ones(len(start_K), bool), problem.num_rows, penalty=1)
+    common = replace(common, intercept_precision=problem.intercept_precision)
+    fit = yield from fit_regression(sample.with_slopes_fixed(point_P), common, f"{name}-intercept")
+    return fit.parameters_P
 
 
-def _sum_at(name: str, sample: Sample, point_P: Array, has_site_intercepts: bool) -> Summing[_Summed]:
-    """One sum. If the loss of a site overflows, that of the total is infinite."""
+def _sum_at(
+    name: str, sample: Sample, point_P: Array, has_site_intercepts: bool
+) -> Summing[tuple[Quadratic, Quadratic, float]]:
+    """The site's own loss, the total, and Pearson's statistic. If the loss of a site overflows, the total is infinite."""
     is_own_P = sample.is_intercept_P & has_site_intercepts
     own_P = with_own_intercepts(sample, point_P) if has_site_intercepts else point_P
-    own, pearson = sample.expand(own_P), 0.0
+    own = sample.expand(own_P)
     with np.errstate(all="ignore"):
-        if sample.family == "poisson":
-            means_N = means_of("poisson", sample.linear(own_P))[:, 0]
-            pearson = float(((sample.labels_N - means_N) ** 2 / np.maximum(means_N, 1e-300)).sum())
-        weights_KK = own.hessian_PP[np.ix_(is_own_P, is_own_P)] + _LOOSE * np.eye(is_own_P.sum())
+        pearson = sample.pearson(own_P) if sample.family == "poisson" else 0.0
         if has_site_intercepts and fits(own.hessian_PP):  # they follow the slopes, and drop out
             follows_PK = following_slopes(own.hessian_PP, is_own_P)
             gradient_P = own.gradient_P - follows_PK @ own.gradient_P[is_own_P]
@@ -195,18 +197,14 @@ def _sum_at(name: str, sample: Sample, point_P: Array, has_site_intercepts: bool
                 point_P, own.value, gradient_P, own.hessian_PP - follows_PK @ own.hessian_PP[is_own_P]
             )
         parts: list[ArrayLike] = [[own.value, min(pearson, 1e12)], own.gradient_P, upper(own.hessian_PP)]
-        parts += [weights_KK, weights_KK @ own_P[is_own_P]]
     overflows = not fits(*parts)
     if overflows:
         parts = [np.zeros_like(part) for part in parts]
-    num_overflows, (value, pearson), gradient_P, half, weights_KK, weighted_K = yield from add_up(
-        name, overflows, *parts
-    )
+    num_overflows, (value, pearson), gradient_P, half = yield from add_up(name, overflows, *parts)
     total = Quadratic(
         point_P, math.inf if num_overflows else value, gradient_P, symmetric(half, len(point_P))
     )
-    intercepts_K = np.linalg.solve(weights_KK + _LOOSE * np.eye(len(weights_KK)), weighted_K)
-    return _Summed(own, total, pearson, intercepts_K)
+    return own, total, pearson
 
 
 def following_slopes(hessian_PP: Array, is_own_P: Array) -> Array:

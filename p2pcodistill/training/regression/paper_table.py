@@ -19,7 +19,7 @@ PEOPLE = "people"
 WITHHELD, MERGED = "*", "†"
 """The first mark stands in place of a figure, and the second after the kind of a row."""
 _FOOTNOTES = {
-    WITHHELD: "Withheld, because too few rows have the figure, or because such a figure would follow from it.",
+    WITHHELD: "Withheld, because too few people have the figure, or because such a figure would follow from it.",
     MERGED: "Includes rows with a missing value or a rare category, which are too few to be shown separately.",
 }
 _NUM_SITE_COLUMNS = 2
@@ -115,7 +115,7 @@ def _laid_out(body: Rows) -> Iterator[tuple[str, bool, Sequence[str]]]:
         rows = [*grouped]
         categories = [row[1].rpartition(f": {COUNT}")[0] for row in rows]
         has_mean = rows[0][1] == MEAN
-        is_yes_or_no = categories in (["1"], ["1", "(Missing)"])
+        is_yes_or_no = categories in ([""], ["1"], ["1", "(Missing)"])
         if has_mean or is_yes_or_no:
             yield f"{column}, {MEAN if has_mean else COUNT}{_mark_of(rows[0])}", False, rows[0][2:]
             rows, categories = rows[1:], categories[1:]

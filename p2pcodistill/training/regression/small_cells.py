@@ -4,7 +4,7 @@ A Hessian has the sum of each product of two terms, weighted by the rows' predic
 one, a few Newton steps tell that row. So each term stands for the *sets* of rows that it can tell from the others, and the
 overlaps of all sets are held against the `thresholds`. Where an overlap is few, the set with the least to lose gives way: a
 category is taken together with another, gaps lose their term, or a column of numbers is left out. Overlaps with gaps
-come last, since they often go with the others.
+come last, since they often go with the others. Once no overlap is few, the same goes for `combinations` of sets.
 
 Axes of arrays: N rows, S sets, L categories of a column.
 """
@@ -12,6 +12,7 @@ Axes of arrays: N rows, S sets, L categories of a column.
 from __future__ import annotations
 
 import itertools
+import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -21,10 +22,11 @@ import numpy as np
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.cohort import GAP, Cohort, Columns
+from p2pcodistill.training.regression.combinations import find_combinations
 from p2pcodistill.training.regression.design import OUTCOME, Terms
 from p2pcodistill.training.regression.merging import taken_together
 from p2pcodistill.training.regression.summing import Array, Summing
-from p2pcodistill.training.regression.thresholds import count_overlaps, count_people
+from p2pcodistill.training.regression.thresholds import count_overlaps
 
 
 class _Kind(Enum):
@@ -42,6 +44,8 @@ class _Set:
     place: int = 0
     has_values: bool = False
     is_gap: bool = False
+    is_coded: bool = True
+    """False for measurements, whose term is nothing like 1 in these rows and 0 in the others."""
 
 
 def clear_small_cells(
@@ -55,6 +59,11 @@ def clear_small_cells(
     if cohort.min_rows == 1:
         return
     yield from _leave_out_copies(own, cohort, terms)
+    # Intercepts by site weight each site's products differently, in each block of the first Hessian. Together with a fit
+    # without them, these are enough equations for the parts of a few sites, which must then pick nobody out by themselves.
+    num_equations = 1 + max(1, math.comb(own.num_classes, 2))
+    shows_parts = stratum_N is not None and family not in ("gaussian", "cox")
+    shows_parts &= cohort.num_sites - 1 <= num_equations
     for number in itertools.count():
         sets = [*_outcomes_of(own, cohort, family, label), *_sets_of(own, cohort, terms)]
         if not sets:
@@ -81,13 +90,46 @@ def clear_small_cells(
                 "rows, or remove task.site_intercepts"
             )
         is_few_SS[np.ix_(is_outcome_S, is_outcome_S)] = False
+        singles = verdict[np.flatnonzero(first == second)]
+        size_S = singles.size_C + cohort.min_rows
+        is_few_SS |= np.diag(singles.is_few_at_a_site_C & ~is_outcome_S & shows_parts)
+        for is_pooled in (False, True):
+            if is_few_SS.any():
+                break
+            name = f"combinations-{'pooled' if is_pooled else 'own'}-{number}"
+            for places in (
+                yield from _few_combinations(name, own, cohort, sets, stratum_N, is_pooled, shows_parts)
+            ):
+                least = min(places, key=lambda at: (is_outcome_S[at], not sets[at].is_gap, size_S[at]))
+                if not is_outcome_S[least] and not is_few_SS[places].any():
+                    is_few_SS[least, least] = True
+                    terms.blame(sets[least].column, (sets[at].column for at in places))
         if not is_few_SS.any():
             return
         is_known_S = np.array([not each.is_gap for each in sets])
         if (among_known_SS := is_few_SS & np.outer(is_known_S, is_known_S)).any():
             is_few_SS = among_known_SS
-        size_S = verdict.size_C[: len(first)][first == second] + cohort.min_rows
         _give_way(terms, cohort, sets, is_few_SS, size_S)
+
+
+def _few_combinations(
+    name: str,
+    own: Columns,
+    cohort: Cohort,
+    sets: Sequence[_Set],
+    stratum_N: Array | None,
+    is_pooled: bool,
+    shows_parts: bool,
+) -> Summing[list[list[int]]]:
+    """The places of the `sets` in each combination that is few."""
+    places = [place for place, each in enumerate(sets) if each.is_coded]
+    coded = [(sets[place].column, sets[place].is_in_N) for place in places]
+    found, people_RG = yield from find_combinations(
+        name, own, coded, cohort.min_rows, is_pooled=is_pooled, stratum_N=stratum_N
+    )
+    verdict = yield from cohort.thresholds.judge(name, people_RG[:, 0])
+    is_few_R = verdict.is_few_at_a_site_C if shows_parts else verdict.is_few_C
+    return [[places[at] for at in each] for each in itertools.compress(found, is_few_R)]
 
 
 def _leave_out_copies(own: Columns, cohort: Cohort, terms: Terms) -> Summing[None]:
@@ -97,15 +139,11 @@ def _leave_out_copies(own: Columns, cohort: Cohort, terms: Terms) -> Summing[Non
     for first, second in pairs:
         one_N, other_N = own.numbers[first], own.numbers[second]
         differs_N = (one_N != other_N) & ~(np.isnan(one_N) & np.isnan(other_N))
-        counts.append(_num_people(differs_N, own))
+        counts.append(own.people_in(differs_N))
     verdict = yield from cohort.thresholds.judge("copies", np.array(counts))
     for first, second in itertools.compress(pairs, verdict.is_few_C):
         if first in terms.numbers and second in terms.numbers:
             terms.leave_out(second, [first])
-
-
-def _num_people(is_in_N: Array, own: Columns) -> int:
-    return int(is_in_N.sum() if own.groups_N is None else count_people(is_in_N - 1, 1, own.groups_N)[0])
 
 
 def _outcomes_of(own: Columns, cohort: Cohort, family: str, label: str) -> Iterator[_Set]:
@@ -113,8 +151,9 @@ def _outcomes_of(own: Columns, cohort: Cohort, family: str, label: str) -> Itera
     for index in range(family == "cox", own.num_classes):
         yield _Set(OUTCOME, _Kind.OUTCOME, own.class_N == index)
     if not own.num_classes:
-        for value in cohort.numbers[label].usual:
-            yield _Set(OUTCOME, _Kind.OUTCOME, own.numbers[label] != value, has_values=True)
+        for value in (usual := cohort.numbers[label].usual):
+            is_in_N = own.numbers[label] != value
+            yield _Set(OUTCOME, _Kind.OUTCOME, is_in_N, has_values=True, is_coded=len(usual) > 1)
 
 
 def _sets_of(own: Columns, cohort: Cohort, terms: Terms) -> Iterator[_Set]:
@@ -125,15 +164,16 @@ def _sets_of(own: Columns, cohort: Cohort, terms: Terms) -> Iterator[_Set]:
         if has_gap_term:
             yield _Set(name, _Kind.GAPS, ~has_N, is_gap=True)
         if column.count_G[0] < cohort.num_rows and not is_filled:
-            yield _Set(name, _Kind.VALUES, has_N, has_values=has_values)
+            yield _Set(name, _Kind.VALUES, has_N, has_values=has_values, is_coded=False)
         for value in column.usual:
             counts_gaps = not has_gap_term and value != column.fill
-            yield _Set(name, _Kind.VALUES, np.where(has_N, values_N != value, counts_gaps), 0, has_values)
+            is_in_N = np.where(has_N, values_N != value, counts_gaps)
+            yield _Set(name, _Kind.VALUES, is_in_N, 0, has_values, is_coded=len(column.usual) > 1)
     for name, groups in terms.categories.items():
         if len(groups) > 1:
-            coded, places = own.categories[name], {level: at for at, of in enumerate(groups) for level in of}
-            group_N = np.array([places.get(cohort.level_of(name, each), -1) for each in coded.names], int)
-            group_N = group_N[coded.index_N]
+            places = {level: place for place, group in enumerate(groups) for level in group}
+            group_L = np.array([places.get(level, -1) for level in cohort.categories[name]])
+            group_N = group_L[cohort.level_N(name, own.categories[name])]
             for place, group in enumerate(groups):
                 yield _Set(name, _Kind.CATEGORY, group_N == place, place, is_gap=group == (GAP,))
 

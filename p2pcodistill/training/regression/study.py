@@ -16,10 +16,9 @@ from p2pcodistill.training.regression.newton import Fit, Problem, fit_regression
 from p2pcodistill.training.regression.pooling import Pooling, pool
 from p2pcodistill.training.regression.small_cells import clear_small_cells
 from p2pcodistill.training.regression.standard_errors import Errors, clustered_errors, independent_errors
-from p2pcodistill.training.regression.summing import Array, Summing
+from p2pcodistill.training.regression.summing import Array, Summing, add_up
+from p2pcodistill.training.regression.thresholds import ROWS_PER_PARAMETER
 
-ROWS_PER_PARAMETER = 3
-"""With fewer, a model comes close to repeating its rows. DataSHIELD has the same default."""
 MAX_PARAMETERS = 1000
 LONE_PRECISION = 0.01
 """Keeps an intercept finite if a class has no rows."""
@@ -103,8 +102,10 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
             "the intervals take the rows of one task.group_column to be independent, so they may be too narrow: with "
             "task.penalty = 0, standard errors allow for these clusters"
         )
-    pooling, parameters_P = yield from pool(sample, problem, fit)
-    return Study(question, design, problem, replace(fit, parameters_P=parameters_P), errors, pooling, notes)
+    # Processors round differently, and all sites have to save the same bits.
+    count, total_P = yield from add_up("parameters", 1, fit.parameters_P, is_last=True)
+    fit = replace(fit, parameters_P=total_P / count) if count else fit
+    return Study(question, design, problem, fit, errors, pool(sample, problem, fit), notes)
 
 
 def null_intercepts(family: str, class_counts: Array, mean: float, exposure: float) -> Array | float:

@@ -15,12 +15,14 @@ Axes of arrays: N rows, C cells, B blocks (the rows of all sites but one, for ea
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 
 import numpy as np
 
 from p2pcodistill.training.regression.summing import Array, SumAnewError, Summing, add_up
 
+ROWS_PER_PARAMETER = 3
+"""With fewer, a model comes close to repeating its rows. DataSHIELD has the same default."""
 _DEALER, _HOLDER, _JUDGE = _ROLES = range(3)
 _PRIME = (1 << 31) - 1
 _PAD_BITS, _KEY_WORDS = 48, 5
@@ -37,9 +39,10 @@ class Verdict:
     is_few_C: Array
     is_empty_C: Array
     size_C: Array
+    is_few_at_a_site_C: Array
 
     def __getitem__(self, chosen: Array | slice | int) -> Verdict:
-        return Verdict(self.is_few_C[chosen], self.is_empty_C[chosen], self.size_C[chosen])
+        return Verdict(*(getattr(self, each.name)[chosen] for each in fields(self)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +63,7 @@ class Thresholds:
         """
         least, counts_C = self.min_rows, np.asarray(counts_C, np.int64)
         if not len(counts_C):
-            return Verdict(np.zeros(0, bool), np.zeros(0, bool), np.zeros(0))
+            return Verdict(np.zeros(0, bool), np.zeros(0, bool), np.zeros(0), np.zeros(0, bool))
         has_enough_C = counts_C >= least
         size_C = has_enough_C * least * 2.0 ** np.floor(np.log2(np.maximum(counts_C / least, 1)))
         # Of any magnitude, so that the total hardly tells how many sites have a few.
@@ -76,7 +79,7 @@ class Thresholds:
             is_left_out_CB = subtracts_C[is_open_C, None] & (np.arange(self.num_sites) == self.place)
             counts_CB = counts_C[is_open_C, None] * ~is_left_out_CB
             is_few_C[is_open_C] = yield from self._is_among(name, counts_CB, np.arange(1, least))
-        return Verdict(is_few_C, (num_enough_C == 0) & (flags_C == 0), size_C)
+        return Verdict(is_few_C, (num_enough_C == 0) & (flags_C == 0), size_C, flags_C > 0)
 
     def has_enough(self, name: str, counts_C: Array) -> Summing[Array]:
         """Which cells have `min_rows` people at all sites together. Nobody learns whether the other cells have any."""

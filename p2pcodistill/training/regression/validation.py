@@ -1,7 +1,7 @@
 """Cross-validation over a site's rows, without any sum: the other sites' rows enter by what the last sums have shown of
 them.
 
-The terms, the pooled penalty and the spread between sites are kept; the parameters are fitted again without each fold.
+The terms and the pooled penalty are kept; the parameters are fitted again without each fold.
 """
 
 from __future__ import annotations

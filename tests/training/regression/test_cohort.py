@@ -34,19 +34,19 @@ def patients() -> pd.DataFrame:
 
 
 def cohort_of(
-    frame: pd.DataFrame, log: list[Part] | None = None, min_rows: tuple[int, ...] = (5, 5, 5)
+    frame: pd.DataFrame, log: list[Part] | None = None, min_rows: tuple[int, ...] = (5, 5, 5), at: int = 0
 ) -> Cohort:
     sites = zip(frame.groupby("site"), min_rows, strict=True)
     summings = [
         describe_cohort(columns_of(rows, 2), [], least, bytes([site])) for (site, rows), least in sites
     ]
-    return together(summings, log)[0]
+    return together(summings, log)[at]
 
 
 def table_at(site: int, frame: pd.DataFrame) -> dict[tuple[str, str], list[str]]:
-    cohort = cohort_of(frame)
-    own = describe_site(columns_of(frame[frame["site"] == site], 2), cohort)
-    rows = table_one(cohort, own, without(cohort, own), "y", ["0", "1"], Labels())
+    cohort = cohort_of(frame, at=site)
+    own = columns_of(frame[frame["site"] == site], 2)
+    rows = table_one(cohort, own, without(cohort, describe_site(own, cohort)), "y", ["0", "1"], Labels())
     return {(row[0], row[1]): row[2:] for row in rows}
 
 
@@ -158,7 +158,11 @@ def test_a_few_gaps_hide_no_large_category_and_do_not_follow_from_the_table() ->
     frame.loc[[0, 130], "ward"], frame.loc[[1, 131], "smokes"] = "", np.nan
     table = table_at(0, frame)
     wards = {figure: cells[0] for (column, figure), cells in table.items() if column == "ward"}
-    assert wards == {"east: n (%)": "59 (29.5)", "north: n (%)†": "121 (60.5)", "süd 🏥: n (%)": "20 (10.0)"}
+    assert wards == {
+        "east: n (%)": "59 (29.5)",
+        "north or (Other): n (%)†": "121 (60.5)",
+        "süd 🏥: n (%)": "20 (10.0)",
+    }
     assert table["smokes", "1: n (%)"][:3] == ["40 (20.0)", "20 (20.0)", "20 (20.0)"]
 
 
@@ -168,3 +172,38 @@ def test_the_codes_one_and_two_are_counted() -> None:
         ("1: n (%)", "160 (80.0)"),
         ("2: n (%)", "40 (20.0)"),
     ]
+
+
+def test_no_small_count_of_this_site_follows_by_difference_or_from_its_distance() -> None:
+    frame = patients().assign(arm=lambda f: np.where(f.index % 7 < 3, "a", "b"))
+    frame.loc[120:179, ["arm", "smokes"]] = "a", 1.0
+    frame.loc[120, "arm"] = "b"
+    frame.loc[121, "smokes"] = 0.0
+    table = table_at(1, frame)
+    for row in (("arm", "a: n (%)"), ("arm", "b: n (%)"), ("smokes", "1: n (%)")):
+        assert table[row][0] != "*" and table[row][-2:] == ["*", ""]
+
+
+def test_no_cell_of_table_one_is_the_visits_of_one_patient() -> None:
+    frame = patients().assign(
+        person=lambda f: f.index, age=lambda f: f["age"].fillna(60 + f.index.to_series())
+    )
+    frame.loc[::4, "age"] = np.nan
+    visits = frame.loc[[199] * 7].assign(person=200, age=np.nan, ward="east")
+    table = table_at(2, pd.concat([frame, visits]))
+    assert table["age", "(Missing): n (%)"][:3] == ["57 (27.5)", "*", "*"]
+    assert table["ward", "east: n (%)"][3] == table["ward", "süd 🏥: n (%)"][3] == "*"
+
+
+def test_a_row_of_means_has_one_number_of_decimals() -> None:
+    frame = patients().assign(age=lambda f: f["age"] * (0.1 + f["y"]))
+    assert {
+        len(cell.split()[0].partition(".")[2]) for cell in table_at(0, frame)["age", "mean (SD)"][:4]
+    } == {1}
+
+
+def test_table_one_does_not_count_the_treated_as_untreated() -> None:
+    table = table_at(
+        0, patients().assign(arm=lambda f: np.where((f.index > 60) & (f.index < 122), "drug", "usual"))
+    )
+    assert [cells for (column, _), cells in table.items() if column == "arm"] == [[*"****", ""]]

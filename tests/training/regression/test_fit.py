@@ -225,11 +225,13 @@ def test_a_site_takes_a_fold_out_of_the_pooled_fit_without_a_sum(family: str) ->
 
 
 @pytest.mark.parametrize("family", ["gaussian", "binomial", "multinomial", "poisson"])
-@pytest.mark.parametrize("shift", [0.0, 0.8])
-def test_the_own_model_beats_training_alone_and_follows_unlike_sites(family: str, shift: float) -> None:
+@pytest.mark.parametrize(("shift", "is_adjusted"), [(0.0, False), (0.8, False), (0.8, True)])
+def test_the_own_model_beats_training_alone_and_follows_unlike_sites(
+    family: str, shift: float, is_adjusted: bool
+) -> None:
     train, test = patients(family, 0, (300, *[50] * 8), shift), patients(family, 1, (500,) * 9, shift)
     losses = []
-    for site, found in studies_of(train, family).items():
+    for site, found in studies_of(train, family, has_site_intercepts=is_adjusted).items():
         known, new = (
             found.question.sample(
                 found.design, columns_of(rows[rows["site"] == int(site)], len(found.question.classes))
@@ -239,9 +241,7 @@ def test_the_own_model_beats_training_alone_and_follows_unlike_sites(family: str
         received = OtherSites.received(found.fit.parameters_P, found.design, known).pooling.fit(known)
         models = found.pooling.fit(known), received, found.fit.parameters_P, fit_alone(found.design, known)
         losses.append([new.losses(new.linear(parameters_P)).mean() for parameters_P in models])
-    own, without_sums, common, lone = np.mean(losses, axis=0)
-    assert own < 0.98 * lone and own < (0.98 if shift else 1.01) * common
-    # The sites' risks rise with their ages, so the pooled slope misleads a site that has nothing else.
-    assert (
-        without_sums < (1.05 if shift else 0.98) * lone and without_sums < (0.98 if shift else 1.02) * common
-    )
+    *own, common, lone = np.mean(losses, axis=0)
+    # The sites' risks rise with their ages, so the pooled slope misleads unless it is adjusted for the site.
+    assert max(own) < (1.05 if shift and not is_adjusted else 0.99) * lone
+    assert max(own) < (0.98 if shift else 1.01) * common

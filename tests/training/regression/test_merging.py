@@ -112,7 +112,7 @@ def test_table_one_prints_a_joint_category_in_its_place() -> None:
     sites = [columns_of(rows, 2) for _, rows in frame.groupby("site")]
     cohort = together([describe_cohort(rows, [], 5) for rows in sites])[0]
     own, labels = describe_site(sites[0], cohort), Labels(categories={"x": {"ii": "II", "iii": "III"}})
-    rows = table_one(cohort, own, without(cohort, own), "y", ["0", "1"], labels)
+    rows = table_one(cohort, sites[0], without(cohort, own), "y", ["0", "1"], labels)
     assert [(row[1].partition(":")[0], row[2].split()[0]) for row in rows if row[0] == "x"] == [
         ("I or II", "123"),
         ("III", "60"),

@@ -16,7 +16,7 @@ import numpy as np
 from p2pcodistill.training.regression.cohort import GAP, OTHER, Cohort, Columns, Numbers, describe_site
 from p2pcodistill.training.regression.summing import Array, Summing, add_up
 from p2pcodistill.training.regression.table_one import without
-from p2pcodistill.training.regression.thresholds import Thresholds, Verdict, count_people
+from p2pcodistill.training.regression.thresholds import Thresholds, Verdict
 from p2pcodistill.training.tasks.table.drift import Moments
 from p2pcodistill.training.tasks.table.exact_rows import ExactRows
 from p2pcodistill.training.tasks.table.statistics import difference_of
@@ -115,12 +115,12 @@ def _judge_gaps(own: Columns, rows: ExactRows, thresholds: Thresholds) -> Summin
     former, and counts the latter once for each gap."""
     is_gap_NM = gaps_of(own)
     num_left_out, people_left_out = (rows.num_left_out, rows.num_people_left_out) if len(own) else (0, 0)
-    people_M = np.array([_num_people(is_gap_N, own) for is_gap_N in is_gap_NM.T])
-    people = np.array([people_left_out, _num_people(is_gap_NM.sum(axis=1) > 0, own), *people_M])
+    people_M = np.array([own.people_in(is_gap_N) for is_gap_N in is_gap_NM.T])
+    people = np.array([people_left_out, own.people_in(is_gap_NM.sum(axis=1) > 0), *people_M])
     verdict = yield from thresholds.judge("gaps", people, subtracts_C=np.arange(len(people)) >= 2)
     is_few_M, has_few_overlaps = verdict.is_few_C[2:], False
     num_gaps_N = is_gap_NM[:, ~is_few_M | (people_M >= thresholds.min_rows)].sum(axis=1)
-    num_filled, people_with_several = np.count_nonzero(num_gaps_N), _num_people(num_gaps_N > 1, own)
+    num_filled, people_with_several = np.count_nonzero(num_gaps_N), own.people_in(num_gaps_N > 1)
     if np.count_nonzero(~verdict.is_empty_C[2:]) > 1:
         overlaps = yield from thresholds.judge("several-gaps", np.array([people_with_several]))
         has_few_overlaps = bool(overlaps.is_few_C[0])
@@ -128,10 +128,6 @@ def _judge_gaps(own: Columns, rows: ExactRows, thresholds: Thresholds) -> Summin
         num_filled = num_gaps_N.sum()
     counts_2 = np.array([num_left_out, num_filled]) * ~verdict.is_few_C[:2]
     return _Gaps(counts_2, verdict[:2], has_few_overlaps or bool(is_few_M.any()))
-
-
-def _num_people(is_in_N: Array, own: Columns) -> int:
-    return int(count_people(is_in_N - 1, 1, own.groups_N)[0])
 
 
 def doubts_of(own: Cohort, rest: Cohort, rows: ExactRows) -> dict[str, str]:
@@ -210,7 +206,7 @@ def _codes_of(own: Columns, name: str, min_rows: int) -> list[bool]:
     is_other_N &= ~np.isnan(values_N)
 
     def has_enough(is_in_N: Array) -> bool:
-        return _num_people(is_in_N, own) >= min_rows
+        return own.people_in(is_in_N) >= min_rows
 
     is_told = values in _CODES and has_enough(values_N == values[0]) and has_enough(values_N == values[-1])
     return [

@@ -176,7 +176,7 @@ class ExactFit:
         own = describe_site(rows.rows, cohort)
         rest = without(cohort, own) if has_added else cohort
         self._labels = labels_of(rows, cohort)
-        table = table_one(cohort, own, rest, config.label_column, config.classes, self._labels)
+        table = table_one(cohort, rows.rows, rest, config.label_column, config.classes, self._labels)
         folder, cells = self._spec.model_path.parent, zip(*table[1:], strict=True)
         write_table(folder / TABLE_ONE_FILE, [dict(zip(table[0], cells, strict=True))])
         write_table_one_page(table, folder / TABLE_ONE_PAGE)

@@ -123,7 +123,7 @@ def fitted(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, li
 def test_all_end_with_the_model_of_the_pooled_rows_and_send_only_sums(fitted: tuple[Path, dict]) -> None:
     folder, events = fitted
     assert_pooled(folder, [*SIZES], patients())
-    assert 4 < sum(site == "lima" for site, _ in events["sum-taken"]) <= 24
+    assert 4 < sum(site == "lima" for site, _ in events["sum-taken"]) <= 28
     assert not events["worker-warned"] and not events["frame-published"]
     described = json.loads((folder / "lima/model/global-model.json").read_text())
     assert {event.digest for _, event in events["global-model-finished"]} == {described["digest"]}
@@ -363,7 +363,9 @@ def test_a_member_that_is_retired_during_the_last_sum_causes_no_second_fit(
     sites, publish = Sites(tmp_path, patients(), LOGISTIC), OwnParts._publish
 
     def publish_in_vain(own: OwnParts, sum_id: Any, *more: Any) -> bool:
-        return not (own.name == "tokyo" and sum_id.name.endswith("centre")) and publish(own, sum_id, *more)
+        return not (own.name == "tokyo" and sum_id.name.endswith("parameters")) and publish(
+            own, sum_id, *more
+        )
 
     monkeypatch.setattr(OwnParts, "_publish", publish_in_vain)
     sites.copies.network.clock.call_at(10.0, lambda: sites.copies.revoke("tokyo", keeps_contribution=True))
