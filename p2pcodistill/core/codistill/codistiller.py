@@ -15,6 +15,7 @@ import contextlib
 import math
 import sys
 import time
+import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
@@ -29,7 +30,7 @@ from p2pcodistill.core.codistill.calling import needs_targets
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.exchange import Exchange
 from p2pcodistill.core.codistill.progress import Progress
-from p2pcodistill.core.codistill.schedule import Schedule, follower_of
+from p2pcodistill.core.codistill.schedule import PeakRates, Schedule, follower_of
 from p2pcodistill.core.codistill.selection import Predictions, with_added
 from p2pcodistill.core.codistill.setup_checks import SetupChecks
 from p2pcodistill.core.codistill.training_log import Number, TrainingLog, to_float
@@ -49,6 +50,7 @@ from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, GroupError
 
 POLL_S = 0.01
@@ -95,6 +97,7 @@ class CoreCodistiller:
         self._sleep = sleep
         self._progress = progress or Progress()
         self._optimizers = Optimizers.of(optimizer)
+        self._peak_rates = PeakRates(self._optimizers)
         if process_group is None and (exchange is not None or self._progress.budget_tokens):
             process_group = new_gloo_group()
         self._ranks = Ranks(process_group)
@@ -436,12 +439,20 @@ class CoreCodistiller:
         """
         length_steps = self._progress.planned_steps if schedule_steps is None else schedule_steps
         follow = follower_of(schedule, self._optimizers, length_steps)
+        if callable(schedule) and (why := self._peak_rates.recover()):
+            self._warn(why)
         while True:
             step = self.skip_published_steps()
             if self.stop_requested or (progress := self.progress) >= 1:
                 return
             follow(progress)
             yield step
+
+    def _warn(self, why: str) -> None:
+        if self.is_connected:
+            self.report(WorkerWarned(why))
+        else:
+            warnings.warn(why, stacklevel=3)
 
     def _check_call(self, method: str) -> None:
         """A subclass raises ConfigError here if `method`, which reads or changes the weights, must not be called now."""
@@ -451,6 +462,8 @@ class CoreCodistiller:
         if self._finishing is not None:
             if self.try_final_mean(self._finishing) is not None:
                 self._finishing = None
+                if self._setup_checks and self._collaboration.writes_weights and not self.stop_requested:
+                    self._setup_checks.note_final_weights()
         elif self._collaboration.is_held:
             with contextlib.nullcontext() if self._setup_checks is None else self._setup_checks.polling():
                 self._collaboration.poll()
@@ -478,7 +491,7 @@ class CoreCodistiller:
 
     def finish(self, evaluate: Evaluate = unmeasured) -> None:
         """After the last update, on every rank: publish, wait for the other members, and leave the global model in the
-        model. Save it afterwards. Does not wait if training was stopped early.
+        model. Save it afterwards. Does not wait if training was stopped early. It calls `eval` of a schedule-free optimizer.
 
         Without `[global_model]`, this publishes and, given `evaluate`, does `try_final_mean`.
 
@@ -487,6 +500,8 @@ class CoreCodistiller:
                 much worse at this site are named.
         """
         self._check_call("finish")
+        if self._setup_checks and self._collaboration.writes_weights and not self.stop_requested:
+            self._setup_checks.settle_optimizers()
         self.publish()
         if self._collaboration.writes_weights or evaluate is not unmeasured:
             self._finishing = evaluate
@@ -698,6 +713,8 @@ class CoreCodistiller:
         self._collaboration.close()
         if self._exchange is not None:
             is_finished = not self.stop_requested and sys.exception() is None
+            if is_finished and self._setup_checks and (why := self._setup_checks.late_change()):
+                self._warn(why)
             self._log.end(self._num_steps, is_finished=is_finished, exchange_s=self.exchange_s)
             self._exchange.close()
             preemption.stop_listening()

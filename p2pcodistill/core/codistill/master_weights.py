@@ -54,7 +54,7 @@ class MasterWeights:
 
     def are_in_use(self, parameters: Collection[Tensor]) -> bool:
         """Whether an optimizer at this rank has master copies of these `parameters`."""
-        optimizers = self._optimizers()
+        optimizers = self.optimizers()
         own = {id(each) for each in parameters}
         trained = [each for each in parameters if each.requires_grad]
         updated = {id(each): each for group in optimizers.param_groups for each in group["params"]}
@@ -67,7 +67,8 @@ class MasterWeights:
             _is_wider_copy(value, weight) for weight in trained for value in states.get(weight, {}).values()
         )
 
-    def _optimizers(self) -> Optimizers:
+    def optimizers(self) -> Optimizers:
+        """Those that are judged."""
         return self._named or Optimizers(_steps().since(self._since))
 
     def _stand_for(self, foreign: Collection[Tensor], left_out: Collection[Tensor]) -> bool:

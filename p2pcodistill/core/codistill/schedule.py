@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 import numbers
 import warnings
@@ -44,6 +45,54 @@ def follower_of(
             advance(scheduler, progress, schedule_steps)
 
     return follow
+
+
+class PeakRates:
+    """The learning rates that these optimizers were made with. Create it at `join`.
+
+    Loading a state overwrites them with decayed ones. The key `initial_lr` would tell the peak, but a run that sets its
+    rates by hand has none, and `torch.distributed.checkpoint` does not load it into a new optimizer.
+    """
+
+    def __init__(self, optimizers: Optimizers | None) -> None:
+        self._peaks = [(each, _rates_made_with(each)) for each in (optimizers.each if optimizers else ())]
+
+    def recover(self) -> str | None:
+        """Give the groups of loaded optimizers an `initial_lr`. Returns what the user has to be told of that."""
+        told = []
+        for optimizer, peaks in self._peaks:
+            for index, group in enumerate(optimizer.param_groups if _is_loaded(optimizer) else ()):
+                if "initial_lr" not in group:
+                    rate = float(group["lr"])
+                    group["initial_lr"] = peak = peaks.get(index, rate)
+                    if index not in peaks:
+                        told.append(f"its present learning rate of {rate:g}, which may have decayed")
+                    elif peak != rate:
+                        told.append(
+                            f"the learning rate of {peak:g} that it was made with, and not its present {rate:g}"
+                        )
+        advice = 'To choose the peak yourself, set "initial_lr" in each of its param_groups'
+        return f"the optimizer has been loaded, and the schedule scales {told[0]}. {advice}" if told else None
+
+
+def _is_loaded(optimizer: Any) -> bool:
+    """Whether it has a past. Plain SGD keeps no state, but `state_dict` moves the key `params` to the end of a group."""
+    return bool(getattr(optimizer, "state", None)) or any(
+        [*group][-1] == "params" for group in optimizer.param_groups
+    )
+
+
+def _rates_made_with(optimizer: Any) -> dict[int, float]:
+    """By the index of the group; empty if a loaded state has erased them."""
+    rates = {index: float(group.get("lr") or 0.0) for index, group in enumerate(optimizer.param_groups)}
+    default = float(getattr(optimizer, "defaults", {}).get("lr") or 0.0)
+    if not _is_loaded(optimizer) or default in rates.values():
+        return rates
+    # `defaults` outlast a load. They say nothing if the groups have rates of their own, or the script has passed none.
+    argument = inspect.signature(type(optimizer)).parameters.get("lr")
+    is_passed = argument is not None and argument.default != default
+    is_common = len({*rates.values()}) == 1 and rates[0] < default
+    return dict.fromkeys(rates, default) if is_passed and is_common else {}
 
 
 def check_scheduler(scheduler: Any) -> None:
