@@ -54,7 +54,9 @@ class BudgetPace(Pace):
     # --- what arrives ------------------------------------------------------------------------------------------------
 
     def on_inbox(self) -> None:
-        heeded = {*self._member.trusted} - self._member.vetting.refused.keys()
+        heeded = (
+            {*self._member.trusted} - self._member.vetting.refused.keys() - self._member.vetting.abandoned
+        )
         newest = {name: version for name, version in self._member.arrivals.newest.items() if name in heeded}
         rounds = {name: self._round_of(name, version.step) for name, version in newest.items()}
         self._rounds.hear(rounds, self.interval.num_steps)
@@ -209,6 +211,7 @@ class BudgetPace(Pace):
         own, rounds = self._member.own.metadata.work, self._rounds
         works = {name: metadata.work for name, metadata in self._member.others.items()}
         num_tokens = float(interval.num_tokens + sum(work.num_tokens for work in (own, *works.values())))
+        num_tokens += self._member.origin.num_tokens
         done_share = min(1.0, interval.num_tokens / own.last_tokens) if own.last_tokens else 0.0
         for name in works.keys() - {*self._member.absent}:
             num_rounds = rounds.own - rounds.taken[name]

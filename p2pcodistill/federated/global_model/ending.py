@@ -165,7 +165,8 @@ class Ending:
             )
         history, origin = member.own.metadata.history, member.origin
         most_steps = max(metadata.step for metadata in vetting.metadata_of.values())
-        if origin.num_spent and history.without and 2 * most_steps < origin.empty.metadata.num_steps:
+        is_retrained = history.without or (history.rollback and member.roster.withdrawals)
+        if origin.num_spent and is_retrained and 2 * most_steps < origin.empty.metadata.num_steps:
             return (
                 f"the members' privacy budgets only had {most_steps} steps left to train again. The saved model still owes "
                 "something to the revoked member. A run with another name spends a new budget"
@@ -209,7 +210,7 @@ class Ending:
             lacks_majority=not self._has_majority(result),
             stage=own.history.stage,
             lineage={str(stage): lineage[stage] for stage in sorted(lineage)},
-            without=sorted({*own.history.without}),
+            without=sorted({*own.history.without, *(roster.withdrawals if own.history.rollback else ())}),
             retired=[name for name in roster.retired if name in metadata_of],
             capped=dict(member.known.factors),
         )

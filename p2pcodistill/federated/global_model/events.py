@@ -78,6 +78,26 @@ class TrainingBegunAgain(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class RolledBack(Event):
+    """The site begins to train from this `checkpoint`, or from the initial weights if that is empty."""
+
+    name: ClassVar[str] = "rolled-back"
+    checkpoint: str
+    rate_factor: float
+
+
+@dataclass(frozen=True, slots=True)
+class SetbackFound(Event):
+    """The validation `loss` of the global model is far above the `best_loss`, which this `checkpoint` had. Without a
+    checkpoint, it no longer is."""
+
+    name: ClassVar[str] = "setback-found"
+    checkpoint: str = ""
+    best_loss: float | None = None
+    loss: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class GlobalModelFinished(Event):
     """The site has ended with the global model that has this `digest`.
 

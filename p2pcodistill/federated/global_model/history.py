@@ -85,6 +85,10 @@ class History:
     lineage: Annotated[tuple[PastStage, ...], Field(max_length=MAX_LINEAGE)] = ()
     frames_version: _Count = FORMAT_VERSION
     """The newest version of frames that the member reads."""
+    rollback: _Count = 0
+    """How often the run has been rolled back. Each time, all contributions begin empty."""
+    checkpoint: Annotated[str, Field(pattern="^([0-9a-f]{32})?$")] = ""
+    """The digest of the checkpoint to which it was last rolled back; empty for the initial weights."""
 
     def encode(self) -> bytes:
         """As JSON."""

@@ -26,6 +26,7 @@ from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
 from p2pcodistill.federated.global_model import resuming
 from p2pcodistill.federated.global_model.absence import Partitions
 from p2pcodistill.federated.global_model.arrivals import Arrivals, OtherStartError
+from p2pcodistill.federated.global_model.checkpoints.store import Manifest
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata, are_finite
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, digest_of
@@ -80,6 +81,13 @@ class Origin:
     empty: Contribution
     num_spent: int = 0
     is_pooled: bool = False
+    checkpoint: Manifest | None = None
+    """The checkpoint of the global model that has these weights, after a rollback."""
+
+    @property
+    def num_tokens(self) -> int:
+        """The tokens of this stage's budget that are in the weights already."""
+        return 0 if self.checkpoint is None else self.checkpoint.tokens_in(self.empty.metadata.history.stage)
 
 
 class Member:
@@ -136,6 +144,8 @@ class Member:
         self._unlike: set[str] = set()
         self.last_number = -1  # of this site's versions
         self._told_start = origin.samples.describe()
+        self.before_taking: Callable[[str, Metadata], None] = lambda _name, _metadata: None
+        """Called before a version of another member's contribution begins to count."""
         self.pace = make_pace(self)
 
     def fire(self, trigger: Trigger) -> bool:
@@ -235,6 +245,11 @@ class Member:
         # No two versions have the same number, even if the last one has never been completed.
         newest = self.arrivals.newest.get(offer.teacher, offer.version)
         self.last_number = max(self.last_number, self.number_of(max(offer.step, newest.step)))
+        if isinstance(arrived, Contribution | OtherStartError):
+            if arrived.metadata.history.rollback < self.config.rollback:
+                return
+            if why := self.vetting.other_rollback(arrived.metadata):
+                raise ConfigError(f"this site's file is out of date, since {why}")
         self._own_refusal = None if isinstance(arrived, Contribution) else arrived
         if isinstance(arrived, Contribution):
             self._published = arrived
@@ -345,6 +360,7 @@ class Member:
             self.report(TeacherRefused(step, name, *version, arrived.reason, str(arrived)))
             return set()
         num_known = self.others.get(name, Metadata()).num_exchanges
+        self.before_taking(name, arrived.metadata)
         turns = self.known.put(name, arrived)
         changed = {name} if turns else set()
         is_next = 0 < arrived.metadata.num_exchanges - num_known <= self.owners.num_turns

@@ -155,10 +155,11 @@ def resume(
 def begin(empty: Contribution, own: Contribution, *, num_spent: int) -> Contribution:
     """`own` before its first step of a stage, with what the site's `empty` contribution tells of its data and its plan."""
     kept = ("serial", "num_exchanges", "largest_progress", "has_importance", "history")
+    num_lost = max(0, num_spent - empty.metadata.step)  # a rollback keeps the steps of its checkpoint
     metadata = replace(
         empty.metadata,
         **{key: getattr(own.metadata, key) for key in kept},
-        num_steps=max(0, empty.metadata.num_steps - num_spent),
+        num_steps=max(0, empty.metadata.num_steps - num_lost),
     )
     if not metadata.num_exchanges and metadata.history.heard is None:
         metadata = metadata.with_history(heard={})

@@ -18,6 +18,8 @@ from p2pcodistill.federated.global_model.events import (
     MembersAwaited,
     MembersGivenUp,
     OwnModelCompared,
+    RolledBack,
+    SetbackFound,
     TrainingBegunAgain,
 )
 
@@ -27,6 +29,8 @@ GLOBAL_MODEL_EVENTS = (
     MembersAwaited,
     MembersGivenUp,
     OwnModelCompared,
+    RolledBack,
+    SetbackFound,
     TrainingBegunAgain,
 )
 _MIN_KEPT_SHARE = 0.5
@@ -50,6 +54,7 @@ class GlobalModelState:
     """The last time that each member's training was found to have diverged; this site may be among them."""
     finished: GlobalModelFinished | None = None
     own_model: OwnModelCompared | None = None
+    setback: SetbackFound | None = None
 
     def update(self, event: Event) -> None:
         """Take one of `GLOBAL_MODEL_EVENTS` into account."""
@@ -60,6 +65,8 @@ class GlobalModelState:
                 self.left_out[event.member] = event
             case GlobalModelFinished():
                 self.finished, self.awaited = event, None
+            case SetbackFound():
+                self.setback = event
             case OwnModelCompared():
                 self.own_model = event
 
@@ -150,6 +157,15 @@ def event_in_words(event: Event, site: str) -> str | None:
             return f"has diverged before step {event.step}, and does not add that to the global model: {event.why}"
         case ContributionLeftOut():
             return f"leaves {event.member} out of the global model: {event.why}"
+        case RolledBack():
+            start = f"the checkpoint {event.checkpoint}" if event.checkpoint else "the initial weights"
+            rate = "" if event.rate_factor == 1 else f", with {event.rate_factor:g} times its learning rate"
+            return f"has gone back to {start}{rate}"
+        case SetbackFound(checkpoint, float(best_loss), float(loss)):
+            return (
+                f"has measured a validation loss of {loss:.3f}, far above the global model's best of {best_loss:.3f}. To "
+                f"go back to that checkpoint: p2pcodistill continue FILE --from {checkpoint}"
+            )
         case TrainingBegunAgain():
             spent = (
                 f"; {event.num_spent} of its steps are spent from its privacy budget, and are not made again"
@@ -189,7 +205,7 @@ def event_in_words(event: Event, site: str) -> str | None:
 
 def state_in_words(state: GlobalModelState, site: str) -> list[str]:
     """What holds for `site` now: whom it waits for or leaves out, and how it has ended."""
-    events = [state.awaited, *state.left_out.values(), state.finished, state.own_model]
+    events = [state.awaited, *state.left_out.values(), state.setback, state.finished, state.own_model]
     return [told for event in events if event is not None and (told := event_in_words(event, site))]
 
 
@@ -254,6 +270,8 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
             found.append((f"its own training has diverged ({event.why}); {advice}", True))
         elif name in end.left_out:
             found.append((f"the training of {name} has diverged, and is left out: {event.why}", False))
+    if state.setback is not None and (told := event_in_words(state.setback, site)):
+        found.append((f"it {told}", False))
     if end.differing:
         advice = "run the same command again there while this site's node runs, and then here"
         found.append((f"{_listed(end.differing)} ended with another global model; {advice}", True))

@@ -103,6 +103,14 @@ class Manifest(StrictModel):
         """The size of its files."""
         return sum(file.num_bytes for file in self.files.values())
 
+    def tokens_in(self, stage: int) -> int:
+        """The tokens that are spent when `stage` starts from it. A later stage than its own has a new budget."""
+        return self.num_tokens if stage == self.position.stage else 0
+
+    def step_in(self, stage: int, alias: str) -> int:
+        """Likewise, the steps that a member has made."""
+        return self.members.get(alias, MemberVersion()).step if stage == self.position.stage else 0
+
     def owed_to(self, withdrawals: Sequence[str]) -> list[str]:
         """The revoked members whose work it holds. `withdrawals` has a name for each revocation."""
         names = {alias: alias.rstrip("'") for alias in self.members}

@@ -76,19 +76,37 @@ class Vetting:
         owed = set().union(*map(self._owed_by, (own, *also)))
         if self._owes_all:
             owed |= {*(Counter(roster.withdrawals) - Counter(history.without))}
-        for metadata in self.told.values():
+        told = {name: metadata for name, metadata in self.told.items() if not self.other_rollback(metadata)}
+        for metadata in told.values():
             if metadata.history.without == history.without:
                 owed |= self._owed_by(metadata) - {*history.without}
         return agreed_without(
-            roster, history, owed, {name: metadata.history for name, metadata in self.told.items()}
+            roster, history, owed, {name: metadata.history for name, metadata in told.items()}
         )
 
     def _owed_by(self, metadata: Metadata) -> set[str]:
         return self._roster.withdrawn_in(metadata.history, has_trained=metadata.num_exchanges > 0)
 
+    def other_rollback(self, metadata: Metadata) -> str | None:
+        """What to say about a contribution to another rollback than this site's; None if it is to the same."""
+        history = metadata.history
+        if (history.rollback, history.checkpoint) == (self._config.rollback, self._config.checkpoint or ""):
+            return None
+        return (
+            "it has been rolled back: get the lead's newest file or, without a lead, give all sites the same `p2pcodistill "
+            f"continue FILE --from {history.checkpoint or 'initial'} --rollback {history.rollback}`"
+        )
+
+    @property
+    def abandoned(self) -> set[str]:
+        """The members whose newest frames are from before the last rollback."""
+        return {name for name, told in self.told.items() if told.history.rollback < self._config.rollback}
+
     def is_outdated(self, name: str, own: Metadata) -> bool:
         """Whether `name` has yet to begin again, as this site has."""
         metadata = self.told.get(name)
+        if metadata is not None and self.other_rollback(metadata):
+            return name in self.abandoned
         if metadata is None or not (
             Counter(own.history.without) - Counter(metadata.history.without) or self._owed_by(metadata)
         ):
@@ -105,6 +123,10 @@ class Vetting:
         self, name: str, arrived: Contribution | RefusedError, own: Metadata, now_s: float
     ) -> Contribution | RefusedError:
         """`arrived` as it counts beside this site's `own` metadata, or why it does not."""
+        if isinstance(arrived, Contribution | OtherStartError) and (
+            why := self.other_rollback(arrived.metadata)
+        ):
+            arrived = UnfitError(why)
         if isinstance(arrived, Contribution):
             arrived = self._unfit(name, arrived, own) or arrived
         (self.replaced.add if isinstance(arrived, ReplacedError) else self.replaced.discard)(name)
