@@ -46,7 +46,14 @@ from p2pcodistill.federated.global_model.contribution import (
     tolerances_of,
 )
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts, Joined, empty, pieces, sum_of_squares, zeros
+from p2pcodistill.federated.global_model.vectors import (
+    Amounts,
+    Joined,
+    empty_halves,
+    pieces,
+    sum_of_squares,
+    zeros,
+)
 
 MAX_CHAIN_SIZE_RATIO = 6.0
 """A chain begins anew once its delta frames are this many times as large as the model in fp16."""
@@ -292,8 +299,11 @@ class SeriesFollower(FragmentFollower["_FragmentDecoders"]):
 def _copied(reference: Reference, names: Sequence[str]) -> Reference:
     """`reference` with copies of the weights with these `names`."""
     weights = {name: reference.tensors[name] for name in names}
+    sizes = [each.numel() for each in weights.values()]
+    parts = empty_halves(sum(sizes)).split_with_sizes(sizes)
     copies = {
-        name: empty(each.numel(), each.dtype).view(each.shape).copy_(each) for name, each in weights.items()
+        name: part.view_as(each).copy_(each)
+        for (name, each), part in zip(weights.items(), parts, strict=True)
     }
     return replace(reference, tensors=reference.tensors | copies)
 

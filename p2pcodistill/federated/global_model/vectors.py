@@ -19,7 +19,6 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import IO, Any, Self
 
-import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
@@ -35,7 +34,8 @@ _DROPPED_BITS = (1 << 13) - 1
 _PLACE_STRIDE, _TIME_STRIDE = 5063, 3393
 """The golden ratio and the root of two, in units of those bits: their multiples are evenly spread."""
 
-_idle: collections.deque[NDArray[Any]] = collections.deque(maxlen=1)
+_idle: collections.deque[NDArray[Any]] = collections.deque(maxlen=4)
+"""About the fragments of one sync."""
 
 
 def pieces(extent: int | slice) -> Iterator[slice]:
@@ -71,14 +71,14 @@ def _new_pages(num_bytes: int) -> mmap.mmap:
 
 
 def empty_halves(size: int) -> Tensor:
-    """An unfilled vector of float16. A large one has the memory of the last one to which nothing refers any more."""
-    if not is_large(size):
+    """An unfilled vector of float16. A long one takes memory to which nothing refers any more, if there is some of its size:
+    new pages cost several times as much as filling them."""
+    if 2 * size < _MAPPED_BYTES and not is_large(size):
         return empty(size, torch.float16)
     try:
-        memory = _idle.pop()
+        while len(memory := _idle.popleft()) != size:
+            pass
     except IndexError:
-        memory = np.empty(0, np.float16)
-    if len(memory) != size:
         memory = empty(size, torch.float16).numpy()
     lent = memory[:]  # lives as long as any view of the tensor
     weakref.finalize(lent, _idle.append, memory)
@@ -126,6 +126,9 @@ class Joined:
 
     def __getitem__(self, piece: slice) -> Tensor:
         """One of the `pieces`, or a tensor's place."""
+        index = bisect.bisect_right(self._starts, piece.start) - 1
+        if index < len(self._parts) and piece.stop <= self._starts[index + 1]:
+            return self._parts[index][piece.start - self._starts[index] : piece.stop - self._starts[index]]
         cuts = self._cuts(piece.start, piece.stop) or [self._parts[0][:0]]
         return cuts[0] if len(cuts) == 1 else torch.cat(cuts)
 

@@ -49,6 +49,7 @@ _CHUNK_DELTA = 0x08
 _CHUNK_CODEC_SHIFT = 5
 _CHUNK_ZSTD = 4
 _CHUNK_FILTERS = bytes(5) + b"\x01"  # byte shuffle alone, sorted
+_CHUNK_FILTERS_PLACE = slice(16, 22)
 # The last byte: regular, or all zeros; not lazy, no dictionary, nothing left uninitialised.
 _CHUNK_KINDS = (0x00, 0x10)
 
@@ -73,6 +74,10 @@ def decompress_raw(piece: memoryview, into: NDArray[np.uint8], itemsize: int) ->
     """Fill `into`, whose length is the expected one. Raises MalformedError."""
     _check_chunk(piece, itemsize=itemsize, num_bytes=into.nbytes)
     blosc2.set_releasegil(True)
+    if itemsize == 1:
+        # Unshuffling single bytes changes nothing, but takes Blosc2 three times as long as decompressing them.
+        piece = memoryview(bytearray(piece))
+        piece[_CHUNK_FILTERS_PLACE] = bytes(len(_CHUNK_FILTERS))
     try:
         blosc2.decompress2(piece, dst=into, nthreads=1)
     except (ValueError, RuntimeError):
