@@ -2,7 +2,7 @@
 
 Rank 0 alone decides what happens to a large model, but its fragments are spread over the ranks. So an object at rank 0 has a
 *counterpart* at every other rank. Wherever such an object is among the arguments of a call, each rank uses its counterpart.
-The counterparts are freed when rank 0 drops its object. The other ranks answer on a thread of their own, so their training
+The counterparts are freed when rank 0 drops its object. The other ranks answer on threads of their own, so their training
 goes on, and rank 0 may call at any time, as it does for a training checkpoint. With one rank, a call is a plain call.
 
 `calls` says what can be called and passed. The messages have a gloo group of their own.
@@ -36,6 +36,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from p2pcodistill.core.distributed.calls import decode, encode, is_marked
+from p2pcodistill.core.distributed.devices import thread_initializer
+from p2pcodistill.core.distributed.ranks import COLLECTIVE_TIMEOUT
 from p2pcodistill.core.distributed.stalls import ScriptWatch, awaited_in_vain, mark_beside_training
 from p2pcodistill.errors import MachineError
 
@@ -50,8 +52,10 @@ _HEAD, _HEAD_BYTES = struct.Struct("<Q?"), 1024
 """Each part of a message begins with a head: its size, whether another follows, and all of it if it is short.
 A longer part follows by itself, and is not copied at either end."""
 _NEVER = timedelta(days=365)
-_CALLS, _WATCH = 0, 1
-"""The channels, as tags of gloo."""
+_CALLS = range(4)
+"""The channels for calls, as tags of gloo. Rank 0's threads that train, add, encode and decode get one each, and another
+rank has a thread for each, so these jobs overlap as they do at a single rank."""
+_WATCH = len(_CALLS)
 _FAREWELL, _PING = [b""], [b"?"]
 _LAST_ANSWER_S = 5.0
 
@@ -69,15 +73,27 @@ class RankRpc:
         self._group = group
         self.rank, self.world_size = (0, 1) if group is None else (group.rank(), group.size())
         self._paired_keys, self._made_keys = itertools.count(-1, -1), itertools.count(1)
-        self._lock = threading.Lock()
-        self._is_in_step, self._num_calls = True, 0
+        self._locks = [threading.Lock() for _ in _CALLS]
+        self._caller = threading.local()
+        self._next_channels = itertools.cycle(_CALLS)
+        self._in_step = {*_CALLS}  # the channels that have no call under way or broken off
+        self._num_calls = 0
         self._why_ended = ""
         self._is_closed = threading.Event()
         self._keys: dict[int, int] = {}  # at rank 0, by the id of the object
         self._dropped: list[deque[int]] = [deque() for _ in range(self.world_size - 1)]
         self._counterparts: dict[int, object] = {}  # at the other ranks
-        self._called_s, self._watched_s = 0.0, time.monotonic()
-        self._answering = threading.Thread(target=self._answer, name="p2pcodistill-owner", daemon=True)
+        self._called_s = [0.0 for _ in _CALLS]
+        self._watched_s = time.monotonic()
+        self._answering = [
+            threading.Thread(
+                target=self._answer,
+                args=[channel, thread_initializer()],
+                name="p2pcodistill-owner",
+                daemon=True,
+            )
+            for channel in (_CALLS if self.rank else ())
+        ]
         self._watching = threading.Thread(
             target=self._answer_watch if self.rank else self._watch, name="p2pcodistill-watch", daemon=True
         )
@@ -85,8 +101,8 @@ class RankRpc:
             mark_beside_training(group)
             self._script = ScriptWatch()
             self._watching.start()
-        if self.rank:
-            self._answering.start()
+        for thread in self._answering:
+            thread.start()
 
     @classmethod
     def of_all_ranks(cls) -> RankRpc:
@@ -143,10 +159,11 @@ class RankRpc:
             has_failed = sys.exception() is not None or hasattr(sys, "last_value")
             if has_failed or time.monotonic() > self._watched_s + WATCH_INTERVAL_S + MAX_SILENCE_S:
                 return True
-            if time.monotonic() > max(since_s, self._called_s) + max_idle_s:
+            if time.monotonic() > max(since_s, *self._called_s) + max_idle_s:
                 return False
             self._watching.join(min(1.0, max_idle_s))
-        self._answering.join(_LAST_ANSWER_S)
+        for thread in self._answering:
+            thread.join(_LAST_ANSWER_S)
         return True
 
     def _keep(self, key: int, value: object) -> None:
@@ -164,21 +181,24 @@ class RankRpc:
         assert all(map(is_marked, calls.values())), "so that it also works with several ranks"
         if calls.keys() <= {0}:
             return {rank: call() for rank, call in calls.items()}
-        with self._lock:
-            if self._why_ended or not self._is_in_step:
+        if not hasattr(self._caller, "channel"):
+            self._caller.channel = next(self._next_channels)
+        channel = self._caller.channel
+        with self._locks[channel]:
+            if self._why_ended or channel not in self._in_step:
                 raise self._unreachable()
-            self._is_in_step, self._num_calls = False, self._num_calls + 1
+            self._in_step.remove(channel)
+            self._num_calls += 1
             others = [rank for rank in calls if rank]
             # Most calls are the same for all ranks.
             encoded = functools.lru_cache(1)(lambda *message: encode(message, self._keys))
             for rank in others:
-                dropped = self._dropped[rank - 1]
-                keys = tuple(dropped.popleft() for _ in range(len(dropped)))
-                self._send(encoded(calls[rank], key, keys), rank)
+                keys = tuple(_drain(self._dropped[rank - 1]))
+                self._send(encoded(calls[rank], key, keys), rank, channel)
             encoded.cache_clear()
             outcomes = {0: _outcome(calls[0])} if 0 in calls else {}
-            outcomes |= {rank: decode(self._receive(rank), {}) for rank in others}
-            self._is_in_step = True
+            outcomes |= {rank: decode(self._receive(rank, channel), {}) for rank in others}
+            self._in_step.add(channel)
         for _, error in outcomes.values():
             if error is not None:
                 raise error
@@ -191,11 +211,12 @@ class RankRpc:
         )
 
     def _end_calls(self, why: str) -> None:
-        with self._lock:
-            self._why_ended = self._why_ended or why
-            is_in_step, self._is_in_step = self._is_in_step, False
-            if is_in_step:
-                self._say_farewell(_CALLS)
+        self._why_ended = self._why_ended or why
+        for channel in _CALLS:
+            with self._locks[channel]:
+                if channel in self._in_step:
+                    self._in_step.remove(channel)
+                    self._say_farewell(channel)
 
     def _say_farewell(self, channel: int) -> None:
         for rank in range(1, self.world_size):
@@ -223,7 +244,7 @@ class RankRpc:
             states = [self._script.state(is_closed=False)]
             states += [decode(self._receive(rank, _WATCH), {}) for rank in others]
             now = self._num_calls, states
-            if now != before or self._lock.locked():
+            if now != before or any(lock.locked() for lock in self._locks):
                 before, since_s = now, time.monotonic()
             elif time.monotonic() - since_s >= MAX_STALL_S and (ended := awaited_in_vain(states)):
                 return ended
@@ -231,12 +252,13 @@ class RankRpc:
 
     # --- the other ranks ---------------------------------------------------------------------------------------------
 
-    def _answer(self) -> None:
-        torch.set_flush_denormal(False)  # whatever the script has set, all sites must compute the same bits
+    def _answer(self, channel: int, initialize: Callable[[], None]) -> None:
+        initialize()
         with contextlib.suppress(MachineError):  # rank 0 has died, which training will notice
-            while self._answer_next():
-                self._called_s = time.monotonic()
-        self._counterparts.clear()
+            while self._answer_next(channel):
+                self._called_s[channel] = time.monotonic()
+        if channel == _CALLS[-1]:  # the last to be closed
+            self._counterparts.clear()
 
     def _answer_watch(self) -> None:
         with contextlib.suppress(MachineError):
@@ -244,12 +266,12 @@ class RankRpc:
                 self._watched_s = time.monotonic()
                 self._send(encode(self._script.state(is_closed=self._is_closed.is_set()), {}), 0, _WATCH)
 
-    def _answer_next(self) -> bool:
-        if (message := self._receive(0)) == _FAREWELL:
+    def _answer_next(self, channel: int) -> bool:
+        if (message := self._receive(0, channel)) == _FAREWELL:
             return False
-        self._called_s = math.inf
+        self._called_s[channel] = math.inf
         answer, error = _outcome(functools.partial(self._carry_out, message))
-        self._send(answer or encode((None, error), {}), 0)
+        self._send(answer or encode((None, error), {}), 0, channel)
         return True
 
     def _carry_out(self, message: Sequence[bytes]) -> list[bytes]:
@@ -263,16 +285,16 @@ class RankRpc:
 
     # --- messages ----------------------------------------------------------------------------------------------------
 
-    def _send(self, message: Sequence[bytes], rank: int, channel: int = _CALLS) -> None:
+    def _send(self, message: Sequence[bytes], rank: int, channel: int) -> None:
         """Raises MachineError. Rank 0 only takes an answer once its own part of the call is done."""
         assert self._group is not None
-        timeout = _NEVER if self.rank else timedelta(seconds=MAX_SILENCE_S)
+        timeout = COLLECTIVE_TIMEOUT if self.rank and channel != _WATCH else timedelta(seconds=MAX_SILENCE_S)
         with self._reaching(rank):
             for data in _packets(message):
                 # Not `dist.send`, which refuses the group once a script has called `destroy_process_group`.
                 self._group.send([_as_tensor(data)], rank, channel).wait(timeout)
 
-    def _receive(self, rank: int, channel: int = _CALLS) -> list[bytes]:
+    def _receive(self, rank: int, channel: int) -> list[bytes]:
         """Raises MachineError. A timeout closes all connections of the group, and so also ends the wait for a call."""
         timeout = timedelta(seconds=MAX_SILENCE_S) if rank and channel == _WATCH else _NEVER
 
@@ -327,6 +349,13 @@ def _outcome(call: Callable[[], T]) -> tuple[Any, Exception | None]:
         return call(), None
     except Exception as error:
         return None, error
+
+
+def _drain(keys: deque[int]) -> Iterator[int]:
+    """Other threads may add and take keys meanwhile."""
+    with contextlib.suppress(IndexError):
+        while True:
+            yield keys.popleft()
 
 
 def _drop(keys: dict[int, int], identity: int, dropped: list[deque[int]], key: int) -> None:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Protocol, TypeVar, cast
 
-from p2pcodistill.core.checkpoint.codec.reference import keep_denormals
+from p2pcodistill.core.distributed.devices import thread_initializer
 from p2pcodistill.core.files.writeback import EarlyWriteback
 
 _logger = logging.getLogger("p2pcodistill")
@@ -59,7 +59,7 @@ class _DaemonThread:
     def __init__(self, name: str) -> None:
         self.is_closed = False
         self._calls: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread = threading.Thread(target=self._run, args=[thread_initializer()], name=name, daemon=True)
         self._thread.start()
 
     def put(self, call: Callable[[], object]) -> None:
@@ -75,8 +75,8 @@ class _DaemonThread:
         self._calls.put(None)
         self._thread.join()
 
-    def _run(self) -> None:
-        keep_denormals()
+    def _run(self, initialize: Callable[[], None]) -> None:
+        initialize()
         for call in iter(self._calls.get, None):
             try:
                 call()

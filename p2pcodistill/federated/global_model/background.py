@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
-from p2pcodistill.core.checkpoint.codec.reference import keep_denormals
+from p2pcodistill.core.distributed.devices import thread_initializer
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.vectors import is_large
 
@@ -19,7 +19,7 @@ class Background:
     """Does one job at a time. What a job works on is its own, until it has been collected."""
 
     def __init__(self) -> None:
-        self._executor = ThreadPoolExecutor(1, "p2pcodistill-member", keep_denormals)
+        self._executor = ThreadPoolExecutor(1, "p2pcodistill-member", thread_initializer())
         self._job: Future[None] | None = None
         self.is_wanted = threading.Event()
         """Set if the job should not wait for more to do."""

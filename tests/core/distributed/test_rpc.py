@@ -1,12 +1,14 @@
 """Calls from rank 0 to the other ranks: of any size, after those have come to their end, and when one is gone."""
 
 import atexit
+import functools
 import os
 import random
 import signal
 import sys
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 
@@ -22,6 +24,7 @@ from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.errors import MachineError
 
 FAILED = 3
+MEETING = threading.Barrier(3)
 
 
 @remote
@@ -33,6 +36,11 @@ def reverse(data: bytes) -> bytes:
 def freeze_rank_one() -> None:
     if dist.get_rank() == 1:
         os.kill(os.getpid(), signal.SIGSTOP)
+
+
+@remote
+def meet() -> int:
+    return MEETING.wait(GENEROUS_S)
 
 
 def await_looks(num_looks: int) -> None:
@@ -77,6 +85,29 @@ def rank_zero_has_counted_more(rank: int, calls: rpc.RankRpc, store: dist.Store)
         dist.irecv(torch.ones(1), 1)  # with three ranks, `monitored_barrier` has the same effect
         await_looks(2)
         assert calls.each(reverse, b"ab") == [b"ba"] * 2
+
+
+def calls_of_three_threads_overlap(rank: int, calls: rpc.RankRpc, store: dist.Store) -> None:
+    if not rank:
+        with ThreadPoolExecutor(3) as threads:
+            assert sorted(threads.map(lambda _: calls.each(meet)[1], range(3))) == [0, 1, 2]
+            messages = [random.Random(size).randbytes(size) for size in range(0, 300_000, 3000)]
+            answers = threads.map(lambda data: calls.each(reverse, data)[1][::-1], messages)
+            assert [*answers] == messages
+    calls.close()
+
+
+def answer_is_not_taken(rank: int, calls: rpc.RankRpc, store: dist.Store) -> None:
+    rpc.COLLECTIVE_TIMEOUT = timedelta(seconds=0.1)
+    dist.barrier()
+    if rank:
+        calls._answering[0].join(GENEROUS_S)
+        assert not calls._answering[0].is_alive()
+        store.set("given up", "")
+    else:
+        with pytest.raises(MachineError, match="rank 1"):
+            calls.at({0: remote(lambda: store.get("given up")), 1: functools.partial(reverse, b"")})
+    calls.close()
 
 
 def rank_exits_alone(rank: int, calls: rpc.RankRpc, store: dist.Store) -> None:
@@ -141,6 +172,8 @@ CASES: dict[Callable[[int, rpc.RankRpc, dist.Store], None], list[int]] = {
     closed_rank_answers: [0, 0],
     unclosed_rank_answers: [0, 0],
     rank_zero_has_counted_more: [0, 0],
+    calls_of_three_threads_overlap: [0, 0],
+    answer_is_not_taken: [0, 0],
     rank_exits_alone: [0, FAILED],
     rank_closes_alone: [0, 0],
     rank_freezes_in_call: [0, -signal.SIGKILL],

@@ -68,12 +68,6 @@ class Reference:
         return sum(num_fp16_bytes(tensor) for tensor in self.tensors.values())
 
 
-def keep_denormals() -> None:
-    """In this thread, do not flush the smallest numbers to zero, even if the training script does: origin and students must
-    arrive at the same reference."""
-    torch.set_flush_denormal(False)
-
-
 def checksum_tensors(tensors: Iterable[Tensor], threads: Threads | None = None) -> int:
     """A 64-bit checksum of the tensors' bytes, in order. It detects accidents, not malice, which is what signatures are for.
 

@@ -18,6 +18,7 @@ from typing import Generic, TypeAlias, TypeVar
 import torch
 
 from p2pcodistill.core.checkpoint.cores import usable_cores
+from p2pcodistill.core.distributed.devices import thread_initializer
 
 MAX_THREADS = 8
 """Between two calls of a library, a job holds the GIL, which training needs too."""
@@ -87,7 +88,12 @@ class Threads:
             return
         work = _Work(_batches(jobs), self._pace)
         streams = [torch.cuda.current_stream(gpu) for gpu in {*self._devices} if gpu.type == "cuda"]
-        like_caller = (streams, torch.is_inference_mode_enabled(), torch.is_grad_enabled())
+        like_caller = (
+            thread_initializer(),
+            streams,
+            torch.is_inference_mode_enabled(),
+            torch.is_grad_enabled(),
+        )
         helpers = []
         try:
             # At the interpreter's exit, or at a limit on threads, the caller makes do with those that have started.
@@ -121,9 +127,13 @@ def _batches(jobs: Iterable[Job[T]]) -> list[list[Callable[[], T]]]:
 
 
 def _help(
-    work: Callable[[], None], streams: list[torch.cuda.Stream], is_inference: bool, has_grad: bool
+    work: Callable[[], None],
+    initialize: Callable[[], None],
+    streams: list[torch.cuda.Stream],
+    is_inference: bool,
+    has_grad: bool,
 ) -> None:
-    torch.set_flush_denormal(False)  # see `reference.keep_denormals`
+    initialize()
     with contextlib.ExitStack() as stack:
         for stream in streams:
             stack.enter_context(torch.cuda.stream(stream))
