@@ -120,17 +120,12 @@ class Codistiller(CoreCodistiller):
         )
         self._global = collaboration if isinstance(collaboration, GlobalModel) else None
         self._has_global_weights = False
-        self.sums = Sums(sums, self._ranks, self.hears_stop if self.is_connected else None, self._sleep)
+        self.sums = Sums(sums, self._ranks, self._stop_vote if self.is_connected else None, self._sleep)
         """Masked sums across members, in the form that does not block; see `sum`."""
         self.own_model_share = own_model_share
         """That key of `[global_model]`; 0 without the table."""
         self.own_logit_shift: Tensor | None = None
         """A part of `logit_shift` that the other members are not told of."""
-
-    @property
-    def stop_requested(self) -> bool:
-        """Whether the ranks have agreed to stop after this step, because of SIGTERM or because the node asked them to."""
-        return self.sums.stop_requested or super().stop_requested
 
     @property
     def exchanging(self) -> GlobalModel | None:

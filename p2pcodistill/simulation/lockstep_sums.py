@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import TypeVar
 
 from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.stopping import StopVote
 from p2pcodistill.federated.sums import masks
 from p2pcodistill.federated.sums.asking import Joiner, SumAnswered, SumAsked, SumLink
 from p2pcodistill.federated.sums.config import SumsConfig
@@ -29,7 +30,7 @@ def sum_in_lockstep(sites: Mapping[str, tuple[SumsConfig, Callable[[Sums], Steps
 
     links = {site: link_of(site) for site in sites}
     running = {
-        site: work(Sums(SumSetup(config, links[site]), Ranks(), lambda: False, None))
+        site: work(Sums(SumSetup(config, links[site]), Ranks(), StopVote(Ranks(), lambda: False), None))
         for site, (config, work) in sites.items()
     }
     results: dict[str, _T] = {}

@@ -25,7 +25,6 @@ class Bulletin(NamedTuple):
     """How long ago the version in use was announced, and the candidate."""
     held_out_loss: float | None
     is_slow: bool
-    stop_requested: bool = False
 
     def encode(self) -> bytes:
         offers = [

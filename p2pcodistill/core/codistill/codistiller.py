@@ -38,6 +38,7 @@ from p2pcodistill.core.codistill.with_teachers import WithTeachers
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
+from p2pcodistill.core.distributed.stopping import StopVote
 from p2pcodistill.core.strategies.base import Batch, Context, Evaluate, Strategy, Teaching, unmeasured
 from p2pcodistill.core.strategies.checks.opacus import refuse_opacus
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
@@ -137,9 +138,8 @@ class CoreCodistiller:
 
         self._num_steps = 0
         self._has_stepped = False
-        self._stop_vote = preemption.StopVote(
-            self._ranks.group, config.agreement_interval_steps, clock, self.hears_stop
-        )
+        self._stop_vote = StopVote(self._ranks, self.hears_stop, config.agreement_interval_steps, clock)
+        collaboration.stop_vote = self._stop_vote
         self._log = TrainingLog(student, self.report, clock=clock)
         self.exchange_s = 0.0
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
@@ -251,7 +251,7 @@ class CoreCodistiller:
     @property
     def stop_requested(self) -> bool:
         """Whether the ranks have agreed to stop after this step, because of SIGTERM or because the node asked them to."""
-        return self._collaboration.stop_requested
+        return self._stop_vote.is_carried
 
     @property
     def is_held(self) -> bool:
@@ -397,13 +397,13 @@ class CoreCodistiller:
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
         for strategy in self._strategies:
             strategy.after_update(self._num_steps)
+        if self.is_connected:
+            self._stop_vote.after_step(self._num_steps)
         self.exchange_s += self._collaboration.step(self._num_steps, num_tokens, is_last=is_last)
         if self.is_held:
             start_s = time.perf_counter()
             self.wait()
             self.exchange_s += time.perf_counter() - start_s
-        if self.is_connected and self._stop_vote.is_carried(self._num_steps):
-            self._collaboration.stop()
         if self._setup_checks is not None:
             self._setup_checks.before_update()
 
@@ -594,6 +594,7 @@ class CoreCodistiller:
         while self.may_take_final_mean:
             has_changed = self._endings[0](evaluate, self._num_steps)
             if has_changed is None:
+                self._stop_vote.poll()
                 return None
             del self._endings[0]
             self._has_ending_changed |= has_changed

@@ -11,6 +11,7 @@ from typing import Any
 
 from p2pcodistill.core.codistill.selection import Predictions, teacher_strategies
 from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.distributed.stopping import StopVote
 from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy
 
 
@@ -19,6 +20,8 @@ class Collaboration:
 
     writes_weights = False
     """Whether it changes the model's weights between updates, and leaves its result in them in `finish`."""
+    stop_vote: StopVote
+    """The codistiller sets it before `setup`, and takes it before each `step`. Whoever waits has to poll it."""
 
     def strategies(self, config: CodistillationConfig, shared: Predictions | None) -> list[Strategy]:
         """The built-in strategies, which are called before those of the script. Raises ConfigError."""
@@ -86,13 +89,10 @@ class Collaboration:
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
-    def stop(self) -> None:
-        """The ranks have agreed to stop after this update."""
-
     @property
     def stop_requested(self) -> bool:
         """Whether the ranks have agreed to stop."""
-        return False
+        return self.stop_vote.is_carried
 
     def publish_last(self, step: int, *, has_changed: bool) -> float:
         """Publish at the end of training; see `Codistiller.publish`. Returns the seconds that count as exchange."""

@@ -1,4 +1,4 @@
-"""What follows from the ranks' rounds of agreement: teachers are loaded, refused, gated and expired, and training stops.
+"""What follows from the ranks' rounds of agreement: teachers are loaded, refused, gated and expired.
 
 A round begins at one step boundary and is concluded at the next, with the same result on every rank.
 """
@@ -27,7 +27,7 @@ from p2pcodistill.errors import RefusedError
 
 
 class TeacherRounds:
-    """Updates `bank`, `gate` and `limits` as the ranks agree. Rank 0, which `is_rank_zero`, reads the inbox of `exchange`.
+    """Updates `bank`, `gate` and `limits` as the ranks agree. Rank 0 reads the inbox of `exchange`.
 
     It tells the `strategies` of each teacher that it loads, and of the end of each round.
 
@@ -56,8 +56,6 @@ class TeacherRounds:
         self._transfers: dict[str, Transfers] = {}
         self.newest: Mapping[str, Version] = {}
         """The newest version of each teacher, as the last round knew it."""
-        self.stop_requested = False
-        """Whether the ranks have agreed to stop."""
         self.held_out_loss: float | None = None
         """The student's last held-out loss, as far as this rank knows."""
         self.is_impatient = True
@@ -106,7 +104,6 @@ class TeacherRounds:
             self._candidates.is_any_decoded
             or bool(self._gate.on_trial)
             or self._candidates.wants(inbox.offers)
-            or (inbox.stop_requested and not self.stop_requested)
         )
 
     def begin(self, step: int) -> None:
@@ -125,7 +122,6 @@ class TeacherRounds:
             {name: self._ages_of(name) for name in names},
             self.held_out_loss,
             is_slow,
-            inbox.stop_requested,
         )
         votes = [self._candidates.vote(name) for name in names]
         self._agreement.propose(votes, self._gate.take_tally(), self._bulletin.encode())
@@ -153,7 +149,6 @@ class TeacherRounds:
         self.newest = bulletin.newest
         for strategy in self._strategies:
             strategy.after_sync(step)
-        self.stop_requested = self.stop_requested or bulletin.stop_requested
 
     def run(self, step: int) -> None:
         """Run a whole round at one step boundary."""

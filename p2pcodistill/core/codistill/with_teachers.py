@@ -141,11 +141,6 @@ class WithTeachers(Collaboration):
         return self.rounds.refused
 
     @property
-    def stop_requested(self) -> bool:
-        """See `Link`."""
-        return self.rounds.stop_requested
-
-    @property
     def distils(self) -> bool:
         """See `Collaboration`."""
         return bool(self._bank.teachers) and self._config.weight > 0
@@ -154,14 +149,11 @@ class WithTeachers(Collaboration):
         """The gate learns of the loss at the next round."""
         self.rounds.held_out_loss = loss
 
-    def stop(self) -> None:
-        """On every rank: the ranks have agreed to stop after this step."""
-        self.rounds.stop_requested = True
-
     def sync(self, step: int) -> None:
         """See `Link`."""
         self.rounds.conclude(step)
         self.rounds.run(step)
+        self.stop_vote.poll()
 
     def note_move(self, amounts: Mapping[str, Tensor]) -> None:
         """See `Link`."""
@@ -207,6 +199,7 @@ class WithTeachers(Collaboration):
     def start_from_teacher(self, step: int, *, last_step: int) -> int | None:
         """Give the student a teacher's weights, if there are any yet. Returns the step to count on from."""
         self.rounds.run(step)
+        self.stop_vote.poll()
         expired = self.rounds.expired
         found = {
             name: version
@@ -229,7 +222,7 @@ class WithTeachers(Collaboration):
 
     def publish_last(self, step: int, *, has_changed: bool) -> float:
         """Publish the student at the end of training. Returns the seconds that it took."""
-        if self._publisher is None or (self.rounds.stop_requested and step < self._config.burn_in_steps):
+        if self._publisher is None or (self.stop_requested and step < self._config.burn_in_steps):
             return 0.0
         self._wait_for_training()
         start_s = time.perf_counter()

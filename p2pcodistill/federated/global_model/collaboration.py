@@ -198,10 +198,6 @@ class GlobalModel(Collaboration):
         return self._orders.is_held
 
     @property
-    def stop_requested(self) -> bool:
-        return self._orders.stop_requested
-
-    @property
     def published_steps(self) -> int:
         return self._orders.step
 
@@ -267,7 +263,7 @@ class GlobalModel(Collaboration):
         context = self._context
         is_overdue = bool(ending & self._due)
         self._due |= ending
-        is_awaited = self._due or self._orders.is_busy or self._budget_tokens
+        is_awaited = self._due or self._orders.is_busy or self._budget_tokens or self.stop_requested
         if is_awaited or context.ranks.world_size == 1 or step % context.config.agreement_interval_steps == 0:
             self._sync(waits=is_overdue)
         if self._due and not (self._orders.is_busy or self.stop_requested):
@@ -276,6 +272,7 @@ class GlobalModel(Collaboration):
                 self._sync()
 
     def poll(self) -> None:
+        self.stop_vote.poll()
         if not self._is_launched:
             self._launch()
         self._sync()
@@ -291,12 +288,6 @@ class GlobalModel(Collaboration):
         vector = weights.paired(CorrectionVector(weights.held, self._owners, self._vector_N, weights.wait))
         if self._is_rank_zero:
             self._coordinator = self._make_coordinator(buffers, unpublished, vector)
-
-    def stop(self) -> None:
-        if self._coordinator is not None:
-            self._coordinator.collect()
-            self._coordinator.member.stop_requested = True
-        self.poll()
 
     def _exchange_if_stopped(self) -> None:
         """So that a restart loses nothing. The request may also come while the site waits for others."""
@@ -486,17 +477,18 @@ class GlobalModel(Collaboration):
         """The orders, and what the background is to do once they have been carried out."""
         before = self._orders
         member = coordinator.member
-        if not waits and coordinator.is_busy():
+        if not (waits or self.stop_requested) and coordinator.is_busy():
             assert self._background is not None
             self._link.inbox()  # the node takes this for a sign of life
             if self._due:
                 self._background.is_wanted.set()
-            lasting = before.stop_requested, before.is_held, before.step, before.teaching_share
+            lasting = before.is_held, before.step, before.teaching_share
             return Orders(*lasting, before.progress, before.omits_shift, is_busy=True), None
         coordinator.collect()
         job = coordinator.listen(in_background=self._background is not None and self._has_begun)
         if not self._has_begun:
             coordinator.correction.replace()
+        member.stop_requested = self.stop_requested
         orders = coordinator.decide(
             self._interval if self._has_begun else Interval(),
             may_correct=not self._has_published_last,
@@ -505,7 +497,7 @@ class GlobalModel(Collaboration):
         if not self._has_begun and member.has_greeted and orders.step > (self._saved or {}).get("step", 0):
             # Its last frame is later than any checkpoint.
             self._weights.write_running_statistics(member.own.buffers)
-        orders.is_busy = job is not None and not (orders.due or orders.stop_requested)
+        orders.is_busy = job is not None and not (orders.due or self.stop_requested)
         return orders, job if orders.is_busy else None
 
     def _global_model(self, without: str | None = None) -> Iterator[tuple[str, Tensor]]:
@@ -531,15 +523,13 @@ class GlobalModel(Collaboration):
             self.poll()
             return None
         self.publish_last(step, has_changed=False)
-        member = result = None
+        result = None
         if self._coordinator is not None:
             self._coordinator.collect()
             member = self._coordinator.member
             self._ending = self._ending or Ending(member)
             result = self._ending.poll()
-        is_done, stop = self._broadcast([result is not None, member is not None and member.stop_requested])
-        self._orders.stop_requested = bool(stop) and not is_done
-        if not is_done:
+        if not self._broadcast([result is not None])[0]:
             return None
         harmful = {} if evaluate is unmeasured else self._find_harmful(evaluate, result)
         self._adopt(result)

@@ -28,7 +28,6 @@ _DECODING_POLL_S = 0.02
 class Orders:
     """What rank 0 tells all ranks at a sync. Those from `replaces` to `subtracts` are followed by a vector."""
 
-    stop_requested: bool = False
     is_held: bool = False
     step: int = 0
     teaching_share: float = 0.0
@@ -190,9 +189,7 @@ class Coordinator:
             resets_optimizer |= member.fire(Trigger.OPTIMIZERS_RESET)
             self._changed.add(member.roster.site)
             is_held = member.must_wait(Interval())
-        orders = Orders(
-            member.stop_requested, is_held, member.own.metadata.step, drops_interval=drops_interval
-        )
+        orders = Orders(is_held, member.own.metadata.step, drops_interval=drops_interval)
         orders.progress = member.pace.progress(interval)
         orders.due = due | member.pace.due_turns(interval) if may_correct else due
         orders.resets_optimizer = resets_optimizer

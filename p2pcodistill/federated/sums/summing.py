@@ -8,12 +8,12 @@ from collections.abc import Callable, Collection, Generator, Mapping
 from dataclasses import dataclass, replace
 from typing import TypeAlias, TypeVar
 
-import msgpack
 import torch
 from torch import Tensor
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import full_tensor
+from p2pcodistill.core.distributed.stopping import StopVote
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.sums import numbers as fixed_point
 from p2pcodistill.federated.sums.asking import UNTIL_ENOUGH, SumAnswered, SumAsked, SumLink
@@ -79,28 +79,34 @@ class SumSetup:
 class Sums:
     """One rank's side of the masked sums across members. All ranks make the same calls, in the same order.
 
-    `setup` is None without `[sums]`. `hears_stop` is None for a student on its own, whose totals are its own parts.
+    `setup` is None without `[sums]`. `stop_vote` is None for a student on its own, whose totals are its own parts.
     """
 
     def __init__(
         self,
         setup: SumSetup | None,
         ranks: Ranks,
-        hears_stop: Callable[[], bool] | None,
+        stop_vote: StopVote | None,
         sleep: Callable[[float], None] | None,
     ) -> None:
-        self._setup, self.ranks, self._hears_stop, self._sleep = setup, ranks, hears_stop, sleep
+        self._setup = setup
+        self.ranks = ranks
+        self._stop_vote = stop_vote
+        self._sleep = sleep
         self._counts: dict[str, int] = {}
         self._has_warned = False
         self.num_rows = None if setup is None else setup.num_rows
         """The site's rows, for sums that do not say how many they come from; None: not known."""
-        self.stop_requested = False
-        """Whether the node has asked the ranks to stop while they waited for a total."""
+
+    @property
+    def stop_requested(self) -> bool:
+        """Whether the ranks have agreed to stop."""
+        return self._stop_vote is not None and self._stop_vote.is_carried
 
     @property
     def is_allowed(self) -> bool:
         """Whether the site's file has the table `[sums]`, or there is no node."""
-        return self._setup is not None or self._hears_stop is None
+        return self._setup is not None or self._stop_vote is None
 
     @property
     def config(self) -> SumsConfig | None:
@@ -165,7 +171,7 @@ class Sums:
         )
         if adds_ranks:
             self.ranks.all_reduce(part)
-        if self._hears_stop is None:
+        if self._stop_vote is None:
             self.ranks.broadcast(part)
             return _at_once(SumResult(part.to(tensor.device), ("",), has_own_part=True, present=("",)))
         if among is not None and not among:
@@ -197,13 +203,11 @@ class Sums:
 
     def hears_stop(self) -> bool:
         """During long work on a part: whether the node has asked this rank to stop. This counts as a sign of life."""
-        return self._hears_stop is not None and self._hears_stop()
+        return self._stop_vote is not None and self._stop_vote.wants_stop()
 
     def pause_if_stopped(self) -> Steps[None]:
         """After such work, on every rank: yield for ever if it was cut short, so that half a part is never added."""
-        (stop,) = self._repeat([self.hears_stop()])
-        self.stop_requested |= bool(stop)
-        while self.stop_requested:
+        while self._stop_vote is not None and self._stop_vote.poll():
             yield
 
     def _ask(self, asked: SumAsked, part: Tensor, num_rows: float | None) -> SumAnswered | None:
@@ -223,17 +227,17 @@ class Sums:
     def _receive(
         self, asked: SumAsked, answer: SumAnswered | None, part: Tensor, device: torch.device
     ) -> Steps[SumResult]:
-        assert self._setup is not None and self._hears_stop is not None
+        assert self._setup is not None and self._stop_vote is not None
         link = self._setup.link
         while True:
             news: list[object] = []
             if link is not None:
                 answer = answer or link.answer(asked.name, asked.number)
-                news = [self._hears_stop(), *(self._read(asked, answer, part) if answer else (None, "", ""))]
+                news = [*(self._read(asked, answer, part) if answer else (None, "", ""))]
                 news += (
                     [answer.has_own_part, answer.has_changed, answer.present, answer.absent] if answer else []
                 )
-            stop, members, private, error, *more = self._repeat(news)
+            members, private, error, *more = self.ranks.broadcast_object(news)
             if error:
                 raise ConfigError(str(error))
             if members is not None:
@@ -249,7 +253,7 @@ class Sums:
                     tuple(name for name in absent if name not in present),
                     was_absent=any(name in present for name in absent),
                 )
-            self.stop_requested |= bool(stop)
+            self._stop_vote.poll()
             yield
 
     def _read(self, asked: SumAsked, answer: SumAnswered, part: Tensor) -> tuple[str, str, str]:
@@ -269,18 +273,6 @@ class Sums:
         except ConfigError as error:
             return "", "", str(error)
         return answer.members, answer.private, answer.error
-
-    def _repeat(self, news: list[object]) -> list[object]:
-        """The plain data of rank 0."""
-        if self.ranks.world_size == 1:
-            return news
-        packed = msgpack.packb(news)
-        size = torch.tensor([len(packed)], device="cpu")
-        self.ranks.broadcast(size)
-        buffer = torch.frombuffer(bytearray(packed.ljust(int(size), b"\0")), dtype=torch.uint8)
-        self.ranks.broadcast(buffer)
-        repeated: list[object] = msgpack.unpackb(buffer.numpy().tobytes())
-        return repeated
 
     def state_dict(self) -> dict[str, int]:
         """How many sums of each name have been asked for."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -34,10 +36,16 @@ class Site:
 
     def __init__(self, *, is_global: bool, step_s: float = 0.1) -> None:
         self.board, self.model, self._step_s, self._now_s = MemoryBoard(), nn.Linear(3, 4), step_s, 0.0
+        self.asked_step = math.inf
+        exchange = self.board.exchange("berlin", ["berlin", "tokyo"])
+        inbox = exchange.inbox
+        exchange.inbox = lambda: replace(
+            inbox(), stop_requested=self.codistiller.num_steps >= self.asked_step
+        )
         self.codistiller: Codistiller = make_codistiller(
             self.model,
             CodistillationConfig(exchange_interval_steps=100, agreement_interval_steps=5),
-            exchange=self.board.exchange("berlin", ["berlin", "tokyo"]),
+            exchange=exchange,
             teachers=[{"tokyo": 1.0}],
             site="berlin",
             global_model=GlobalModelConfig(wait_s=0.0) if is_global else None,
@@ -111,6 +119,9 @@ def rank_main(rank: int, folder: Path) -> None:
         for step_s, last_step in ((0.1, 11), (10.0, 7)):
             site = Site(is_global=is_global, step_s=step_s)
             assert site.train(signalled_step=7 if rank == 1 else None) == last_step
+            site = Site(is_global=is_global, step_s=step_s)
+            site.asked_step = 7 if rank == 0 else math.inf
+            assert site.train(signalled_step=None) == last_step
     torch.distributed.barrier()
     os._exit(0)
 

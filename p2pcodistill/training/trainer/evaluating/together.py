@@ -11,6 +11,7 @@ import numpy as np
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.stopping import StopVote
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.group.exchange import GroupExchange
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
@@ -50,7 +51,7 @@ def evaluate_together(spec: GroupSpec, model: Path, data: list[Path]) -> None:
     exchange = GroupExchange(spec, is_rank_zero=True, max_frame_bytes=0)
     try:
         setup = SumSetup(spec.sums, connect_sums(exchange), spec.privacy is not None)
-        sums = Sums(setup, Ranks(), lambda: exchange.inbox().stop_requested, time.sleep)
+        sums = Sums(setup, Ranks(), StopVote(Ranks(), lambda: exchange.inbox().stop_requested), time.sleep)
         scores, digest = saved.evaluate(data, lambda _num_rows: _go_on(sums)), _digest_of(path)
         layout = Layout(
             config.format if isinstance(config, ReadsTables) else None,
