@@ -15,6 +15,7 @@ settles within an interval diverges above a rate of 2 (1 + momentum) / (1 + 2 mo
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterator
 
 import torch
@@ -42,13 +43,13 @@ remote(GlobalModelConfig)
 def inner_product(one: Tensor, other: Tensor) -> float:
     """Summed in float64, piece by piece. In float32, the norm of a large embedding comes out so small that Newton-Schulz
     diverges."""
-    parts = (each.reshape(-1).split(_MAX_FLOAT32_TERMS) for each in (one, other))
+    parts = (torch.split(each.reshape(-1), _MAX_FLOAT32_TERMS) for each in (one, other))
     return float(torch.stack([*map(torch.dot, *parts)]).sum(dtype=torch.float64))
 
 
 def orthogonalised(matrix: Tensor) -> Tensor:
     """`matrix` with nearly equal singular values, scaled to be as close to it as possible."""
-    norm = inner_product(matrix, matrix) ** 0.5
+    norm = math.sqrt(inner_product(matrix, matrix))
     if not norm:
         return matrix
     is_tall = matrix.shape[0] > matrix.shape[1]
