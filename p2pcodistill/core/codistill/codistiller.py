@@ -29,6 +29,7 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.codistill.calling import needs_targets
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.exchange import Exchange
+from p2pcodistill.core.codistill.late_weights import LateWeights
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.schedule import PeakRates, Schedule, follower_of
 from p2pcodistill.core.codistill.selection import Predictions, with_added
@@ -168,6 +169,7 @@ class CoreCodistiller:
         self.set_outputs(outputs, class_axis=class_axis)
         for strategy in strategies:
             strategy.setup(self.context)
+        self._late = LateWeights(part) if exchange is not None and stand_in is None else None
 
         self._endings = [collaboration.finish] if collaboration.writes_weights else []
         self._endings += [strategy.finish for strategy in strategies if strategy.has_ending]
@@ -394,6 +396,8 @@ class CoreCodistiller:
         self._has_stepped = True
         if self._setup_checks is not None:
             self._setup_checks.after_update()
+        if (late := self._stop_watching()) is not None:
+            self._after_first_update(late)
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
         for strategy in self._strategies:
             strategy.after_update(self._num_steps)
@@ -406,6 +410,27 @@ class CoreCodistiller:
             self.exchange_s += time.perf_counter() - start_s
         if self._setup_checks is not None:
             self._setup_checks.before_update()
+
+    def _stop_watching(self) -> LateWeights | None:
+        late, self._late = self._late, None
+        if late is not None:
+            late.close()
+        return late
+
+    def _after_first_update(self, late: LateWeights) -> None:
+        """The start is what the model held before that update, unless the other sites have been told of another one."""
+        has_changed = self._ranks.min_max(bool(late.copies))[1] > 0
+        if not self._collaboration.has_start:
+            with late.before_update():
+                self._collaboration.fix_start(has_changed=has_changed)
+        elif has_changed:
+            why = (
+                "the weights have changed after codistiller.wait or updates had taken them as the start, and before the "
+                "first update: load weights before that call"
+            )
+            if self._ranks.min_max(late.were_replaced)[1]:
+                raise ConfigError(why)
+            self._warn(why)
 
     def updates(
         self, schedule: Schedule | None = None, *, schedule_steps: int | None = None
@@ -465,8 +490,14 @@ class CoreCodistiller:
                 if self._setup_checks and self._collaboration.writes_weights and not self.stop_requested:
                     self._setup_checks.note_final_weights()
         elif self._collaboration.is_held:
+            if self._late is not None and not self._collaboration.has_start:
+                self._collaboration.fix_start(
+                    has_changed=self._ranks.min_max(self._late.have_changed())[1] > 0
+                )
             with contextlib.nullcontext() if self._setup_checks is None else self._setup_checks.polling():
                 self._collaboration.poll()
+            if not self.is_held and self._stop_watching():  # what the site has written is no load
+                self._late = LateWeights(self.context.teachers.student)
 
     def wait(self) -> None:
         """On every rank: return when the site is no longer held. Before the first update, this is optional: it gives the
@@ -500,6 +531,8 @@ class CoreCodistiller:
                 much worse at this site are named.
         """
         self._check_call("finish")
+        if not self._collaboration.has_start:  # there has been no update
+            self.poll()
         if self._setup_checks and self._collaboration.writes_weights and not self.stop_requested:
             self._setup_checks.settle_optimizers()
         self.publish()
@@ -529,6 +562,7 @@ class CoreCodistiller:
             )
         step = self._collaboration.start_from_teacher(self._num_steps, last_step=last_step)
         if step is not None:
+            self._stop_watching()
             self._count_from(step)
         return step
 
@@ -696,6 +730,8 @@ class CoreCodistiller:
             ):
                 strategy.load_state_dict(saved)
         self._collaboration.load_state_dict(state, is_same_run=is_same_run)
+        if self._collaboration.has_start:
+            self._stop_watching()
         for strategy in self._strategies:
             strategy.restart(self._num_steps, teacher=None)
 
@@ -711,6 +747,7 @@ class CoreCodistiller:
 
         If an exception is being handled, it reports that training has not finished.
         """
+        self._stop_watching()
         self._collaboration.close()
         if self._exchange is not None:
             is_finished = not self.stop_requested and sys.exception() is None

@@ -22,6 +22,8 @@ class Collaboration:
     """Whether it changes the model's weights between updates, and leaves its result in them in `finish`."""
     stop_vote: StopVote
     """The codistiller sets it before `setup`, and takes it before each `step`. Whoever waits has to poll it."""
+    has_start = False
+    """Whether the initial weights are settled, by `fix_start` or by a training checkpoint."""
 
     def strategies(self, config: CodistillationConfig, shared: Predictions | None) -> list[Strategy]:
         """The built-in strategies, which are called before those of the script. Raises ConfigError."""
@@ -64,6 +66,10 @@ class Collaboration:
         return None
 
     # --- starts and restarts -----------------------------------------------------------------------------------------
+
+    def fix_start(self, *, has_changed: bool) -> None:
+        """Training begins: from the model's present weights if it `has_changed` since `setup`."""
+        self.has_start = True
 
     def start_from_teacher(self, step: int, *, last_step: int) -> int | None:
         """Give the student a teacher's weights, if there are any yet. Returns the step to count on from."""

@@ -61,6 +61,7 @@ class WithTeachers(Collaboration):
         """Make a copy of the student for each teacher."""
         self._config = config = context.config
         self._strategies = strategies
+        self._ranks = context.ranks
         names = list(dict.fromkeys(name for table in self._schedule for name in table))
         has_stand_in = any(strategy.stand_in is not None for strategy in strategies)
         mixes_weights = any(strategy.tries_weights for strategy in strategies)
@@ -196,6 +197,13 @@ class WithTeachers(Collaboration):
         if self._compares_on_host and self._bank.device.type == "cuda":
             torch.cuda.current_stream(self._bank.device).synchronize()
 
+    def fix_start(self, *, has_changed: bool) -> None:
+        """See `Collaboration`."""
+        self.has_start = True
+        if has_changed:
+            self.start.load_state_dict(Start(self._bank.student.read()).state_dict())
+            self.start.take_over(self._ranks.broadcast)
+
     def start_from_teacher(self, step: int, *, last_step: int) -> int | None:
         """Give the student a teacher's weights, if there are any yet. Returns the step to count on from."""
         self.rounds.run(step)
@@ -212,6 +220,7 @@ class WithTeachers(Collaboration):
         ranked = sorted(found.items(), key=lambda item: (item[1].step, item[1]))
         name, version = ranked[(len(ranked) - 1) // 2]
         self._bank.copy_to_student(name)
+        self.has_start = True
         self.start.adopt(self._bank.teachers[name].start)
         first_step = min(version.step, last_step)
         self.rounds.restart(first_step)
@@ -248,7 +257,7 @@ class WithTeachers(Collaboration):
             "held_out_loss": self._gate.held_out_loss,
             "noted_held_out_loss": self.rounds.held_out_loss,  # of this rank alone, until the next round
             "average": None if self._publisher is None else self._publisher.state_dict(),
-            "start": self.start.state_dict(),
+            "start": self.start.state_dict() if self.has_start else None,
         }
 
     def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
@@ -267,6 +276,7 @@ class WithTeachers(Collaboration):
             self._publisher.load_state_dict(state.get("average"))
         if (start := state.get("start")) is not None:
             self.start.load_state_dict(start)
+            self.has_start = True
         if teachers:
             self.rounds.find_teachers(state["num_steps"])
         self.rounds.restart(state["num_steps"])

@@ -55,7 +55,7 @@ from p2pcodistill.federated.global_model.training.local_training import LocalTra
 from p2pcodistill.federated.global_model.training.local_training import budget_of, counts_of, weight_of
 from p2pcodistill.federated.global_model.training.outer_memory import TRIED_AFTER_UPDATES, lack_of_room
 from p2pcodistill.federated.global_model.training.standing_in import global_model_in
-from p2pcodistill.federated.global_model.training.start import StartWeights, kept
+from p2pcodistill.federated.global_model.training.start import EarlierLaunch, StartWeights, kept
 from p2pcodistill.federated.global_model.training.weights import Weights, forget_moments
 from p2pcodistill.federated.global_model.work import Interval, Work
 
@@ -84,6 +84,7 @@ class GlobalModel(Collaboration):
         self._coordinator: Coordinator | None = None
         self._background: Background | None = None
         self._saved: Mapping[str, Any] | None = None
+        self._earlier: EarlierLaunch | None = None
         self._ending: Ending | None = None
         self._teacher = FrozenTeacher(config, has_others=bool(roster.others))
         self.result: GlobalModelFinished | None = None
@@ -175,6 +176,16 @@ class GlobalModel(Collaboration):
         revoked. `fitted_to` names the members to whose rows the head has been fitted."""
         self._start = replace(self._start, fitted_to=[*fitted_to])
         self.read_start()
+
+    def fix_start(self, *, has_changed: bool) -> None:
+        self.has_start = True
+        if has_changed:
+            joined_with = self._start
+            self.read_start()
+            if joined_with.fitted_to is None:
+                self._earlier = EarlierLaunch(
+                    joined_with, self._link, self._roster.site, self._layout, self._weights.held, self._owners
+                )
 
     def read_start(self) -> None:
         """Before the launch, on every rank: the model's present weights are the start, unless one was resumed."""
@@ -273,6 +284,11 @@ class GlobalModel(Collaboration):
 
     def poll(self) -> None:
         self.stop_vote.poll()
+        if self._earlier is not None:
+            if (start := self._earlier.choose_start(self._start, self._context)) is None:
+                return
+            self._start = start
+            self._earlier = None
         if not self._is_launched:
             self._launch()
         self._sync()
@@ -586,7 +602,7 @@ class GlobalModel(Collaboration):
     # --- restarts ----------------------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        if not self._is_rank_zero:
+        if not self._is_rank_zero or not (self.has_start or self._start.fitted_to is not None):
             return {}
         coordinator = self._coordinator
         owners = self._owners
@@ -680,6 +696,7 @@ class GlobalModel(Collaboration):
             self._saved = saved["own"]
             self._gone = saved.get("gone", [])
             self._trained_digest = saved.get("data_digest", "")
+        self.has_start |= bool(self._broadcast([self._start.is_resumed])[0])
         self._has_begun = False
         self._due = frozenset()
         self._orders.is_held = True

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.codistill.exchange import MemberExchange
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model import vectors
+from p2pcodistill.federated.global_model.arrivals import Arrivals
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout
 from p2pcodistill.federated.global_model.contribution_sum import digest_of
 from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.series import SeriesFollower
 from p2pcodistill.federated.global_model.training.weights import Weights
 
 
@@ -49,6 +54,57 @@ class StartWeights:
             why = f"they cannot be written to {owners.folder}"
             context.report(WorkerWarned(f"the initial weights stay in memory, because {why}"))
         return cls(kept_N, samples, buffers)
+
+
+class EarlierLaunch:
+    """Tells a restart from a new start, if weights were loaded after `join` without the codistiller's state.
+
+    They are a training checkpoint if the site's own last frame builds on the weights that it has `joined_with`.
+    """
+
+    def __init__(
+        self,
+        joined_with: StartWeights,
+        link: MemberExchange,
+        site: str,
+        layout: Layout,
+        held: Layout,
+        owners: Owners,
+    ) -> None:
+        self._joined_with = joined_with
+        self._link = link
+        self._site = site
+        self._arrivals = Arrivals(link, [site], layout, joined_with.samples)
+        if len(layout.fragments) > 1:
+            link.follow_with(functools.partial(SeriesFollower, layout, held, owners))
+
+    def choose_start(self, loaded: StartWeights, context: Context) -> StartWeights | None:
+        """On every rank. Returns None while that frame is being decoded."""
+        is_restart = self._is_restart(context.clock()) if context.ranks.rank == 0 else False
+        lowest, highest = context.ranks.min_max(-1 if is_restart is None else is_restart)
+        if lowest < 0:
+            return None
+        if not highest:
+            return loaded
+        if context.ranks.min_max(loaded.samples.is_same(self._joined_with.samples.describe()))[1]:
+            return loaded  # the samples have missed a small change, which the first launch has made as well
+        warning = (
+            "the global model replaces the weights that were loaded after join, because this site began the run "
+            "without them. That is right for a training checkpoint; to start from them, begin a new run"
+        )
+        context.report(WorkerWarned(warning))
+        return self._joined_with
+
+    def _is_restart(self, now_s: float) -> bool | None:
+        inbox = self._link.inbox()
+        if self._site not in inbox.offers:
+            return False
+        self._arrivals.remember(inbox)
+        fits = [isinstance(arrived, Contribution) for _, arrived in self._arrivals.take(now_s)]
+        if not fits:
+            return None
+        self._arrivals.leave_out(self._site)
+        return fits[0]
 
 
 def _belongs_on_disk(owners: Owners) -> bool:

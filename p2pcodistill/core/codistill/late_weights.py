@@ -1,0 +1,164 @@
+"""Notices weights that a script loads between `join` and its first update, in whatever way.
+
+A loop that never calls `wait` is only heard from after that update. So hooks look at the weights when the first gradient
+arrives, and before an optimizer steps. They never wait for other ranks, and only copy weights that have changed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import threading
+import weakref
+from collections.abc import Collection, Iterator
+
+import torch
+from torch import Tensor, nn
+from torch.optim.optimizer import (
+    Optimizer,
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.teachers.part import ModelPart
+
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+_NUM_SAMPLES = 16
+_ROUNDING = 1e-2
+"""A number that differs by less than this share may only have been cast, or perturbed and restored."""
+
+_lock = threading.Lock()
+
+
+class LateWeights:
+    """Watches this rank's weights of `part`, from now until `close`."""
+
+    def __init__(self, part: ModelPart) -> None:
+        self._part = part
+        self._weights = self._find()
+        self._checksums = self._checksum()
+        self._samples = self._sample()
+        self._has_looked = False
+        self.copies: dict[str, Tensor] = {}
+        """The weights from before the first update, on the host; empty unless they had changed."""
+        self.were_replaced = False
+        """Whether most numbers had changed by then, as they do when another model is loaded."""
+        watch = weakref.ref(self)  # the weights must not keep the copies alive
+
+        def on_gradient(_: Tensor) -> None:
+            if not torch.compiler.is_compiling() and (late := watch()) and not late._has_looked:
+                late._look(late._weights)
+
+        self._hooks = [
+            weight.register_post_accumulate_grad_hook(on_gradient)  # type: ignore[no-untyped-call]
+            for weight in self._weights.values()
+            if weight.requires_grad
+        ]
+        with _lock:
+            _watching().add(self)
+
+    def close(self) -> None:
+        """Remove the hooks."""
+        with _lock:
+            _watching().discard(self)
+        for hook in self._hooks:
+            hook.remove()
+
+    def have_changed(self) -> bool:
+        """Outside of an update: whether the model has other weights by now."""
+        self._weights = self._find()
+        return self._checksum() != self._checksums
+
+    @contextlib.contextmanager
+    def before_update(self) -> Iterator[None]:
+        """Inside this context, the model holds the `copies`."""
+        self._swap()
+        try:
+            yield
+        finally:
+            self._swap()
+
+    def _swap(self) -> None:
+        for name, copy in self.copies.items():
+            own = to_local(self._weights[name]).detach()
+            self.copies[name] = own.to("cpu", copy=True)
+            own.copy_(copy)
+
+    def on_step(self, optimizer: Optimizer, *, is_done: bool) -> None:
+        """Called before and after the step of any optimizer. What the step itself does is no load."""
+        updated = {id(weight) for group in optimizer.param_groups for weight in group["params"]}
+        known = {*map(id, self._weights.values())}
+        if (updated - known).intersection(map(id, self._part.module.parameters())):
+            self._weights = self._find()  # loading may have assigned new parameters
+            self._has_looked &= known == {*map(id, self._weights.values())}
+        names = [name for name, weight in self._weights.items() if id(weight) in updated]
+        if names and is_done:
+            self._samples = self._sample()
+        elif names:
+            self._look(names)
+
+    def _look(self, names: Collection[str]) -> None:
+        """At first, any change counts. Later, as after a trial step, most numbers of these weights have to differ."""
+        samples = self._sample()
+        now, before = (
+            torch.cat([each.get(name, samples[name]) for name in names]) for each in (samples, self._samples)
+        )
+        is_replaced = bool(2 * (~now.isclose(before, rtol=_ROUNDING)).sum() > now.count_nonzero())
+        if is_replaced or (not self._has_looked and self._checksum() != self._checksums):
+            self.copies = {name: own.to("cpu", copy=True) for name, own in self._local().items()}
+        self.were_replaced |= is_replaced
+        self._samples = samples
+        self._has_looked = True
+
+    def _find(self) -> dict[str, Tensor]:
+        travelling = self._part.names
+        return {
+            name: weight
+            for name, weight in self._part.parameters().items()
+            if weight.is_floating_point() and (travelling is None or name in travelling)
+        }
+
+    def _local(self) -> dict[str, Tensor]:
+        return {name: to_local(weight).detach() for name, weight in self._weights.items()}
+
+    def _readable(self) -> dict[str, Tensor]:
+        """Without the embeddings that each forward pass renormalises."""
+        renormalised = {
+            id(module.weight)
+            for module in self._part.module.modules()
+            if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None
+        }
+        return {
+            name: own
+            for name, own in self._local().items()
+            if type(own) is Tensor and own.numel() and id(self._weights[name]) not in renormalised
+        }
+
+    def _checksum(self) -> list[int]:
+        """Sums of the bits, which are exact and need no memory."""
+        bits = (own.view(_INTEGERS[own.itemsize]) for own in self._readable().values())
+        return [int(each.sum(dtype=each.dtype)) for each in bits]
+
+    def _sample(self) -> dict[str, Tensor]:
+        samples = {name: torch.zeros(_NUM_SAMPLES, device="cpu") for name in self._weights}
+        for name, own in self._readable().items():
+            values = own.reshape(-1)[:: -(-own.numel() // _NUM_SAMPLES)]
+            samples[name][: len(values)] = values.cpu()
+        return samples
+
+
+@functools.cache
+def _watching() -> weakref.WeakSet[LateWeights]:
+    """Those who hear of all optimizers' steps. The hooks stay: removing them could disturb another thread's step."""
+    watching: weakref.WeakSet[LateWeights] = weakref.WeakSet()
+
+    def tell(optimizer: Optimizer, *_: object, is_done: bool) -> None:
+        if not torch.compiler.is_compiling():
+            with _lock:
+                for each in watching:
+                    each.on_step(optimizer, is_done=is_done)
+
+    register_optimizer_step_pre_hook(functools.partial(tell, is_done=False))
+    register_optimizer_step_post_hook(functools.partial(tell, is_done=True))
+    return watching
