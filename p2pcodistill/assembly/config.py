@@ -8,6 +8,7 @@ same tables in scenario files. One file describes a run completely. The names of
 from __future__ import annotations
 
 from datetime import date
+from pathlib import Path
 from typing import ClassVar, Self
 
 from pydantic import Field, model_validator
@@ -36,7 +37,7 @@ from p2pcodistill.core.config.strict import (
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import MAX_MEMBERS, GlobalModelConfig
 from p2pcodistill.federated.privacy.config import PrivacyConfig, PrivacySpec, fit_to_privacy
-from p2pcodistill.federated.sums.config import SumsConfig, check_sums
+from p2pcodistill.federated.sums.config import SumsConfig, check_sums, has_head
 from p2pcodistill.training.config import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.training.config.loop import TrainingConfig as TrainingConfig
 
@@ -74,6 +75,13 @@ class NodeConfig(CoreConfig):
                 f"a global model can have at most {MAX_MEMBERS} members, since each holds the contributions of all: for "
                 "more sites, remove [global_model], and let neighbours codistil or average"
             )
+        giver = self.global_model.initial_weights_from
+        if self.global_model.shares_initial_weights and giver != self.name:
+            raise ConfigError(
+                f'global_model.shares_initial_weights needs initial_weights_from = "{self.name}" at all sites: add that'
+            )
+        if giver is not None and has_head(self):
+            raise ConfigError("[sums] gives this model its start: remove global_model.initial_weights_from")
         unfit = {
             "task.shared": self.uses_task and self.task.exchanges_predictions,
             "training.average_decay": self.uses_task and self.training.average_decay > 0,
@@ -107,6 +115,11 @@ class NodeConfig(CoreConfig):
     def shares_model(self) -> bool:
         """Whether the file has `[global_model]`."""
         return self.global_model is not None
+
+    @property
+    def num_rollbacks(self) -> int:
+        """See `CoreConfig`."""
+        return 0 if self.global_model is None else self.global_model.rollback
 
     @property
     def public_address(self) -> str | None:
@@ -152,6 +165,8 @@ class ExchangeSpec(CoreSpec):
     global_model: GlobalModelConfig | None = None
     """If given, `teachers` names the other members of the global model."""
     former: FormerMembers = FormerMembers()
+    checkpoint_folder: Path | None = None
+    """Where the node keeps the checkpoints of the global model."""
     asks_for_own_model: bool = False
     """Whether the site's file sets `global_model.own_model_share` itself."""
 

@@ -6,6 +6,7 @@ import inspect
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
+from pathlib import Path
 from types import MappingProxyType
 from typing import Any, TypeAlias, cast
 
@@ -185,7 +186,7 @@ class _Features(core.Extension):
             assert isinstance(spec, ExchangeSpec), "it was read as `spec_type` or `launch_type`"
             privacy = spec.privacy if isinstance(spec, GroupSpec) else None
             roster = roster_of(spec.site, spec.teachers, spec.former)
-            options["collaboration"] = self.choose(privacy, spec.global_model, roster)
+            options["collaboration"] = self.choose(privacy, spec.global_model, roster, spec.checkpoint_folder)
             options["own_model_share"] = _own_model_share(
                 spec.global_model, part, is_asked_for=spec.asks_for_own_model
             )
@@ -196,15 +197,21 @@ class _Features(core.Extension):
         return Codistiller(part, config, exchange=exchange, strategies=self.strategies, **options)
 
     def choose(
-        self, privacy: PrivacySpec | None, global_model: GlobalModelConfig | None, roster: Roster
+        self,
+        privacy: PrivacySpec | None,
+        global_model: GlobalModelConfig | None,
+        roster: Roster,
+        checkpoint_folder: Path | None = None,
     ) -> GlobalModel | None:
         """The global model, if the site has that table; None for a site that learns from teachers. Raises ConfigError."""
         private = private_global_model(
             self.private, privacy, self.model, self.local.optimizer, self.strategies, global_model, roster
         )
-        if private is not None or global_model is None:
-            return private
-        return GlobalModel(global_model, roster, self.local)
+        if global_model is None:
+            return None
+        chosen = private or GlobalModel(global_model, roster, self.local)
+        chosen.checkpoint_folder = checkpoint_folder
+        return chosen
 
 
 def roster_of(site: str, schedule: Sequence[Mapping[str, float]], former: FormerMembers | None) -> Roster:
@@ -224,6 +231,7 @@ def make_codistiller(
     site: str = "",
     global_model: GlobalModelConfig | None = None,
     former: FormerMembers | None = None,
+    checkpoint_folder: Path | None = None,
     privacy: PrivacySpec | None = None,
     private: PrivateTraining | None = None,
     **options: Any,
@@ -232,7 +240,7 @@ def make_codistiller(
     local = LocalTraining(**{field.name: options.pop(field.name, None) for field in fields(LocalTraining)})
     features = _Features(model, local, options.get("strategies", ()), private)
     options["collaboration"] = features.choose(
-        privacy, global_model, roster_of(site, options["teachers"], former)
+        privacy, global_model, roster_of(site, options["teachers"], former), checkpoint_folder
     )
     options |= {"progress": Progress(local.num_steps, local.num_tokens), "optimizer": local.optimizer}
     if shared is not None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import json
 from pathlib import Path
 from typing import Any
 
@@ -24,8 +26,9 @@ from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.config.strict import StrictModel, defaults_of, parse_model
 from p2pcodistill.core.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
 from p2pcodistill.core.node.plan import CorePlan, WorkersDescription
-from p2pcodistill.core.runfolder import RunPaths, recorded_number, stage_of
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.core.runfolder import CONFIG_FILE, RunFolder, RunPaths, recorded_number, stage_of
+from p2pcodistill.errors import ConfigError, RunFolderError
+from p2pcodistill.federated.global_model.config import GlobalModelConfig, Rollback
 from p2pcodistill.federated.privacy.config import ledger_of, privacy_spec_of
 from p2pcodistill.federated.privacy.ledger import read_current, require_plan
 from p2pcodistill.federated.sums.config import has_head, with_sums
@@ -54,6 +57,10 @@ class RunDescription(StrictModel):
     """Whether the site's file has `[privacy]`. The ledger holds the keys that may not change."""
     stage: int = 1
     """The stage of the global model. With a later stage, the members, the data and the training may change."""
+    rollback: int = 0
+    checkpoint: str | None = None
+    withdrawals: tuple[str, ...] = ()
+    """A name for each revocation, so that commands can tell which checkpoints hold a revoked member's work."""
     head_from_sums: bool = False
     """Whether `[sums]` gives the model its start."""
     task_revision: int = 1
@@ -63,6 +70,16 @@ class RunDescription(StrictModel):
     codistillation: CodistillationConfig
     frames: FramesConfig
     group: WorkersDescription
+
+
+def recorded_rollback(folder: Path) -> tuple[Rollback, list[str]]:
+    """The rollback and the withdrawals with which a run folder was last used; none if it does not say."""
+    try:
+        described = json.loads((folder / CONFIG_FILE).read_bytes())
+        rollback = Rollback(rollback=described["rollback"], checkpoint=described["checkpoint"])
+        return rollback, [*described["withdrawals"]]
+    except (OSError, ValueError, TypeError, KeyError, RecursionError):
+        return Rollback(), []
 
 
 class SitePlan(CorePlan[NodeConfig]):
@@ -168,9 +185,42 @@ class SitePlan(CorePlan[NodeConfig]):
         task = parse_model(type(self.task), own | peer.task, source=source)
         return task.located_in(self._base_folder)
 
+    def open_run_folder(self) -> RunFolder:
+        """See `CorePlan`. A job tells by the folder for checkpoints whether it shares a disk with its node."""
+        folder = super().open_run_folder()
+        if self._config.global_model is not None:
+            with contextlib.suppress(OSError):  # the ranks say what follows
+                folder.checkpoints.mkdir(exist_ok=True)
+        return folder
+
+    def _require_start(self, table: GlobalModelConfig) -> None:
+        """Raise UserError if nobody would give the initial weights, or if the file has missed a rollback."""
+        config = self._config
+        giver = table.initial_weights_from
+        if giver == config.name and not table.shares_initial_weights:
+            raise ConfigError(
+                f"all members are to get the initial weights of {giver}: to allow that, set shares_initial_weights = true "
+                "under [global_model] in this site's own file"
+            )
+        if giver not in (None, *self.training_members) and not config.may_gain_members:
+            raise ConfigError(
+                f"global_model.initial_weights_from has to be one of {', '.join(self.training_members)}"
+            )
+        last = recorded_rollback(self.run_folder)[0]
+        if table.rollback <= last.rollback and (table.rollback, table.checkpoint) != (
+            last.rollback,
+            last.checkpoint,
+        ):
+            raise RunFolderError(
+                f"{self.run_folder} has followed a rollback that the file lacks. To go on, the lead, or else this site, "
+                f"runs: p2pcodistill continue FILE --from {last.checkpoint or 'initial'} --rollback {last.rollback}"
+            )
+
     def _require_ready(self) -> None:
         """Raise ConfigError unless a site with `[privacy]` has its current ledger, and one without has none for this run."""
         config, identity_file = self._config, identity_file_of(self._config, self._base_folder)
+        if config.global_model is not None:
+            self._require_start(config.global_model)
         if (spec := privacy_spec_of(config, identity_file)) is not None:
             require_plan(read_current(spec.ledger, run_folder_of(config, self._base_folder)), spec)
         elif (path := ledger_of(identity_file, config.name, config.run)).exists():
@@ -191,6 +241,7 @@ class SitePlan(CorePlan[NodeConfig]):
             "task_revision": 1,
         }
         tolerance["may_change"] += [f"training.{key}" for key in _INTERVALS]
+        tolerance["may_change"] += ["rollback", "checkpoint", "withdrawals"]
         if config.global_model is not None or not config.has_own_training:
             # The reference loop deals its data anew, and the state of a global model fits any number.
             tolerance["may_change"].append("group.num_ranks")
@@ -206,6 +257,9 @@ class SitePlan(CorePlan[NodeConfig]):
             global_model=config.global_model is not None,
             privacy=config.privacy is not None,
             stage=self.stage,
+            rollback=config.num_rollbacks,
+            checkpoint=config.global_model.checkpoint if config.global_model else None,
+            withdrawals=self.roster.withdrawn if config.global_model else (),
             head_from_sums=has_head(config),
             task_revision=self._task_revision,
             task=config.task,
@@ -224,6 +278,7 @@ class SitePlan(CorePlan[NodeConfig]):
                 withdrawals=self.roster.withdrawn,
             ),
             sums=config.sums,
+            checkpoint_folder=RunPaths(self.run_folder).checkpoints.resolve(),
             asks_for_own_model=config.global_model is not None
             and "own_model_share" in config.global_model.model_fields_set,
         )

@@ -6,17 +6,19 @@ import inspect
 import math
 import numbers
 import warnings
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
 from torch import Tensor
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau, SequentialLR
 
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.errors import ConfigError
 
 Schedule: TypeAlias = Callable[[float], float] | LRScheduler | Sequence[LRScheduler]
 """A function from the progress to a factor of the learning rates, or schedulers of PyTorch."""
+_advanced: weakref.WeakSet[LRScheduler] = weakref.WeakSet()
 
 
 def follower_of(
@@ -110,11 +112,30 @@ def advance(scheduler: Any, progress: float, schedule_steps: int) -> None:
     position = min(schedule_steps - 1, math.floor(progress * schedule_steps + 1e-6))
     counting = getattr(scheduler, "_schedulers", [scheduler])[0]  # a ChainedScheduler has no count of its own
     num_missing = position - getattr(scheduler, "last_epoch", counting.last_epoch)
+    if num_missing < 0 and scheduler not in _advanced:  # it was loaded from before a rollback
+        for group in scheduler.optimizer.param_groups:
+            _set_rate(group, group["initial_lr"])
+        _rewind(scheduler, is_active=True)
+        num_missing = position
+    _advanced.add(scheduler)
     if num_missing > 0:
         with warnings.catch_warnings():  # a site that joins late has made no update yet
             warnings.filterwarnings("ignore", r".*lr_scheduler\.step\(\)", UserWarning)
             for _ in range(num_missing):
                 scheduler.step()
+
+
+def _rewind(scheduler: Any, *, is_active: bool) -> None:
+    """Leave `scheduler` as its constructor has. Of those in a SequentialLR, only the first `is_active`."""
+    is_sequential = isinstance(scheduler, SequentialLR)
+    for index, inner in enumerate(getattr(scheduler, "_schedulers", ())):
+        _rewind(inner, is_active=is_active and not (is_sequential and index))
+    if is_sequential:
+        scheduler.last_epoch = 0
+    elif not hasattr(scheduler, "_schedulers"):
+        scheduler.last_epoch = -1
+        if is_active:
+            scheduler._initial_step()
 
 
 def _innermost(scheduler: Any) -> Any:
@@ -132,8 +153,11 @@ def _scale_rates(optimizers: Optimizers, factor: object) -> None:
     for group in optimizers.param_groups:
         if "initial_lr" not in group:  # PyTorch's key, which the optimizer's `state_dict` keeps for a restart
             group["initial_lr"] = float(group["lr"])
-        rate = group["initial_lr"] * float(factor)
-        if isinstance(group["lr"], Tensor):
-            group["lr"].fill_(rate)
-        else:
-            group["lr"] = rate
+        _set_rate(group, group["initial_lr"] * float(factor))
+
+
+def _set_rate(group: dict[str, Any], rate: float) -> None:
+    if isinstance(group["lr"], Tensor):
+        group["lr"].fill_(rate)
+    else:
+        group["lr"] = rate

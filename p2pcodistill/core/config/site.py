@@ -327,6 +327,11 @@ class CoreConfig(StrictModel):
         return False
 
     @property
+    def num_rollbacks(self) -> int:
+        """How often the shared model has gone back to a checkpoint."""
+        return 0
+
+    @property
     def public_address(self) -> str | None:
         """The address at which other sites reach this site, if the site knows it."""
         return None

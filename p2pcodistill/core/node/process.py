@@ -204,7 +204,8 @@ class Node(Generic[ConfigT, StateT]):
         try:
             config = self._next_config()
             has_withdrawals = config.roster.withdrawals != self._plan.roster.withdrawals
-            is_void = config.shares_model and has_withdrawals
+            is_rolled_back = config.num_rollbacks != self._config.num_rollbacks
+            is_void = config.shares_model and (has_withdrawals or is_rolled_back)
             node = Node(
                 config,
                 base_folder=self.trust.base_folder,

@@ -34,6 +34,9 @@ from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.background import Background, background_for
+from p2pcodistill.federated.global_model.checkpoints.keeper import Keeper
+from p2pcodistill.federated.global_model.checkpoints.start import RunStart
+from p2pcodistill.federated.global_model.checkpoints.store import Notes
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout, Metadata
 from p2pcodistill.federated.global_model.coordinator import Coordinator, Orders, as_mask, from_mask
@@ -43,7 +46,7 @@ from p2pcodistill.federated.global_model.ending import Ending, Result
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.federated.global_model.guards.harm import find_harmful, suspects_of
 from p2pcodistill.federated.global_model.history import History, Roster
-from p2pcodistill.federated.global_model.interim import Interim, interim_of
+from p2pcodistill.federated.global_model.interim import Interim, in_place, interim_of
 from p2pcodistill.federated.global_model.member import Member, Origin
 from p2pcodistill.federated.global_model.mismatches import DIRECTION_STEPS, Mismatches, output_layer_of
 from p2pcodistill.federated.global_model.owners import Owners
@@ -87,6 +90,11 @@ class GlobalModel(Collaboration):
         self._earlier: EarlierLaunch | None = None
         self._ending: Ending | None = None
         self._teacher = FrozenTeacher(config, has_others=bool(roster.others))
+        self.checkpoint_folder: Path | None = None
+        """Where the node keeps the checkpoints of the global model; set it before `setup`."""
+        self.rollback = config.rollback
+        self._has_shown_global_model = False
+        """Whether the model has held the global weights since the last update."""
         self.result: GlobalModelFinished | None = None
         """On rank 0, once `finish` is done: what went into the model."""
         self.logit_shift: Tensor | None = None
@@ -134,6 +142,7 @@ class GlobalModel(Collaboration):
         self._link = cast("MemberExchange", context.exchange)
         self._is_rank_zero = context.ranks.rank == 0
         self._layout = Layout(self._part.read())
+        self._run_start = RunStart(self.checkpoint_folder, self._config, self._roster, context)
         self._owners = self._make_owners()
         self._weights = Weights(self._part, self._layout, self._owners, context.ranks)
         self._owners.pair(self._weights)
@@ -226,6 +235,7 @@ class GlobalModel(Collaboration):
             raise ConfigError(UNCOUNTED_TOKENS)
         start_s = time.perf_counter()
         self._num_updates += 1
+        self._has_shown_global_model = False
         if self._num_updates == TRIED_AFTER_UPDATES:
             self._check_room()
         if self._coordinator is not None:
@@ -297,6 +307,13 @@ class GlobalModel(Collaboration):
     def _launch(self) -> None:
         """Once, on every rank: build on the start, and on the training checkpoint if one was loaded."""
         self._is_launched = True
+        history = None if self._saved is None else self._saved.get("history", "{}")
+        if self._run_start.enter(
+            history, self._weights, self._optimizers, has_budget=bool(self._budget_tokens)
+        ):
+            self._start = StartWeights.read(self._context, self._weights, self._owners)
+            self._saved = None
+            self._gone = []
         self._background = background_for(self._layout.num_weights, self._config, self._link)
         buffers, unpublished = self._read_resumed()
         weights = self._weights
@@ -309,6 +326,8 @@ class GlobalModel(Collaboration):
         """So that a restart loses nothing. The request may also come while the site waits for others."""
         if self.stop_requested and self._has_unsynced_updates:
             self._exchange()
+        if self.stop_requested and (keeper := self._keeper()) is not None:
+            keeper.save()
 
     @property
     def _has_unsynced_updates(self) -> bool:
@@ -329,8 +348,33 @@ class GlobalModel(Collaboration):
             return contextlib.nullcontext()
         if self._coordinator is not None:
             self._coordinator.collect()
+        self._has_shown_global_model = True
         known = None if self._coordinator is None else self._coordinator.member.known
         return global_model_in(self._weights, known, self._start.buffers, self._context.ranks)
+
+    def _keeper(self, *, for_loss: bool = False) -> Keeper | None:
+        """On rank 0, once the member is free: what writes checkpoints; `for_loss`, only if there is time for one."""
+        if (
+            self._coordinator is None
+            or (keeper := self._coordinator.keeper) is None
+            or (for_loss and not keeper.wants_loss)
+        ):
+            return None
+        self._coordinator.collect()
+        return keeper
+
+    def note_held_out_loss(self, loss: float) -> None:
+        """Write a checkpoint with this loss."""
+        if (keeper := self._keeper(for_loss=self.result is None)) is not None:
+            keeper.save(
+                Notes(val_loss=loss, is_exact=self._has_shown_global_model or self.result is not None)
+            )
+
+    def measure_checkpoint(self, evaluate: Evaluate) -> None:
+        """On rank 0 alone, if the model is not sharded: write a checkpoint with the loss of the global model."""
+        if self._coordinator is not None and (keeper := self._keeper(for_loss=True)) is not None:
+            with in_place(self._coordinator.member, self._part):
+                keeper.save(Notes(val_loss=evaluate(), is_exact=True))
 
     def publish_last(self, step: int, *, has_changed: bool) -> float:
         if self._has_begun and not self._has_published_last and not self.stop_requested:
@@ -344,12 +388,18 @@ class GlobalModel(Collaboration):
         context = self._context
         layout = self._layout
         counts = self._class_counts
+        config = self._config
+        checkpoint = self._run_start.manifest
+        alias = self._roster.alias(self._roster.site)
         metadata = Metadata(
+            step=0 if checkpoint is None else checkpoint.step_in(config.stage, alias),
             num_steps=self._num_steps,
             interval_steps=context.config.exchange_interval_steps,
             weight=self._weight,
             class_rarities=b"" if counts is None else class_rarities(counts),
-            history=History(self._config.stage, heard={}),
+            history=History(
+                config.stage, heard={}, rollback=config.rollback, checkpoint=config.checkpoint or ""
+            ),
             work=Work(self._config.outer_optimizer, self._budget_tokens),
         )
         empty = layout.nothing(metadata, self._start.buffers, self._owners)
@@ -365,6 +415,7 @@ class GlobalModel(Collaboration):
             empty,
             self._num_spent(),
             self._start.fitted_to is not None,
+            checkpoint,
         )
         pace = BudgetPace if self._budget_tokens else Pace
         member = Member(self._roster, self._config, origin, saved, self._link, context.clock, pace)
@@ -372,7 +423,9 @@ class GlobalModel(Collaboration):
             member, Correction(member.known, vector), self._background, context, counts, self._gone
         )
         coordinator.head_members = frozenset(self._start.fitted_to or [])
-        if self._tells_first_updates:
+        if self._run_start.store is not None:
+            coordinator.keeper = Keeper(self._run_start.store, member)
+        if self._tells_first_updates and not metadata.step:
             coordinator.mismatches = Mismatches(member, output_layer_of(self._part, layout))
         return coordinator
 
@@ -547,6 +600,8 @@ class GlobalModel(Collaboration):
             result = self._ending.poll()
         if not self._broadcast([result is not None])[0]:
             return None
+        if (keeper := self._keeper()) is not None:
+            keeper.save(is_final=True)
         harmful = {} if evaluate is unmeasured else self._find_harmful(evaluate, result)
         self._adopt(result)
         if self._ending is not None and result is not None:
@@ -590,6 +645,8 @@ class GlobalModel(Collaboration):
         return find_harmful(losses[0], dict(zip(suspects, losses[1:], strict=False)))
 
     def close(self) -> None:
+        if self._ending is not None and self.stop_requested and (keeper := self._keeper()) is not None:
+            keeper.save()  # the stop came while the site waited for the others
         if self._background is None:
             return
         try:

@@ -12,6 +12,7 @@ from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.offers import PoolsBuffers
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.background import Background
+from p2pcodistill.federated.global_model.checkpoints.keeper import Keeper
 from p2pcodistill.federated.global_model.correction import Correction
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.mismatches import Mismatches
@@ -97,6 +98,8 @@ class Coordinator:
         """What follows the order `shifts_labels`."""
         self.mismatches: Mismatches | None = None
         """None at a site that tells nothing of its first updates."""
+        self.keeper: Keeper | None = None
+        """None at a site that has no place for checkpoints."""
         self.has_batches = True
         """Whether the training loop shows its batches, on which a teacher could run."""
         self.head_members: frozenset[str] = frozenset()
@@ -164,6 +167,8 @@ class Coordinator:
         correction.stop_following(measured_again)
         if self.mismatches is not None:
             self.mismatches.note_interval(pseudo_gradient_N, interval, turns)
+        if self.keeper is not None and not (is_final or member.stop_requested):
+            self.keeper.before_exchange()
         member.contribute(pseudo_gradient_N, interval, turns, buffers, exponents_N, is_final=is_final)
         self._standing_in |= turns
         if member.has_diverged:

@@ -40,7 +40,7 @@ def interim_of(member: Member, part: ModelPart, step: int, *, is_urgent: bool) -
     if any(-ahead >= FAR_AHEAD_INTERVALS for ahead in ahead_of.values()):
         return None
     steps = {name: others[name].step if name in others else 0 for name in behind}
-    return Interim(steps, functools.partial(_in_place, member, part))
+    return Interim(steps, functools.partial(in_place, member, part))
 
 
 def _owes_exchange(metadata: Metadata, ahead: float) -> bool:
@@ -52,7 +52,8 @@ def _owes_exchange(metadata: Metadata, ahead: float) -> bool:
 
 
 @contextlib.contextmanager
-def _in_place(member: Member, part: ModelPart) -> Iterator[None]:
+def in_place(member: Member, part: ModelPart) -> Iterator[None]:
+    """On rank 0 alone: within this context, `part` is the global model as `member` knows it."""
     layout, known = member.origin.layout, member.known
     weights = Weights(part, layout)
     vector_N = known.owners.new_vector()

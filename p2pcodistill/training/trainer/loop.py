@@ -25,7 +25,7 @@ from p2pcodistill.assembly.joining import Join as Join
 from p2pcodistill.assembly.joining import join
 from p2pcodistill.assembly.length import budget_of, of_length
 from p2pcodistill.core.codistill.ema import MovingAverage
-from p2pcodistill.core.runfolder import CONFIG_FILE
+from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
 from p2pcodistill.core.teachers.bank import State, map_tensors
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
@@ -114,6 +114,13 @@ class Training:
         )
         self._codistiller = self._join(join)
         seed_random_states(spec.training.seed, reader)
+        exchanging = self._codistiller.exchanging
+        self._rollback = 0 if exchanging is None else exchanging.rollback
+        self._has_abandoned_checkpoints = False
+        if checkpoint is not None and checkpoint.shared.get("rollback", 0) < self._rollback:
+            self._resume_data(checkpoint)
+            self._has_abandoned_checkpoints = True
+            checkpoint = None
         if checkpoint is not None:
             self._resume(checkpoint)
         self.ending = Ending(learner, self._codistiller, is_rank_zero=self.is_rank_zero)
@@ -334,6 +341,11 @@ class Training:
         """Go on after `step` updates, which the site has made in an earlier launch."""
         self._step = step if self._has_budget else min(step, self._config.num_steps)
         self._follow_budget()
+        if self._has_abandoned_checkpoints:  # they stay until a new one can take over their place in the data
+            if self.is_rank_zero:
+                RunPaths(self.spec.training_folder.parent).set_aside()
+            self._saved_step = -1
+            self._save_checkpoint()
         self.restart_meter()
 
     def start_anew(self, step: int) -> None:
@@ -443,7 +455,10 @@ class Training:
             return
         start_s = self._clock()
         evaluation = self.evaluate(self.kept_model)
-        self._codistiller.note_held_out_loss(evaluation.loss)
+        if (exchanging := self._codistiller.exchanging) is not None and exchanging.result is None:
+            exchanging.measure_checkpoint(lambda: self.evaluate(self._model).loss)
+        else:
+            self._codistiller.note_held_out_loss(evaluation.loss)
         metrics = evaluation.metrics
         if self._average is not None:
             metrics = metrics | {"unaveraged_loss": self.evaluate(self._model).loss}
@@ -516,6 +531,7 @@ class Training:
             "optimizer": self._optimizer.state_dict(),
             "average": None if self._average is None else self._average.state_dict(),
             "duration_s": self._duration_s,
+            "rollback": self._rollback,
             "device": self._device.type,
             "num_steps": self._config.num_steps,
             "pooled_counts": self._opening_sums.pooled_counts,
@@ -558,6 +574,14 @@ class Training:
         self._state = map_tensors(lambda tensor: tensor.to(self._device), checkpoint.own["state"])
         self._codistiller.load_state_dict(checkpoint.own["codistiller"])
         restore_random_states(checkpoint.own["random"], self._device)
+
+    def _resume_data(self, checkpoint: TrainingCheckpoint) -> None:
+        """After a rollback, only the data go on: the batches that led to a spike do not come again."""
+        if not checkpoint.earlier_ranks:
+            self._task.load_state_dict(checkpoint.own["task"])
+            restore_random_states(checkpoint.own["random"], self._device)
+        elif self._offers.resume_from_ranks is not None:
+            self._offers.resume_from_ranks([each["task"] for each in checkpoint.earlier_ranks])
 
     def _resume_from_other_ranks(self, checkpoint: TrainingCheckpoint) -> None:
         """The data are dealt anew, so carried states are dropped. A new rank draws random numbers from its own seed."""

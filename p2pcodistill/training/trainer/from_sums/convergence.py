@@ -140,7 +140,8 @@ class Convergence:
 
     def _key(self, what: int | str) -> str:
         spec = self._learner.spec
-        return f"{self._stage}/{spec.attempt}/{spec.training.num_steps}/{what}"
+        attempt = spec.attempt + (spec.global_model.rollback if spec.global_model else 0)
+        return f"{self._stage}/{attempt}/{spec.training.num_steps}/{what}"
 
     def _read(self) -> dict[str, Array]:
         try:

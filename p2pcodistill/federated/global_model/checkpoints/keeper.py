@@ -1,0 +1,196 @@
+"""When a site writes checkpoints of the global model. Rank 0 runs this, on the thread that has the member."""
+
+from __future__ import annotations
+
+import functools
+import shutil
+from typing import TYPE_CHECKING
+
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.errors import MachineError
+from p2pcodistill.federated.global_model.absence import unsettled
+from p2pcodistill.federated.global_model.checkpoints.retention import setback, surplus
+from p2pcodistill.federated.global_model.checkpoints.store import (
+    CheckpointStore,
+    Manifest,
+    MemberVersion,
+    Notes,
+    Position,
+)
+from p2pcodistill.federated.global_model.checkpoints.tensors import write_tensors
+from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.federated.global_model.events import SetbackFound
+
+if TYPE_CHECKING:
+    from p2pcodistill.federated.global_model.member import Member
+
+MAX_GAP_S = 1800.0
+GAP_SHARE = 0.1
+"""A young launch writes a checkpoint whenever it has become older by this share."""
+MAX_TIME_SHARE = 0.02
+"""Of the time, for the regular checkpoints, and again for those that come with a validation loss."""
+DISK_SHARE = 0.2
+"""The default cap, as a share of what would be free without checkpoints."""
+_SPARE_SIZES = 8
+"""The disk has to have room for so many checkpoints, so that one training checkpoint still fits afterwards."""
+_ASSUMED_BYTES_PER_S = 2e8
+
+
+class Keeper:
+    """Writes the global model as `member` knows it into `store`. A checkpoint that cannot be written costs a warning, and
+    never the training."""
+
+    def __init__(self, store: CheckpointStore, member: Member) -> None:
+        self._store = store
+        self._member = member
+        self._report = member.report
+        self._num_bytes = 4 * member.owners.num_weights
+        self._took_s = [4 * member.owners.size / _ASSUMED_BYTES_PER_S]
+        self._launched_s = member.clock()
+        self._written_s = self._launched_s
+        self._measured_s = self._launched_s
+        self._last: tuple[Manifest, str] | None = None
+        self._exactly_measured = ""
+        self._setback = SetbackFound()
+        self._warning = ""
+        member.before_taking = self._before_taking
+        if member.config.shares_initial_weights and store.start_of(member.config) == "":
+            self._share_start()
+
+    def before_exchange(self) -> None:
+        """Write a checkpoint if one is due. The others' last frames have had the longest time to arrive by now."""
+        now_s = self._member.clock()
+        gap_s = min(MAX_GAP_S, GAP_SHARE * (now_s - self._launched_s))
+        if now_s - self._written_s >= max(gap_s, self._min_gap_s):
+            self.save()
+
+    def _before_taking(self, name: str, metadata: Metadata) -> None:
+        """Write the last checkpoint without a member, if this version of the contribution of `name` brings a new one."""
+        if {self._member.roster.alias(name), *(metadata.history.heard or ())} - self._members().keys():
+            self.save()
+
+    @property
+    def wants_loss(self) -> bool:
+        """Whether there is time for a checkpoint with a validation loss."""
+        member = self._member
+        return member.config.max_checkpoints_gb != 0 and member.clock() - self._measured_s >= self._min_gap_s
+
+    @property
+    def _min_gap_s(self) -> float:
+        """By the shorter of the last two checkpoints: a disk may have hung once."""
+        return min(self._took_s) / MAX_TIME_SHARE
+
+    def save(self, notes: Notes | None = None, *, is_final: bool = False) -> None:
+        """Write a checkpoint, unless the last has the same model. Contributions cancel in large parts, so a sum that lacks
+        one on which others have trained is no model, and is not written."""
+        member = self._member
+        metadata_of = member.vetting.metadata_of
+        is_trained = any(metadata.num_exchanges for metadata in metadata_of.values())
+        if (
+            member.config.max_checkpoints_gb == 0
+            or not is_trained
+            or member.vetting.lost()
+            or unsettled(metadata_of)
+        ):
+            return
+        try:
+            manifest = self._manifest()
+            # At the end, the site's own contribution has become what its frames decode to.
+            if is_final or self._last is None or self._last[0] != manifest:
+                self._last = manifest, self._write(manifest)
+            digest = self._last[1]
+            if notes is not None and digest != self._exactly_measured:
+                self._measured_s = member.clock()
+                self._exactly_measured = digest if notes.is_exact else ""
+                self._store.note(digest, notes)
+            self._review()
+        except OSError as error:
+            why = error.strerror or error
+            self._warn(f"no checkpoint of the global model could be written to {self._store.folder}: {why}")
+
+    def _share_start(self) -> None:
+        """Before anything is contributed: write the site's initial weights for the others. Raises MachineError."""
+        try:
+            digest = self._write(Manifest(position=Position(), members={}))
+            self._store.pin(digest)
+            self._store.set_initial(digest)
+        except OSError as error:
+            raise MachineError(
+                f"the initial weights cannot be written to {self._store.folder}: {error}"
+            ) from None
+
+    def _write(self, manifest: Manifest) -> str:
+        member = self._member
+        self._written_s = member.clock()
+        self._store.folder.mkdir(parents=True, exist_ok=True)
+        if shutil.disk_usage(self._store.folder).free < _SPARE_SIZES * self._num_bytes:
+            self._review()  # the default cap has shrunk with the free space
+        if shutil.disk_usage(self._store.folder).free < _SPARE_SIZES * self._num_bytes:
+            raise OSError(f"make room for {_SPARE_SIZES * self._num_bytes / 1e9:.3g} GB on that disk")
+        buffers = {**member.origin.empty.buffers, **member.known.buffers()}
+        write = functools.partial(
+            write_tensors, member.owners, member.origin.held, member.known.sum(), buffers
+        )
+        digest = self._store.add(manifest, write)
+        self._took_s = [self._took_s[-1], member.clock() - self._written_s]
+        return digest
+
+    def _review(self) -> None:
+        """Thin the checkpoints out, and report if the loss has moved far above its best, or has come back."""
+        listed = self._store.listed()
+        used_bytes = sum(each.manifest.num_bytes for each in listed)
+        max_bytes = DISK_SHARE * (shutil.disk_usage(self._store.folder).free + used_bytes)
+        if (max_gb := self._member.config.max_checkpoints_gb) is not None:
+            max_bytes = 1e9 * max_gb
+        found = SetbackFound()
+        if (pair := setback(listed)) is not None:
+            found = SetbackFound(pair[0].digest, pair[0].notes.val_loss, pair[1].notes.val_loss)
+        if found != self._setback:
+            self._setback = found
+            self._report(found)
+        for each in surplus(listed, max_bytes):
+            self._store.remove(each.digest)
+            used_bytes -= each.manifest.num_bytes
+        if used_bytes > max_bytes:
+            self._warn(
+                "the checkpoints of the global model that are always kept take more than their cap, so no others stay: "
+                "raise global_model.max_checkpoints_gb, or see `p2pcodistill checkpoints --help`"
+            )
+
+    def _warn(self, warning: str) -> None:
+        if warning != self._warning:
+            self._warning = warning
+            self._report(WorkerWarned(warning))
+
+    def _manifest(self) -> Manifest:
+        member = self._member
+        history = member.own.metadata.history
+        start = member.origin.checkpoint
+        members = self._members()
+        num_steps = sum(version.step for version in members.values())
+        num_tokens = sum(metadata.work.num_tokens for metadata in member.vetting.metadata_of.values())
+        return Manifest(
+            position=Position(history.rollback, len(history.without), history.stage, num_steps),
+            ancestors=() if start is None else (*start.ancestors, start.position),
+            num_tokens=num_tokens + (0 if start is None else start.tokens_in(history.stage)),
+            members=dict(sorted(members.items())),
+        )
+
+    def _members(self) -> dict[str, MemberVersion]:
+        """All to whom the model owes something, also through its start or through the others' training."""
+        member = self._member
+        roster = member.roster
+        metadata_of = member.vetting.metadata_of
+        owed = [alias for metadata in metadata_of.values() for alias in metadata.history.heard or ()]
+        if member.origin.is_pooled or any(
+            metadata.history.heard is None for metadata in metadata_of.values()
+        ):
+            owed += map(roster.alias, roster.others)
+        members = dict.fromkeys(owed, MemberVersion())
+        if (start := member.origin.checkpoint) is not None:
+            members |= {
+                alias: MemberVersion(start.step_in(member.config.stage, alias)) for alias in start.members
+            }
+        for name, metadata in metadata_of.items():
+            members[roster.alias(name)] = MemberVersion(metadata.step, metadata.num_exchanges)
+        return members

@@ -1,0 +1,161 @@
+"""The ranks' side of a rollback: where they find checkpoints, the one that they start from, and their optimizers."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from p2pcodistill.core.config.site import RUN_FOLDER_VARIABLE
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.strategies.optimizers import Optimizers
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.errors import BeginAgainError, ConfigError, MalformedError
+from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore, Manifest
+from p2pcodistill.federated.global_model.checkpoints.tensors import read_tensors, require_fit
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.events import RolledBack
+from p2pcodistill.federated.global_model.history import History, Roster
+from p2pcodistill.federated.global_model.training.weights import Weights
+
+
+class RunStart:
+    """On every rank: the site's `store`, and the `manifest` of the checkpoint from which the run starts, if it has them.
+
+    `folder` is where the node keeps checkpoints; None in virtual time. Raises ConfigError.
+    """
+
+    def __init__(
+        self, folder: Path | None, config: GlobalModelConfig, roster: Roster, context: Context
+    ) -> None:
+        self._config = config
+        self._context = context
+        self.store = _open_store(folder, config, context.ranks, context.report)
+        self._digest = (self.store and self.store.start_of(config)) or ""
+        self.manifest = _open_start(self.store, self._digest, roster) if self.store and self._digest else None
+
+    def enter(
+        self, saved_history: str | None, weights: Weights, optimizers: Optimizers | None, *, has_budget: bool
+    ) -> bool:
+        """Put the checkpoint into the `weights`, unless training resumes from it. Returns whether it has.
+
+        `saved_history` is that of the training checkpoint that rank 0 has loaded. With a budget, one from before the
+        rollback still serves for the place in the data. A loop that counts its own steps cannot be taken back, so this
+        raises BeginAgainError.
+        """
+        config = self._config
+        context = self._context
+        if config.rate_factor != 1 and not _scale_rates(optimizers, config.rate_factor):
+            context.report(
+                WorkerWarned(
+                    "this site keeps its learning rate: a rate factor needs optimizer= in join, and no [privacy]"
+                )
+            )
+        if not (config.rollback or self._digest):
+            return False
+        saved = -1 if saved_history is None else History.decode(saved_history.encode()).rollback
+        saved = context.ranks.min_max(saved)[1]
+        if saved >= config.rollback:
+            return False
+        if saved >= 0 and not (has_budget and optimizers and self._digest):
+            raise BeginAgainError("the run has been rolled back")
+        if config.rollback:
+            context.report(RolledBack(self._digest, config.rate_factor))
+            if optimizers is not None:
+                _reset_states(optimizers)
+        if self.store is None or not self._digest:
+            return False
+        tensors = read_tensors(self.store, self._digest)
+        require_fit(tensors, context.teachers.student.read(), self._digest)
+        weights.write(tensors.items())
+        return True
+
+
+def _open_store(
+    folder: Path | None, config: GlobalModelConfig, ranks: Ranks, report: Callable[[Event], None]
+) -> CheckpointStore | None:
+    """On all ranks: the store in the node's `folder`. A job that does not see it uses its own run folder, if it has one.
+
+    Raises ConfigError if the run's start cannot reach the ranks.
+    """
+    if folder is not None and ranks.min_max(int(folder.is_dir()))[0]:
+        return CheckpointStore(folder)
+    advice = (
+        f"not all ranks see the node's folder {folder}: put that on a disk which the node and the job share"
+    )
+    own = os.environ.get(RUN_FOLDER_VARIABLE) if folder is not None else None
+    if config.initial_weights_from or (config.checkpoint and not own):
+        raise ConfigError(f"the run starts from a checkpoint, but {advice}")
+    store = CheckpointStore(RunPaths(Path(own).absolute()).checkpoints) if own else None
+    if folder is not None and config.max_checkpoints_gb != 0:
+        fate = (
+            "are not written"
+            if store is None
+            else f"go to {store.folder}, and a rollback needs a copy by hand"
+        )
+        report(WorkerWarned(f"{advice}. Until then, checkpoints of the global model {fate}"))
+    return store
+
+
+def _open_start(store: CheckpointStore, digest: str, roster: Roster) -> Manifest:
+    """The manifest of the checkpoint from which the run starts, which is kept from now on. Raises ConfigError."""
+    try:
+        manifest = store.manifest(digest)
+        store.pin(digest)
+    except (FileNotFoundError, MalformedError):
+        raise ConfigError(
+            f"the run starts from the checkpoint {digest}, which is not in {store.folder}: copy its folder there"
+        ) from None
+    if names := manifest.owed_to(roster.withdrawals):
+        raise ConfigError(
+            f"the run starts from the checkpoint {digest}, which holds work of the revoked {', '.join(names)}: go back to "
+            "an earlier one with `p2pcodistill continue FILE --from DIGEST`"
+        )
+    return manifest
+
+
+def _reset_states(optimizers: Optimizers) -> None:
+    """Let the optimizers begin afresh. Unlike zeroed moments, that also drops their copies of abandoned weights."""
+    for optimizer in map(_innermost, optimizers.each):
+        if not isinstance(
+            optimizer, torch.optim.Adagrad
+        ):  # which alone does not make its state at the first step
+            optimizer.state.clear()
+        for state in optimizer.state.values():
+            state["step"].zero_()
+            state["sum"].fill_(optimizer.defaults["initial_accumulator_value"])
+
+
+def _scale_rates(optimizers: Optimizers | None, factor: float) -> bool:
+    """Multiply the learning rates during each step. Schedulers and training checkpoints never see the product, so it
+    works with any of them. Returns whether the optimizers allow it."""
+    each = [] if optimizers is None else [*map(_innermost, optimizers.each)]
+    if not each or not all(hasattr(optimizer, "_optimizer_step_pre_hooks") for optimizer in each):
+        return False
+    # A subclass whose step calls that of its base class runs the hooks twice, one pair within the other.
+    rates: list[list[Any]] = []
+
+    def scale(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        rates.append([group["lr"] for group in optimizer.param_groups])
+        for group in optimizer.param_groups if len(rates) == 1 else ():
+            group["lr"] = group["lr"] * factor
+
+    def restore(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        for group, rate in zip(optimizer.param_groups, rates.pop(), strict=True):
+            group["lr"] = rate
+
+    for optimizer in each:
+        optimizer.register_step_pre_hook(scale)
+        optimizer.register_step_post_hook(restore)
+    return True
+
+
+def _innermost(optimizer: Any) -> Any:
+    """Without the wrappers of accelerate and Lightning."""
+    return _innermost(optimizer.optimizer) if hasattr(optimizer, "optimizer") else optimizer

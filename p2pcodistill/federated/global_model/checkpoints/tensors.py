@@ -1,0 +1,91 @@
+"""The tensors of a checkpoint of the global model, as safetensors files."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+
+from safetensors import SafetensorError
+from safetensors.torch import load_file, save
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.core.files.atomic import sync
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model import vectors
+from p2pcodistill.federated.global_model.checkpoints.store import (
+    BUFFERS_FILE,
+    CheckpointStore,
+    File,
+    digest_of_file,
+)
+from p2pcodistill.federated.global_model.contribution import Layout
+from p2pcodistill.federated.global_model.contribution_sum import Sum
+from p2pcodistill.federated.global_model.owners import Owners
+
+
+def write_tensors(
+    owners: Owners, held: Layout, model: Sum, buffers: Mapping[str, Tensor], folder: Path
+) -> dict[str, File]:
+    """On rank 0: have each rank write the fragments of `model` that it owns into `folder`. Raises OSError."""
+    try:
+        (folder / BUFFERS_FILE).write_bytes(save({name: each.clone() for name, each in buffers.items()}))
+    except KeyError as error:
+        raise OSError(f"safetensors does not write buffers of {error}") from None
+    files = {BUFFERS_FILE: _flushed(folder / BUFFERS_FILE)}
+    for of_rank in owners.each(_write_fragments, owners, held, model, str(folder)):
+        files |= of_rank
+    return {name: File(*file) for name, file in files.items()}
+
+
+@remote
+def _write_fragments(owners: Owners, held: Layout, model: Sum, folder: str) -> dict[str, tuple[int, str]]:
+    """The sum goes to the disk piece by piece. The library's writer would need a whole fragment in memory."""
+    files = {}
+    for index, place in owners.places.items():
+        entries = {}
+        for name in held.fragments[index]:
+            offsets = [4 * (end - place.start) for end in (held.places[name].start, held.places[name].stop)]
+            entries[name] = {"dtype": "F32", "shape": held.shapes[name], "data_offsets": offsets}
+        header = json.dumps(entries).encode()
+        header += b" " * (-len(header) % 8)
+        path = Path(folder, f"weights-{index:04}.safetensors")
+        with path.open("wb") as file:
+            file.write(len(header).to_bytes(8, "little") + header)
+            for piece in vectors.pieces(place):
+                file.write(model.of(piece).numpy().data)
+        files[path.name] = _flushed(path)
+    return files
+
+
+def _flushed(path: Path) -> tuple[int, str]:
+    sync(path)
+    return path.stat().st_size, digest_of_file(path)
+
+
+def read_tensors(store: CheckpointStore, digest: str) -> dict[str, Tensor]:
+    """The tensors of a checkpoint, mapped from its files. Raises ConfigError or OSError."""
+    tensors: dict[str, Tensor] = {}
+    try:
+        for name in store.manifest(digest).files:
+            tensors |= load_file(store.path(digest) / name)
+    except SafetensorError:
+        raise ConfigError(f"the checkpoint {digest} holds no weights: roll back to another one") from None
+    return tensors
+
+
+def require_fit(tensors: Mapping[str, Tensor], state: Snapshot, digest: str) -> None:
+    """Raise ConfigError unless the `tensors` of a checkpoint are those of the model with this `state`."""
+    # The names of empty tensors hold digests, which may differ with the precision of a base.
+    saved, own = (
+        {name: tuple(tensor.shape) for name, tensor in each.items() if tensor.numel()}
+        for each in (tensors, state.tensors)
+    )
+    if saved != own:
+        name = min(name for name, _ in saved.items() ^ own.items())
+        raise ConfigError(
+            f"the checkpoint {digest} is of another model: {name[:200]!r} is {saved.get(name, 'missing')} there, and "
+            f"{own.get(name, 'missing')} here. Build the same model at all sites"
+        )

@@ -1,0 +1,232 @@
+"""Sites write checkpoints of the global model and go back to them, in virtual time."""
+
+import functools
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from federated.global_model import labs
+from federated.global_model.hospitals import late_links
+from torch.optim import lr_scheduler
+
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.codistill.schedule import advance
+from p2pcodistill.core.telemetry.training_events import TeacherRefused, WorkerWarned
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.checkpoints.store import Checkpoint, CheckpointStore
+from p2pcodistill.federated.global_model.checkpoints.tensors import read_tensors
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.events import (
+    ContributionLeftOut,
+    GlobalModelFinished,
+    GlobalModelJoined,
+    SetbackFound,
+)
+from p2pcodistill.federated.global_model.status import GlobalModelState, shortfalls_of
+from p2pcodistill.simulation.copies import Copies
+
+NUM_STEPS = 70
+BUDGET = 3 * NUM_STEPS * labs.BATCH_ROWS
+
+
+class Labs(labs.Run):
+    """Three labs of unequal speed, whose frames are late."""
+
+    def __init__(self, folder: Path, **table: Any) -> None:
+        super().__init__()
+        self.stores = {name: CheckpointStore(folder / name) for name in labs.NAMES}
+        self.disks: dict[str, dict[str, Any]] = {name: {} for name in labs.NAMES}
+        self.copies = Copies(
+            build_topology("full", labs.NAMES),
+            self._launch,
+            codistillation=CodistillationConfig(exchange_interval_steps=labs.INTERVAL_STEPS),
+            global_model=GlobalModelConfig(
+                **{"outer_optimizer": "nesterov", "num_tokens": BUDGET, "wait_s": 2.0} | table
+            ),
+            step_time_s={"a": 0.1, "b": 0.12, "c": 0.15},
+            shapes=late_links(labs.NAMES, 0.1),
+            on_event=lambda *event: self.events.append(event),
+            forget=lambda name: self.disks[name].clear(),
+        )
+        self.nodes = self.copies.network.sites
+
+    def _launch(self, name: str, join: Any) -> labs.Lab:
+        self.stores[name].folder.mkdir(exist_ok=True)
+        join = functools.partial(join, checkpoint_folder=self.stores[name].folder)
+        lab = labs.Lab(
+            labs.NAMES.index(name), join, self.disks[name], batch_rows=labs.BATCH_ROWS, num_steps=NUM_STEPS
+        )
+        self.launches.setdefault(name, []).append(lab)
+        return lab
+
+    def start(self, names: str, duration_s: float, **table: Any) -> None:
+        """Start these sites anew, with other keys. Nodes in virtual time fetch no checkpoint, so that of a is copied."""
+        for name in names:
+            self.nodes[name].kill()
+            ranks = self.copies._ranks[name]
+            ranks._global_model = ranks._global_model.model_copy(update=table)
+            if (digest := self.stores[name].start_of(ranks._global_model)) and not self.stores[name].has(
+                digest
+            ):
+                shutil.copytree(self.stores["a"].path(digest), self.stores[name].path(digest))
+            self.nodes[name].start()
+        self.wait(duration_s)
+
+    def wait(self, duration_s: float) -> None:
+        self.copies.network.clock.run(self.copies.now_s + duration_s)
+
+    def newest(self) -> Checkpoint:
+        return self.stores["a"].listed()[-1]
+
+    def holds(self, name: str, digest: str) -> bool:
+        saved = read_tensors(self.stores["a"], digest)
+        return all(
+            torch.equal(saved[key], own) for key, own in self.launches[name][-1].model.state_dict().items()
+        )
+
+
+@pytest.mark.parametrize("is_cut", [False, True], ids=["whole", "fragments"])
+def test_all_go_back_although_one_is_offline_and_one_is_killed(
+    tmp_path: Path, is_cut: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if is_cut:
+        monkeypatch.setattr("p2pcodistill.core.checkpoint.fragments.MAX_FRAGMENT_WEIGHTS", 5000)
+    run = Labs(tmp_path)
+    run.start("abc", 4.0)
+    good = run.newest()
+    run.wait(3.0)
+    abandoned = run.newest()
+    run.nodes["c"].kill()
+    for state in run.disks["a"]["optimizer"]["state"].values():
+        state["exp_avg"].fill_(torch.nan)
+    rollback = {"rollback": 1, "checkpoint": good.digest}
+    run.start("ab", 0.3, **rollback)
+    run.start("b", 4.0)
+    run.start("c", 15.0, **rollback)
+
+    first = run.launches["a"][-1].progresses[0]
+    assert 0.1 < first == good.manifest.num_tokens / BUDGET < abandoned.manifest.num_tokens / BUDGET
+    assert run.launches["c"][-1].progresses[3] > first + 0.1
+    assert run.of(GlobalModelFinished, "a")[-1].confirmed == ["b", "c"]
+    assert all(run.holds(name, run.newest().digest) for name in "abc")
+    assert run.newest().manifest.num_tokens == pytest.approx(BUDGET, rel=0.1)
+    assert (len(good.manifest.files) > 2) == is_cut
+    assert not run.of(ContributionLeftOut, "a") and not run.of(TeacherRefused, "a")
+    assert run.stores["a"].has(abandoned.digest)
+
+
+def test_steps_go_back_with_a_lower_rate_and_that_can_be_undone(tmp_path: Path) -> None:
+    run = Labs(tmp_path, outer_optimizer="none", num_tokens=None)
+    run.start("abc", 8.0)
+    early = run.newest()
+    run.wait(10.0)
+    final = run.newest()
+    run.start("abc", 12.0, rollback=1, checkpoint=early.digest, rate_factor=1e-4)
+    lab = run.launches["a"][-1]
+    assert 0 < len(lab.progresses) == NUM_STEPS - early.manifest.members["a"].step < NUM_STEPS
+    torch.testing.assert_close(
+        lab.model.state_dict(), read_tensors(run.stores["a"], early.digest), atol=1e-4, rtol=0
+    )
+    run.start("abc", 8.0, rollback=2, checkpoint=final.digest)
+    assert len(run.of(GlobalModelFinished, "b")) == 3 and run.holds("b", final.digest)
+    run.start("abc", 3.0, rollback=3, checkpoint=early.digest, stage=2)
+    assert run.launches["a"][-1].progresses[0] == 0
+
+
+def test_a_site_that_has_missed_a_rollback_is_told_the_command(tmp_path: Path) -> None:
+    run = Labs(tmp_path)
+    run.start("abc", 3.5)
+    digest = run.newest().digest
+    run.start("a", 2.0, rollback=1, checkpoint=digest)
+    assert f"--from {digest} --rollback 1" in run.of(TeacherRefused, "c")[-1].why
+
+
+def test_the_last_checkpoint_without_a_late_member_outlasts_any_cap(tmp_path: Path) -> None:
+    run = Labs(tmp_path, max_checkpoints_gb=1e-9)
+    run.start("ab", 6.0)
+    progress = run.launches["a"][-1].progresses[-1]
+    run.start("c", 3.5)
+    clean, newest = run.stores["a"].listed()
+    assert (clean.manifest.owed_to(["c"]), newest.manifest.owed_to(["c"])) == ([], ["c"])
+    assert clean.manifest.num_tokens / BUDGET == pytest.approx(progress, abs=0.1)
+    assert sum("max_checkpoints_gb" in str(event) for event in run.of(WorkerWarned, "a")) == 1
+    for node in run.nodes.values():
+        node.kill()
+    run.copies.revoke("c")
+    run.start("ab", 15.0, rollback=1, checkpoint=clean.digest)
+    assert run.launches["a"][-1].progresses[0] > 0.2
+    assert run.holds("b", run.newest().digest) and not run.newest().manifest.owed_to(["c"])
+    with pytest.raises(ConfigError, match="revoked c"):
+        run.start("a", 1.0, rollback=2, checkpoint=newest.digest)
+
+
+def test_one_labs_weights_are_everybodys_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    models = [labs.make_model(seed) for seed in range(3)]
+    monkeypatch.setattr(labs, "make_model", models.pop)
+    run = Labs(tmp_path, initial_weights_from="a", num_tokens=BUDGET // 3)
+    run.start("a", 0.5, shares_initial_weights=True)
+    assert run.holds("a", run.stores["a"].initial)
+    for name in "bc":
+        run.stores[name].set_initial(run.stores["a"].initial)
+    run.start("bc", 10.0)
+    assert run.of(GlobalModelFinished, "a")[-1].confirmed == ["b", "c"] and not run.differ()
+
+
+def test_the_summary_names_the_best_checkpoint(tmp_path: Path) -> None:
+    run = Labs(tmp_path, num_tokens=BUDGET // 2)
+    run.start("abc", 3.0)
+    codistiller = run.launches["a"][-1].codistiller
+    with codistiller.global_weights():
+        codistiller.log(val_loss=2.0)
+        best = run.newest()
+        assert run.holds("a", best.digest)
+    run.wait(10.0)
+    assert not run.of(SetbackFound, "a")
+    codistiller.log(val_loss=2.9)
+    state = GlobalModelState(run.of(GlobalModelJoined, "a")[0])
+    for event in (*run.of(GlobalModelFinished, "a"), *run.of(SetbackFound, "a")):
+        state.update(event)
+    assert [is_fault for said, is_fault in shortfalls_of(state, "a") if f"--from {best.digest}" in said] == [
+        False
+    ]
+
+
+def test_training_goes_on_if_no_checkpoint_can_be_written(tmp_path: Path) -> None:
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a/writing").touch()
+    run = Labs(tmp_path, num_tokens=BUDGET // 3)
+    run.start("abc", 10.0)
+    assert run.of(GlobalModelFinished, "a")
+    assert sum("no checkpoint" in str(event) for event in run.of(WorkerWarned, "a")) == 1
+
+
+@pytest.mark.parametrize("kind", ["cosine", "restarts", "cycle", "sequential", "chained"])
+def test_a_loaded_scheduler_goes_back(kind: str) -> None:
+    def make() -> Any:
+        optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.5)
+
+        def parts() -> list[Any]:
+            return [
+                lr_scheduler.LinearLR(optimizer, 0.1, total_iters=10),
+                lr_scheduler.CosineAnnealingLR(optimizer, 90),
+            ]
+
+        return {
+            "cosine": lambda: lr_scheduler.CosineAnnealingLR(optimizer, 100),
+            "restarts": lambda: lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 7, 2),
+            "cycle": lambda: lr_scheduler.OneCycleLR(optimizer, 0.5, 100),
+            "sequential": lambda: lr_scheduler.SequentialLR(optimizer, parts(), [10]),
+            "chained": lambda: lr_scheduler.ChainedScheduler(parts()),
+        }[kind]()
+
+    abandoned, loaded, fresh = make(), make(), make()
+    advance(abandoned, 0.8, 100)
+    loaded.optimizer.load_state_dict(abandoned.optimizer.state_dict())
+    loaded.load_state_dict(abandoned.state_dict())
+    for progress in (0.05, 0.4):
+        advance(loaded, progress, 100)
+        advance(fresh, progress, 100)
+        assert loaded.optimizer.param_groups[0]["lr"] == pytest.approx(fresh.optimizer.param_groups[0]["lr"])
