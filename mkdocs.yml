@@ -72,6 +72,7 @@ nav:
       - how-to/manage-members.md
       - how-to/firewalls.md
       - how-to/watch-the-federation.md
+      - how-to/on-call.md
       - how-to/troubleshooting.md
   - Data protection:
       - explanations/what-leaves-a-site.md

@@ -19,6 +19,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from p2pcodistill.cli.checkpoints import add_checkpoints
 from p2pcodistill.cli.compare import add_compare
 from p2pcodistill.cli.consortium.arguments import add_consortium
 from p2pcodistill.cli.frame_arguments import add_frame
@@ -50,6 +51,7 @@ _COMMANDS = (
     add_compare,
     add_job,
     add_status,
+    add_checkpoints,
     add_report,
     add_topology,
     add_vocabulary,

@@ -100,10 +100,15 @@ class MemberListService(Service[NodeConfig, SiteState]):
             await self.apply_list(await self._next_list(), node.trust)
 
     async def apply_list(self, former: MemberList, trust: Trust[NodeConfig]) -> None:
-        """Replace the `former` list: addresses and revocations count at once, and other members after a restart."""
+        """Replace the `former` list: addresses and revocations count at once, and all else after a restart."""
         membership = self.membership
         listed, found = membership.listed, None
-        if (listed.digest, listed.revoked) == (former.digest, former.revoked) and not membership.is_revoked:
+        is_same = (listed.digest, listed.revoked, listed.start) == (
+            former.digest,
+            former.revoked,
+            former.start,
+        )
+        if is_same and not membership.is_revoked:
             found = compare(trust.config, membership.among_members(trust.config))
         restarts = found is None or bool(found.needs_restart) or found.restarts
         revoked = listed.revocations_since(former)

@@ -18,11 +18,11 @@ from p2pcodistill.core.config.strict import SiteName, StrictModel, parse_model
 from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.core.transport.base import check_address
 from p2pcodistill.errors import AddressError, ConfigError, MalformedError
+from p2pcodistill.federated.global_model.config import Rollback
 
 NEWER = "install_a_newer_p2pcodistill_to_read_this"
-"""The key that gives the format of a list with retired members or handovers. Releases that only know the first format name
-the first key that they do not know, and so tell their user what to do."""
-FORMAT = 2
+"""The key that gives the format of a list: 2 with retired members or handovers, and 3 after a rollback. Releases that only
+know the first format name the first key that they do not know, and so tell their user what to do."""
 MAX_MEMBERS = 256
 MAX_RELAYS = 2
 """A site that only dials out connects to this many members that can be reached, besides its neighbours."""
@@ -75,12 +75,14 @@ class Member(StrictModel):
 
 def format_mark(table: dict[str, Any]) -> dict[str, int]:
     """What has to come first in the `table` of a list's entries: nothing, if the first format can express them."""
-    return {NEWER: FORMAT} if table.get("retired") or table.get("handovers") else {}
+    if table.get("start"):
+        return {NEWER: 3}
+    return {NEWER: 2} if table.get("retired") or table.get("handovers") else {}
 
 
 def unmarked(table: dict[str, Any], *, source: str) -> dict[str, Any]:
     """`table` without its `format_mark`. Raises ConfigError, which names `source`, if it is of a format yet to come."""
-    if table.get(NEWER, FORMAT) != FORMAT:
+    if table.get(NEWER, 2) not in (2, 3):
         raise ConfigError(f"{source} was written by a newer release of p2pcodistill: install that here, too")
     return {key: value for key, value in table.items() if key != NEWER}
 
@@ -98,6 +100,8 @@ class MemberList(StrictModel):
     revoked: Annotated[tuple[Member, ...], Field(max_length=MAX_MEMBERS)] = ()
     retired: Annotated[tuple[Member, ...], Field(max_length=MAX_MEMBERS)] = ()
     handovers: Annotated[tuple[Handover, ...], Field(max_length=MAX_HANDOVERS)] = ()
+    start: Rollback | None = None
+    """The last rollback. It is here, and not among the settings, so that it reaches all members by itself."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -137,10 +141,10 @@ class MemberList(StrictModel):
 
     def encode(self) -> bytes:
         """What is signed."""
-        table = self.model_dump(mode="json", exclude={"format"})
+        table = self.model_dump(mode="json", exclude={"format"} if self.start else {"format", "start"})
         if mark := format_mark(table):
             return json.dumps(mark | table, separators=(",", ":")).encode()
-        return self.model_dump_json(exclude={"retired", "handovers"}).encode()
+        return self.model_dump_json(exclude={"retired", "handovers", "start"}).encode()
 
     @property
     def _everybody(self) -> tuple[Member, ...]:
@@ -176,6 +180,11 @@ class MemberList(StrictModel):
     def digest(self) -> str:
         """Of who the members are, wherever they can be reached. This is what a site pins."""
         return short_digest([member.entry for member in self.members])
+
+    @property
+    def withdrawn(self) -> list[str]:
+        """A name for each revocation after which the model must owe that member nothing."""
+        return [member.name for member in self.revoked if not member.only_relays]
 
     def find(self, name: str) -> Member | None:
         """The member of this name."""
@@ -224,6 +233,8 @@ def with_members(config: NodeConfig, listed: MemberList, *, is_waiting: bool) ->
         "members": () if is_waiting else (*listed.training_names, *unplaced),
         "relays": tuple(_reachable(peers)),
     }
+    if config.global_model is not None and listed.start is not None:
+        update["global_model"] = config.global_model.model_copy(update=dict(listed.start))
     former = {
         name: tuple(one.identity for one in listed.retired if one.name == name)
         for name in (config.name, *names)

@@ -39,7 +39,7 @@ _HEAD = """\
 """
 _HEAD_PATTERN = re.compile(re.sub(r"\\{\w+\\}", r"[\\w.-]{1,63}", re.escape(_HEAD)))
 _RULE = "# --- written and signed by p2pcodistill ---\n"
-_ENTRIES = ("members", "revoked", "retired", "handovers")
+_ENTRIES = ("members", "revoked", "retired", "handovers", "start")
 
 
 class _Membership(StrictModel):
@@ -118,6 +118,8 @@ class RunFile:
         text = f"{head}{_RULE}\n" + tomli_w.dumps(
             {_TABLE: format_mark(entries) | {"number": self.statement.serial, "signature": signature}}
         )
+        if start := entries.pop("start", None):
+            text += f"\n[{_TABLE}.start]\n" + tomli_w.dumps(start)
         for key, tables in entries.items():
             for table in tables:
                 text += f"\n[[{_TABLE}.{key}]]\n" + tomli_w.dumps(table)

@@ -15,6 +15,7 @@ from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.topology.build import files_of
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.config import Rollback
 from p2pcodistill.training.config import TaskConfig
 
 TABLES = ("task", "training", "codistillation", "global_model", "sums", "frames")
@@ -32,8 +33,16 @@ _OWN = {
         *("checkpoint_interval_steps", "kept_checkpoint_interval_steps"),
     },
     "codistillation": {"teacher_precision", "gate_margin", "final_average_wait_s"},
-    "global_model": {"weight", "wait_s", "corrects_label_shift", "tells_batch_size", "own_model_share"},
-    "sums": {"min_rows", "min_rows_per_feature", "min_members", "allows_pair"},
+    "global_model": {
+        "weight",
+        "wait_s",
+        "corrects_label_shift",
+        "tells_batch_size",
+        "own_model_share",
+        "max_checkpoints_gb",
+        "guards_spikes",
+    },
+    "sums": {"min_rows", "min_rows_per_feature", "min_members", "allows_pair", "thresholds", "may_change"},
     "frames": {"device"},
 }
 """What a site may set whatever the run's file says: it depends on its machine, or on what it is willing to tell."""
@@ -60,6 +69,9 @@ def check_settings(settings: Mapping[str, Any], *, source: str) -> NodeConfig:
     config = parse_model(NodeConfig, table, source=source)
     if "run" not in settings:
         raise ConfigError(f"{source}: the key 'run' is missing")
+    for key in ("shares_initial_weights", *Rollback.model_fields):
+        if key in settings.get("global_model", {}):
+            raise ConfigError(f"{source}: a run's file may not set global_model.{key}: remove it")
     if files_of(config.topology):
         raise ConfigError(
             f"{source}: topology names a file, which a run's file may not: use a name such as ring"
@@ -107,10 +119,14 @@ def split_settings(table: Mapping[str, Any], task: TaskConfig) -> tuple[dict[str
     """The run's settings and the lead's own, of a whole site's `table`, whose `task` is parsed. Paths start from here."""
     settings = {key: value for key, value in table.items() if key in _OF_THE_RUN}
     own = {key: value for key, value in table.items() if key not in _OF_THE_RUN}
-    for name, key in (("global_model", "weight"), ("frames", "device")):
+    for name, key in (
+        ("global_model", "weight"),
+        ("global_model", "shares_initial_weights"),
+        ("frames", "device"),
+    ):
         if key in settings.get(name, {}):
             settings[name] = dict(settings[name])
-            own[name] = {key: settings[name].pop(key)}
+            own.setdefault(name, {})[key] = settings[name].pop(key)
     if "task" in settings:
         located, shared = task.located_in(Path()), dict(settings["task"])
         paths = [key for key in shared if _may_be_path(key, getattr(located, key))]
@@ -190,6 +206,8 @@ def _is_open(settings: Mapping[str, Any], task: TaskConfig, table: str, key: str
             return is_named  # the site only says where its own copy is
         return key in task.not_of_the_model or key not in type(task).model_fields
     if table in ("global_model", "sums") and table not in settings:
+        return False
+    if table == "global_model" and key in Rollback.model_fields:
         return False
     return key in _OWN[table] or (key not in settings.get(table, {}) and key not in _SEEDS)
 

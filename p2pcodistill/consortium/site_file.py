@@ -48,7 +48,7 @@ def write_site_file(path: Path, table: Mapping[str, Any], *, run: str) -> None:
     write_durably(path, (_HEAD.format(name=table["name"], run=run) + tomli_w.dumps(filled)).encode())
 
 
-def set_key(path: Path, dotted_key: str, value: str | int | None) -> None:
+def set_key(path: Path, dotted_key: str, value: str | float | None) -> None:
     """Set a key of a site's file, or remove it (None), and leave all other lines as they are. Raises ConfigError."""
     table, _, key = dotted_key.rpartition(".")
     expected = load_toml(path)

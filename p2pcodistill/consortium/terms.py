@@ -134,6 +134,9 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
             if global_model.weight is None
             else "global_model.weight"
         )
+        yield "after a rollback, that checkpoint of the global model, to members that lack it"
+        if global_model.shares_initial_weights:
+            yield "its initial weights, as everybody's start"
         if global_model.has_outer_optimizer:
             yield "how many tokens it has trained on, in all and in its last interval, and the steps of that interval"
             yield "a few coarse sums over its first updates, by which members notice equal batches and other token ids"

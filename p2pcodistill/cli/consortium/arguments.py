@@ -58,7 +58,8 @@ def add_consortium(commands: Commands) -> None:
         "revoke",
         help="as the lead, remove sites from the run",
         description="Remove sites from the signed list of members. Their keys are never admitted again. In a run with "
-        f"a global model, the others then train again without them, unless you give --keep. {_CHANGE}",
+        "a global model, the others then go back to the last checkpoint without their work, unless you give --keep. "
+        f"{_CHANGE}",
     )
     add_lead_file(revoke)
     revoke.add_argument("names", metavar="NAME", nargs="+", help="the name of a member")
@@ -67,6 +68,11 @@ def add_consortium(commands: Commands) -> None:
         action="store_true",
         help="leave the site's contribution in the global model, for a lost key or a friendly leaving; revoking it again "
         "without --keep takes that out",
+    )
+    _add_from(revoke, "the checkpoint to go back to (default: this site's last one without that work)")
+    revoke.add_argument("--dry-run", action="store_true", help="only say what it would cost")
+    revoke.add_argument(
+        "--yes", action="store_true", help="do not ask at a terminal before training is abandoned"
     )
     revoke.set_defaults(call=_calling("revoke", "revoke"))
 
@@ -98,9 +104,10 @@ def add_consortium(commands: Commands) -> None:
 def _add_continue(commands: Commands) -> None:
     go_on = commands.add_parser(
         "continue",
-        help="go on from the last global model, with new rows, more steps or new members",
+        help="go on with new rows, more steps or new members, or go back to a checkpoint",
         description="Begin the next stage of a run. With a lead, the lead signs the run's file for it, and every site "
-        "accepts that file. Without one, every site runs this on its own file. Then start the nodes as usual.",
+        "accepts that file. Without one, every site runs this on its own file. Then start the nodes as usual. "
+        "With --from alone, the present stage goes back to that checkpoint, and the members of a lead follow by themselves.",
     )
     add_lead_file(go_on)
     go_on.add_argument(
@@ -115,7 +122,24 @@ def _add_continue(commands: Commands) -> None:
         type=int,
         help="its number (default: the one after that of the run folder)",
     )
+    _add_from(go_on, "start from this checkpoint of the global model; 'initial' means the initial weights")
+    go_on.add_argument(
+        "--rate-factor",
+        metavar="FACTOR",
+        type=float,
+        help="with --from: multiply the sites' learning rates by this, at most 1 (default: as in the last rollback)",
+    )
+    go_on.add_argument(
+        "--rollback",
+        metavar="NUMBER",
+        type=int,
+        help="with --from: the number of this rollback (default: the next one)",
+    )
     go_on.set_defaults(call=_calling("continue_run", "continue_run"))
+
+
+def _add_from(parser: argparse.ArgumentParser, help_text: str) -> None:
+    parser.add_argument("--from", dest="checkpoint", metavar="DIGEST", help=help_text)
 
 
 def _add_hand_over(commands: Commands) -> None:

@@ -1,4 +1,4 @@
-"""`continue`: the next stage of a run, which goes on from its global model with new rows, more steps or new members."""
+"""`continue`: the next stage of a run, with new rows, more steps or new members, or a rollback to a checkpoint."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig, run_folder_of
+from p2pcodistill.assembly.plan import recorded_rollback
+from p2pcodistill.cli.consortium.list_warnings import warn_of_older_releases
+from p2pcodistill.cli.consortium.rollback import INITIAL, WayBack
 from p2pcodistill.cli.consortium.signing import signing
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.run_file import is_run_file
@@ -16,10 +19,13 @@ from p2pcodistill.consortium.site_file import set_key
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.runfolder import stage_of
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.config import Rollback
 
 
 def continue_run(options: argparse.Namespace) -> None:
-    """The command. Until the site's node has run again, a second call leads to the same stage."""
+    """The command. Until the site's node has run again, a second call leads to the same stage or rollback."""
+    if options.checkpoint is None and (options.rate_factor, options.rollback) != (None, None):
+        raise ConfigError("--rate-factor and --rollback belong to a rollback: give --from DIGEST, too")
     table = load_toml(options.file)
     if is_run_file(table) or "consortium" in table:
         _as_the_lead(options)
@@ -29,14 +35,53 @@ def continue_run(options: argparse.Namespace) -> None:
     config = parse_model(NodeConfig, table, source=str(options.file))
     changes = _changes(options, config, has_folder=True)
     parse_model(NodeConfig, _with(table, changes), source=str(options.file))
+    if options.checkpoint is not None:
+        _roll_back_alone(options, config)
     for key, value in changes.items():
         set_key(options.file, key, value)
-    stage = changes["global_model.stage"]
-    tell(
-        f"{config.name} goes on from its global model in stage {stage}. Every site needs that stage; a new one gets it with "
-        f"--stage {stage}. To train: p2pcodistill node {shlex.quote(str(options.file))}"
-    )
+    if stage := changes.get("global_model.stage"):
+        tell(
+            f"{config.name} goes on in stage {stage}. Every site needs that stage; a new one gets it with --stage {stage}."
+        )
+    tell(f"To train, stop the node if it runs, and then: p2pcodistill node {shlex.quote(str(options.file))}")
     _tell_of_privacy(config)
+
+
+def _roll_back_alone(options: argparse.Namespace, config: NodeConfig) -> None:
+    """Without a lead, the rollback stands in each site's file."""
+    present = Rollback(**{key: getattr(config.global_model, key) for key in Rollback.model_fields})
+    folder = run_folder_of(config, options.file.parent)
+    way = WayBack(folder, present, config.roster.withdrawn)
+    start = _next_rollback(options, way, present, folder, is_signed=False)
+    for key, value in start:
+        set_key(options.file, f"global_model.{key}", value)
+    tell(f"{way.cost(start.checkpoint)} Every other site needs the same:")
+    tell(
+        f"  p2pcodistill continue FILE --from {start.checkpoint or INITIAL} --rollback {start.rollback} "
+        f"--rate-factor {start.rate_factor:g}"
+    )
+
+
+def _next_rollback(
+    options: argparse.Namespace, way: WayBack, present: Rollback, folder: Path | None, *, is_signed: bool
+) -> Rollback:
+    """What follows the `present` rollback, which members may have followed if it `is_signed`. Raises ConfigError."""
+    begun = present if folder is None else recorded_rollback(folder)[0]
+    factor = present.rate_factor if options.rate_factor is None else options.rate_factor
+    digest = way.named(options.checkpoint)
+    is_repeated = present.rollback > begun.rollback and present.checkpoint == digest
+    number = (
+        max(present.rollback, begun.rollback) + (not is_repeated)
+        if options.rollback is None
+        else options.rollback
+    )
+    table = {"rollback": number, "checkpoint": digest, "rate_factor": factor}
+    start = parse_model(Rollback, table, source="the command line")
+    for used in (begun, present) if is_signed else (begun,):
+        if not number or number < used.rollback or (number == used.rollback and digest != used.checkpoint):
+            raise ConfigError(f"the run has had {used.rollback} rollback(s) already: give a later --rollback")
+    way.pin(digest)
+    return start
 
 
 def _as_the_lead(options: argparse.Namespace) -> None:
@@ -44,11 +89,28 @@ def _as_the_lead(options: argparse.Namespace) -> None:
         settings = lead.run_file.settings
         config = lead.config or check_settings(settings, source=str(options.file))
         changes = _changes(options, config, has_folder=lead.config is not None)
-        if (changed := _with(settings, changes)) != settings:
+        changed = _with(settings, changes)
+        if options.checkpoint is not None:
+            present = lead.former.start or Rollback()
+            way = WayBack(lead.run_folder, present, lead.revocations.applied_to(lead.former).withdrawn)
+            start = _next_rollback(options, way, present, lead.run_folder, is_signed=True)
+            signed = lead.sign(settings=changed, start=start)
+            tell(way.cost(start.checkpoint))
+            tell(
+                "To undo this, go back to the last checkpoint that `p2pcodistill checkpoints` then lists as abandoned."
+            )
+            warn_of_older_releases(lead.former, signed.listed)
+        elif changed != settings:
             lead.sign(settings=changed)
+        if not changes:
+            lead.spread()
+            _tell_of_privacy(config)
+            return
+    origin = (
+        "the last global model, or fits an exact regression anew" if options.checkpoint is None else "there"
+    )
     tell(
-        f"{lead.run_path} is signed for stage {changes['global_model.stage']}, which goes on from the last global model, "
-        "or fits an exact regression anew. "
+        f"{lead.run_path} is signed for stage {changes['global_model.stage']}, which goes on from {origin}. "
         "Send it to all sites, and to new ones. Each puts its new rows into its data, and starts its node after this:"
     )
     tell(f"  p2pcodistill accept {shlex.quote(lead.run_path.name)} --name NAME")
@@ -60,6 +122,8 @@ def _changes(options: argparse.Namespace, config: NodeConfig, *, has_folder: boo
     file: Path = options.file
     if config.global_model is None:
         raise ConfigError(f"{file} has no [global_model] to go on from: begin a run with another name")
+    if options.checkpoint is not None and options.stage is None and options.steps is None:
+        return {}
     last = stage_of(run_folder_of(config, file.parent)) if has_folder else config.global_model.stage
     if options.stage is None and not last:
         raise ConfigError(
@@ -97,5 +161,5 @@ def _tell_of_privacy(config: NodeConfig) -> None:
     if config.privacy is not None:
         tell(
             f"The privacy budget of {config.name} is for the whole run, so it only makes the steps that are left of that. "
-            "What it has contributed stays."
+            "No stage or rollback gives any back."
         )

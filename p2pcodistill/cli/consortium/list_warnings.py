@@ -19,7 +19,11 @@ def warn_of_addresses(listed: MemberList) -> None:
 
 def warn_of_older_releases(former: MemberList, listed: MemberList) -> None:
     """Say so if `listed` is the first list that older nodes cannot follow."""
-    if (listed.retired or listed.handovers) and not (former.retired or former.handovers):
+    if listed.start and not former.start:
+        tell(
+            "A node before version 0.4.0 cannot follow this list or later ones, and says so. Update such nodes."
+        )
+    elif (listed.retired or listed.handovers) and not (former.retired or former.handovers):
         tell(
             "A node of a release without `revoke --keep` and `hand-over` cannot follow this list or later ones, and says "
             "so. Update such nodes."

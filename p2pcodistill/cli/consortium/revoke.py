@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Iterator, Sequence
 
 from p2pcodistill.cli.consortium.list_warnings import warn_of_addresses, warn_of_older_releases
-from p2pcodistill.cli.consortium.signing import signing
+from p2pcodistill.cli.consortium.rollback import WayBack
+from p2pcodistill.cli.consortium.signing import Signing, signing
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.members import MemberList
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.config import Rollback
 
 
 def revoke(options: argparse.Namespace) -> None:
@@ -25,19 +28,57 @@ def revoke(options: argparse.Namespace) -> None:
         unkept = [member for member in former.retired if member.name in names and not options.keep]
         if len(gone) == len(former.members):
             raise ConfigError("no member would be left: stop the nodes instead")
+        trained = [member.name for member in (*gone, *unkept) if not member.only_relays]
+        start = former.start
+        if has_model and trained and not options.keep:
+            start = _way_back(options, lead, trained)
+        elif options.checkpoint is not None:
+            raise ConfigError("this revocation takes nothing out of a global model: leave out --from")
+        elif options.dry_run:
+            tell("This revocation abandons no training.")
+        if options.dry_run:
+            tell("Nothing has been signed.")
+            return
         run_file = lead.sign(
+            start=start,
             members=tuple(member for member in former.members if member not in gone),
             revoked=(*former.revoked, *unkept, *(member for member in gone if member not in kept)),
             retired=(*(member for member in former.retired if member not in unkept), *kept),
         )
         for member in gone:
             tell(f"Revoked {member}. It keeps what it has received so far.")
-        trained = list(dict.fromkeys(member.name for member in (*gone, *unkept) if not member.only_relays))
-        for sentence in _consequences(run_file, trained, keeps=options.keep):
+        for sentence in _consequences(run_file, [*dict.fromkeys(trained)], keeps=options.keep):
             tell(sentence)
         warn_of_older_releases(former, run_file.listed)
         warn_of_addresses(run_file.listed)
         lead.spread()
+
+
+def _way_back(options: argparse.Namespace, lead: Signing, names: Sequence[str]) -> Rollback | None:
+    """The rollback that takes out the work of these members. This says what it costs, and asks a user at a terminal."""
+    present = lead.former.start or Rollback()
+    way = WayBack(lead.run_folder, present, [*lead.revocations.applied_to(lead.former).withdrawn, *names])
+    digest = way.last_clean() if options.checkpoint is None else way.named(options.checkpoint)
+    if digest is None and options.checkpoint is None:
+        tell(
+            f"No checkpoint here is without {', '.join(dict.fromkeys(names))}. If a member has one, give it as --from, "
+            "here or later to `continue`."
+        )
+    tell(way.cost(digest))
+    if (giver := lead.run_file.settings["global_model"].get("initial_weights_from")) in names:
+        tell(
+            f"The initial weights of {giver} stay the run's start. To be rid of them, begin a run with another name."
+        )
+    if options.dry_run:
+        return None
+    if not options.yes and sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty():
+        tell("A revocation cannot be undone. With --keep, no training is abandoned. Revoke? [y/N]")
+        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+            raise ConfigError("nobody is revoked")
+    way.pin(digest)
+    if digest is None and present.checkpoint is None:  # members of any release begin again by themselves
+        return lead.former.start
+    return present.model_copy(update={"rollback": present.rollback + 1, "checkpoint": digest})
 
 
 def _require_revocable(listed: MemberList, name: str, *, keeps: bool) -> None:
@@ -72,7 +113,8 @@ def _consequences(run_file: RunFile, names: Sequence[str], *, keeps: bool) -> It
         yield f"To take that out later: revoke {' '.join(names)} again, without --keep."
     else:
         yield (
-            f"The others train again without {who}, so that the global model owes nothing to {who}. That takes as long as "
-            "the run did. Sites that have finished have to start their nodes again: until then, their models still have "
+            f"The others train again without {who}, so that the global model owes nothing to {who}. Sites that have "
+            "finished have to start their nodes again: until then, their models still have "
             f"what came from {who}, as do all copies that were made of them."
         )
+        yield "Nothing is deleted. To erase that work, each site later runs: p2pcodistill checkpoints RUN --erase revoked"

@@ -107,6 +107,11 @@ class Signing:
         raise ConfigError(f"{only}: give its file as --key" if is_apart or own is None else only)
 
     @property
+    def run_folder(self) -> Path | None:
+        """That of the site; None if only the run's file is given."""
+        return None if self.config is None else run_folder_of(self.config, self.path.parent)
+
+    @property
     def next_number(self) -> int:
         """The number of the list that `sign` makes."""
         return self.run_file.statement.serial + 1

@@ -1,0 +1,174 @@
+"""The commands that list checkpoints, go back to one, and erase some; and which checkpoints a site keeps."""
+
+import io
+import itertools
+import json
+import sys
+from pathlib import Path
+
+import pytest
+from consortium.conftest import Desks
+from consortium.test_continue import BY_HAND, by_hand, start_once  # noqa: F401
+
+from p2pcodistill.cli.commands import main
+from p2pcodistill.consortium.run_file import RunFile
+from p2pcodistill.errors import ConfigError, RunFolderError
+from p2pcodistill.federated.global_model.checkpoints.retention import MAX_THINNED, setback, surplus
+from p2pcodistill.federated.global_model.checkpoints.store import (
+    BUFFERS_FILE,
+    Checkpoint,
+    CheckpointStore,
+    File,
+    Manifest,
+    MemberVersion,
+    Notes,
+    Position,
+    digest_of_file,
+)
+
+STORED = Path(__file__).with_name("stored") / "rolled-back"
+
+
+def manifest_of(step: int, members: str, rollback: int = 0, *ancestors: Position) -> Manifest:
+    versions = dict.fromkeys(members.split(), MemberVersion(step, 1))
+    files = {BUFFERS_FILE: File(1, "0" * 32)}
+    position = Position(rollback, 0, 1, step)
+    return Manifest(
+        position=position, ancestors=ancestors, num_tokens=100 * step, members=versions, files=files
+    )
+
+
+def write(folder: Path) -> dict[str, File]:
+    (folder / BUFFERS_FILE).write_text("x")
+    return {BUFFERS_FILE: File(1, digest_of_file(folder / BUFFERS_FILE))}
+
+
+@pytest.fixture
+def store(desks: Desks, nobody_answers: None) -> CheckpointStore:
+    """That of berlin, in a run to which oslo came after step 60."""
+    desks.lead()
+    desks.admit(*(desks.accept(name).split()[-1] for name in ("tokyo", "oslo")))
+    store = CheckpointStore(start_once(desks.folder("berlin") / "berlin.toml").run_folder / "checkpoints")
+    for step in (20, 60, 80):
+        store.add(manifest_of(step, "berlin tokyo" + " oslo" * (step > 60)), write)
+    return store
+
+
+def start_at(desks: Desks, name: str) -> tuple[int, str | None, float]:
+    table = start_once(desks.folder(name) / f"{name}.toml").exchange_spec().global_model
+    return table.rollback, table.checkpoint, table.rate_factor
+
+
+def test_a_rollback_changes_no_settings_and_is_made_once(desks: Desks, store: CheckpointStore) -> None:
+    first, _, last = (each.digest for each in store.listed())
+    settings = RunFile.read(desks.run_file).settings
+    for flags in (
+        "--from zzzz",
+        "--from ../x",
+        "--from ''",
+        "--rate-factor 0.5",
+        f"--from {first} --rate-factor nan",
+    ):
+        desks.refuse("berlin", f"continue berlin.toml {flags}")
+    for cost in ("6,000 tokens (75%)", " 0 tokens (0%)"):
+        assert cost in desks.do("berlin", f"continue berlin.toml --from {first[:6]} --rate-factor 0.5").err
+    assert RunFile.read(desks.run_file).settings == settings
+    desks.accept("tokyo", "")
+    assert start_at(desks, "tokyo") == start_at(desks, "berlin") == (1, first, 0.5)
+    assert desks.do("berlin", "checkpoints runs/trial-berlin").out.count("abandoned") == 2
+    desks.do("berlin", f"continue berlin.toml --from {last}")
+    assert start_at(desks, "berlin") == (2, last, 0.5)
+    assert "abandoned" not in desks.do("berlin", "checkpoints runs/trial-berlin").out
+
+
+def test_revoking_costs_what_came_since_and_erasing_is_a_step_of_its_own(
+    desks: Desks, store: CheckpointStore
+) -> None:
+    _, clean, owing = (each.digest for each in store.listed())
+    before = desks.files()
+    assert "2,000 tokens (25%)" in desks.do("berlin", "revoke berlin.toml oslo --dry-run").err
+    assert desks.files() == before
+    desks.refuse("berlin", "checkpoints runs/trial-berlin --erase revoked")
+    assert "--erase revoked" in desks.do("berlin", "revoke berlin.toml oslo").err
+    assert start_at(desks, "berlin") == (1, clean, 1.0)
+    assert "oslo" in desks.refuse("berlin", f"continue berlin.toml --from {owing}")
+    desks.do("berlin", "checkpoints runs/trial-berlin --erase revoked")
+    assert store.has(clean) and not store.has(owing)
+    assert "initial weights" in desks.do("berlin", "revoke berlin.toml tokyo").err
+    assert start_at(desks, "berlin") == (2, None, 1.0)
+
+
+def test_revoking_returns_to_nothing_abandoned_or_damaged(desks: Desks, store: CheckpointStore) -> None:
+    first = store.listed()[0]
+    desks.do("berlin", f"continue berlin.toml --from {first.digest}")
+    later = store.add(manifest_of(30, "berlin tokyo", 1, first.manifest.position), write)
+    assert later in desks.do("berlin", "revoke berlin.toml oslo --dry-run").err
+    (store.path(later) / BUFFERS_FILE).write_text("y")
+    assert first.digest in desks.do("berlin", "revoke berlin.toml oslo --dry-run").err
+
+
+def test_a_user_at_a_terminal_is_asked(
+    desks: Desks, store: CheckpointStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Terminal(io.StringIO):
+        def isatty(self) -> bool:
+            return True
+
+    monkeypatch.setattr(sys, "stderr", Terminal())
+    monkeypatch.setattr(sys, "stdin", Terminal("\ny\n"))
+    for status in (2, 0):
+        assert main(["revoke", str(desks.folder("berlin") / "berlin.toml"), "oslo"]) == status
+        assert len(RunFile.read(desks.run_file).listed.revoked) == (status == 0)
+
+
+def test_without_a_lead_the_rollback_stands_in_each_file(desks: Desks, by_hand: Path) -> None:  # noqa: F811
+    flags = f"--from {'ab' * 16} --rollback 3"
+    assert flags in desks.do("north", f"continue north.toml {flags}").err
+    assert start_at(desks, "north") == (3, "ab" * 16, 1.0)
+    desks.refuse("north", "continue north.toml --from initial --rollback 3")
+    by_hand.write_text(BY_HAND)
+    with pytest.raises(RunFolderError, match=flags):
+        start_once(by_hand)
+    desks.do("north", f"continue north.toml {flags}")
+    start_once(by_hand)
+
+
+def test_only_a_sites_own_file_lets_its_initial_weights_leave(desks: Desks) -> None:
+    (desks.folder("berlin") / "train.py").touch()
+    desks.lead("--script train.py --address 127.0.0.1:1 --set global_model.initial_weights_from=berlin")
+    with pytest.raises(ConfigError, match="shares_initial_weights"):
+        start_at(desks, "berlin")
+    with (desks.folder("berlin") / "berlin.toml").open("a") as file:
+        file.write("[global_model]\nshares_initial_weights = true\n")
+    start_at(desks, "berlin")
+    text = desks.run_file.read_text().replace(
+        "[global_model]", "[global_model]\nshares_initial_weights = true"
+    )
+    desks.run_file.write_text(text)
+    assert "shares_initial_weights" in desks.refuse("berlin", "invite berlin.toml")
+
+
+@pytest.mark.parametrize("max_bytes", [12, 1000])
+def test_gaps_grow_with_age(max_bytes: int) -> None:
+    kept: list[Checkpoint] = []
+    for hour in range(720):
+        manifest = manifest_of(hour, "a b" if hour > 100 else "a")
+        kept.append(Checkpoint(str(hour), manifest, Notes(val_loss=2.0 + abs(hour - 333)), hour, False))
+        gone = {each.digest for each in surplus(kept, max_bytes)}
+        kept = [each for each in kept if each.digest not in gone]
+    hours = [int(each.digest) for each in kept]
+    assert len(hours) == min(max_bytes, MAX_THINNED + 3) and {100, 333, 719} < {*hours}
+    assert all(
+        720 - one <= (6 if max_bytes == 12 else 2) * (720 - two) for one, two in itertools.pairwise(hours)
+    )
+    assert setback(kept)[0].digest == "333"
+
+
+def test_what_version_0_4_0_has_stored_opens(desks: Desks) -> None:
+    from safetensors.torch import load_file
+
+    digest = RunFile.read(STORED / "trial.run.toml").listed.start.checkpoint
+    (listed,) = json.loads(desks.do("berlin", f"checkpoints {STORED} --json").out)
+    assert (listed["digest"], listed["val_loss"], [*listed["members"]]) == (digest, 2.0, ["a", "b", "c"])
+    desks.do("berlin", f"checkpoints {STORED} --export {digest[:4]} --out exported")
+    assert load_file(desks.folder("berlin") / "exported/model.safetensors")["0.weight"].shape == (64, 16)
