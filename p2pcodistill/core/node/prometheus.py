@@ -65,6 +65,12 @@ def metrics_of(
         peer: float(peer in state.connected_peers) for peer in {*state.neighbours, *state.connected_peers}
     }
     yield for_each("peer", "peer_connected", "Whether the peer is connected (1) or not (0).", peers)
+    yield Metric(
+        "member_trouble",
+        "gauge",
+        "1 for each member that does not contribute as it should.",
+        {(("member", name), ("trouble", trouble)): 1 for name, trouble in state.troubles.items()},
+    )
     teachers = state.learning.teachers
     in_use = {name: teacher for name, teacher in teachers.items() if teacher.in_use is not None}
     yield for_each(

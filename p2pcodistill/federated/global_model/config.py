@@ -65,6 +65,9 @@ class GlobalModelConfig(StrictModel):
     """The tokens that all members together train on; the same at all sites. It needs an outer optimizer. Nobody then waits
     for a slow or absent site, and the share of this budget that is spent drives the learning rate and the end. none: each
     site makes its own number of steps, and the members keep pace."""
+    guards_spikes: bool | None = None
+    """Whether this site drops or clips an interval far unlike its recent ones. none: it does with an outer optimizer.
+    Intervals in which training has diverged outright are dropped in any case."""
     wait_s: NonNegativeFloat = 600.0
     """The longest that this site waits for other members: at the start, when it is ahead of them, and at the end. After
     that, it goes on without them. 0: never wait."""
@@ -115,8 +118,9 @@ class GlobalModelConfig(StrictModel):
     def _without_undecided(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Earlier jobs, which a node tells its settings, only take true or false for `corrects_label_shift`."""
         table: dict[str, Any] = serialize(self)
-        if self.corrects_label_shift is None:
-            table.pop("corrects_label_shift", None)
+        for key in ("corrects_label_shift", "guards_spikes"):
+            if getattr(self, key) is None:
+                table.pop(key, None)
         return table
 
     @property

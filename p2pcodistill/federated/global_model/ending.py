@@ -212,6 +212,7 @@ class Ending:
             lineage={str(stage): lineage[stage] for stage in sorted(lineage)},
             without=sorted({*own.history.without, *(roster.withdrawals if own.history.rollback else ())}),
             retired=[name for name in roster.retired if name in metadata_of],
+            has_recovered=member.guard.has_recovered,
             capped=dict(member.known.factors),
         )
 

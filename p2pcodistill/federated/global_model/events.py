@@ -68,6 +68,18 @@ class ContributionLeftOut(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class TroublesChanged(Event):
+    """These members, among which this site may be, do not contribute as they should. Their `troubles` are `silent` (no
+    frames come), `slow-link` (it sits out, since its link cannot keep up) or `spike` (it has dropped or damped its last
+    interval). The `recovered` members had one until now."""
+
+    name: ClassVar[str] = "troubles-changed"
+    step: int
+    troubles: dict[str, str]
+    recovered: list[str]
+
+
+@dataclass(frozen=True, slots=True)
 class TrainingBegunAgain(Event):
     """The site has given up its contribution, and trains again `without` these revoked members. With differential privacy,
     it cannot make the `num_spent` steps again."""
@@ -109,6 +121,7 @@ class GlobalModelFinished(Event):
     If it `lacks_majority`, other members may have agreed on another model. `lineage` has the digests of the stages before
     this `stage`. Training has begun again `without` these members; the contributions of the `retired` have stayed. Of the
     `capped` ones, only that share counts. A site that `has_unseen_data` has not trained on the data that it has now.
+    One that `has_recovered` has mostly made sound intervals, and has no lasting fault.
     """
 
     name: ClassVar[str] = "global-model-finished"
@@ -129,6 +142,7 @@ class GlobalModelFinished(Event):
     retired: list[str] = field(default_factory=list)
     capped: dict[str, float] = field(default_factory=dict)
     has_unseen_data: bool = False
+    has_recovered: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,7 @@ from typing import Annotated, NamedTuple
 from pydantic import Field, TypeAdapter, ValidationError
 
 from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION
+from p2pcodistill.core.checkpoint.fragments import MAX_TURNS
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.config import MAX_STAGE
 
@@ -27,6 +28,7 @@ _MAX_NAMES = 1024
 
 _Count = Annotated[int, Field(ge=0, lt=MAX_COUNT)]
 _Word = Annotated[str, Field(max_length=400, pattern=r"^[\x21-\x7e]*$")]
+_Rates = Annotated[tuple[_Count, ...], Field(max_length=MAX_TURNS)]
 _Stage = Annotated[int, Field(ge=1, le=MAX_STAGE)]
 
 
@@ -89,6 +91,8 @@ class History:
     """How often the run has been rolled back. Each time, all contributions begin empty."""
     checkpoint: Annotated[str, Field(pattern="^([0-9a-f]{32})?$")] = ""
     """The digest of the checkpoint to which it was last rolled back; empty for the initial weights."""
+    rebalanced: Annotated[dict[_Word, _Rates], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
+    """How far it has moved towards each other contribution, by turn; see `rebalancing`."""
 
     def encode(self) -> bytes:
         """As JSON."""

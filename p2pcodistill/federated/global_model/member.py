@@ -9,9 +9,9 @@ import copy
 import functools
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 from torch import Tensor
@@ -30,14 +30,20 @@ from p2pcodistill.federated.global_model.checkpoints.store import Manifest
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata, are_finite
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, digest_of
-from p2pcodistill.federated.global_model.events import ContributionLeftOut, TrainingBegunAgain
+from p2pcodistill.federated.global_model.events import (
+    ContributionLeftOut,
+    TrainingBegunAgain,
+    TroublesChanged,
+)
 from p2pcodistill.federated.global_model.guards.soundness import MAX_UNVETTED_RATIO, progress_limit
+from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, SpikeGuard, Verdict
 from p2pcodistill.federated.global_model.guards.vetting import Vetting
 from p2pcodistill.federated.global_model.history import MAX_BRANCHES, Branch
 from p2pcodistill.federated.global_model.history import Roster as Roster
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.pace import Pace
+from p2pcodistill.federated.global_model.rebalancing import Step, rebalanced
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.series import (
     Publication,
@@ -61,9 +67,6 @@ if TYPE_CHECKING:
 
 IMPORTANCE_INTERVALS = 3
 _MAX_AMOUNT = torch.finfo(torch.float16).max
-
-_Step: TypeAlias = Callable[[slice], Iterator[tuple[slice, Tensor]]]
-"""What an exchange adds to a contribution within the place of a fragment, in pieces, each with its place."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +124,8 @@ class Member:
         self._start_rms = owners.rms(origin.weights_N, owners.all_turns)
         self.known = ContributionSum(origin.weights_N, config.max_share, owners)
         self.vetting = Vetting(roster, config, self.known, self._start_rms, owes_all=origin.is_pooled)
+        self.guard = SpikeGuard(self.known, origin.held)
+        self._troubles: dict[str, str] = {}
         self.partitions = Partitions(
             roster.site, {} if saved is None else saved.before, config.max_share, owners
         )
@@ -300,6 +305,8 @@ class Member:
             if saved is not None:
                 self._relaunch()
         self._saved = self._published = None
+        if self._guards_spikes:
+            self.guard.resume(self.own.metadata.work)
         self.arrivals.leave_out(self.roster.site)
         self.known.put(self.roster.site, self.own)
         return True
@@ -437,6 +444,10 @@ class Member:
     def _uses_importance(self) -> bool:
         return self.config.uses_importance and self.outer is None
 
+    @property
+    def _guards_spikes(self) -> bool:
+        return self.outer is not None if self.config.guards_spikes is None else self.config.guards_spikes
+
     def note_training(self) -> None:
         """The site has made steps from the global model as it is now, and so owes something to all who are in it."""
         versions = {
@@ -475,7 +486,9 @@ class Member:
             step = self.own.metadata.step + interval.num_steps
             self.tell(step=step, digest="", weight=now.weight, class_rarities=now.class_rarities)
             is_only = is_final and not self.own.metadata.num_exchanges
-            self._add(pseudo_gradient_N, added, buffers, exponents_N, level, is_only=is_only)
+            self.guard.add_steps(interval.num_steps)
+            verdict = self._add(pseudo_gradient_N, added, buffers, exponents_N, level, is_only=is_only)
+            work = self.guard.close(added, verdict, work)
             self.pace.end_interval(interval)
         if is_final:
             self.partitions.end()
@@ -483,6 +496,19 @@ class Member:
         self.news |= turns | self.known.put(self.roster.site, self.own)
         self._publish(is_exact=not added)
         self.pace.end_exchange(turns)
+        self._report_troubles()
+
+    def _report_troubles(self) -> None:
+        active = {self.roster.site, *self.trusted} - self.vetting.refused.keys()
+        told = {
+            name: of for name, of in self.vetting.metadata_of.items() if name in active and not of.is_final
+        }
+        troubles = {name: "spike" for name, of in told.items() if of.work.num_outliers}
+        troubles |= {name: trouble for name in told if (trouble := self.pace.trouble_of(name))}
+        if troubles != self._troubles:
+            recovered = sorted(told.keys() & self._troubles.keys() - troubles.keys())
+            self._troubles = troubles
+            self.report(TroublesChanged(self.own.metadata.step, troubles, recovered))
 
     def tell(self, **changes: Any) -> None:
         """Replace these fields of the metadata that the site publishes next."""
@@ -497,20 +523,19 @@ class Member:
         level: Sequence[str],
         *,
         is_only: bool,
-    ) -> None:
-        """Add an interval, unless training has diverged in it: then the last sound version stays."""
-        own, absent, owners = self.own, self.absent, self.owners
-        size = owners.rms(pseudo_gradient_N, turns)
-        metadata, limit = (
-            own.metadata,
-            progress_limit(own.metadata, self.others.values(), start_rms=self._start_rms),
-        )
-        if (
-            metadata.step < metadata.interval_steps
-        ):  # the first steps before a stop say nothing about an interval
-            limit = math.inf
+    ) -> Verdict:
+        """Add an interval, unless the guards drop it: then the last sound version stays."""
+        own = self.own
+        metadata = own.metadata
+        owners = self.owners
+        absent = self.absent
         present = [self.known.counted[name] for name in self.others if name not in absent]
-        factor, vetted = 1.0, size
+        lengths = {turn: owners.rms(pseudo_gradient_N, [turn]) for turn in sorted(turns)}
+        size = vetted = lengths[min(turns)] if len(turns) == 1 else owners.rms(pseudo_gradient_N, turns)
+        limit = math.inf  # the first steps before a stop say nothing about an interval
+        if metadata.step >= metadata.interval_steps:
+            limit = progress_limit(metadata, self.others.values(), start_rms=self._start_rms)
+        factor = 1.0
         unvetted_limit = MAX_UNVETTED_RATIO * self._start_rms
         if (
             limit == math.inf
@@ -520,24 +545,34 @@ class Member:
         ):
             factor, vetted = unvetted_limit / size, 0.0
         gain = (factor or 1.0) * self.config.outer_gain
-        room, why = (_MAX_AMOUNT - max(owners.each(_largest, owners, own.amounts, turns))) / gain, None
+        room = (_MAX_AMOUNT - max(owners.each(_largest, owners, own.amounts, turns))) / gain
         fits = size * math.sqrt(owners.num_weights) < room or (
             max(owners.each(_largest, owners, pseudo_gradient_N, turns)) < room
         )
         if not (are_finite(buffers) and math.isfinite(size) and fits):
-            why = "its weights are no longer finite, or huge"
+            verdict = Verdict(0.0, "its weights are no longer finite, or huge")
         elif size > limit:
-            why = f"its weights moved {size / limit:.1f} times as far as training can"
-        if why is not None:
+            verdict = Verdict(0.0, f"its weights moved {size / limit:.1f} times as far as training can")
+        else:
+            verdict = self._judge_spike(pseudo_gradient_N, lengths) if self._guards_spikes else Verdict()
+        if not verdict.factor:
             self.fire(Trigger.INTERVAL_DROPPED)
-            self.report(ContributionLeftOut(metadata.step, self.roster.site, why))
+            self.report(ContributionLeftOut(metadata.step, self.roster.site, verdict.why))
             self.tell(discarded_progress=size if math.isfinite(size) else 0.0)
-            return
+            return verdict
+        factor *= verdict.factor
+        if not verdict.why:  # members that keep damping their intervals leave their shares to the others
+            present = [each for each in present if each.metadata.work.num_outliers <= MAX_DROPPED]
         importance_N = own.importance_N
         if exponents_N is not None and vetted and self._may_tell(exponents_N, turns):
             importance_N = owners.make(with_importance, owners, importance_N, exponents_N, turns)
         metadata = self.partitions.count(own, absent, level)
         step = self._step(pseudo_gradient_N, factor, present, absent)
+        if self.outer is not None and self.config.max_share is None:  # a cap would undo the balance
+            others = {name: self.known.counted[name] for name in self.others}
+            steps = {turn: gain * verdict.factor * length for turn, length in lengths.items()}
+            step, ledger = rebalanced(step, self.roster.site, own, others, steps, owners)
+            metadata = metadata.with_history(rebalanced=ledger)
         amounts = owners.make(
             _grown, owners, own.amounts, step, turns, metadata.num_exchanges // owners.num_turns
         )
@@ -549,12 +584,25 @@ class Member:
         metadata = replace(
             metadata,
             num_exchanges=metadata.num_exchanges + 1,
-            largest_progress=max(metadata.largest_progress, vetted),
+            largest_progress=max(metadata.largest_progress, 0.0 if verdict.why else vetted),
             discarded_progress=size - vetted,
             has_importance=metadata.has_importance
             or (len(self._highest_exponents) == owners.num_turns and any(self._highest_exponents.values())),
         )
         self.own = Contribution(metadata, amounts, importance_N, buffers)
+        return verdict
+
+    def _judge_spike(self, pseudo_gradient_N: Tensor, lengths: Mapping[int, float]) -> Verdict:
+        others = [told.work for name, told in self.others.items() if self.pace.is_present(name)]
+        own = self.own.metadata
+        verdict = min(self.guard.judge(pseudo_gradient_N, *each, own, others) for each in lengths.items())
+        if verdict.why and self.guard.num_outliers == MAX_DROPPED:
+            warning = (
+                f"this site damps its intervals for as long as they are outliers ({verdict.why}): check its learning rate "
+                "and its data. If you want this change, restart the site with global_model.guards_spikes = false"
+            )
+            self.report(WorkerWarned(warning))
+        return verdict
 
     def _may_tell(self, exponents_N: Tensor, turns: frozenset[int]) -> bool:
         """Whether these `root_exponents` are an importance. Some turns may have none, such as the matrices under Muon."""
@@ -566,7 +614,7 @@ class Member:
 
     def _step(
         self, pseudo_gradient_N: Tensor, factor: float, present: Sequence[Contribution], absent: Sequence[str]
-    ) -> _Step:
+    ) -> Step:
         """What `factor` times `pseudo_gradient_N` adds to the contribution."""
         if self.outer is not None:
             sizes = interval_sizes([each.metadata.work for each in (self.own, *present)])
@@ -647,7 +695,7 @@ def _largest(owners: Owners, vector_N: Tensor | Amounts, turns: Collection[int])
 
 @remote
 def _grown(
-    owners: Owners, amounts: Amounts, step: _Step, turns: Collection[int], num_intervals: int
+    owners: Owners, amounts: Amounts, step: Step, turns: Collection[int], num_intervals: int
 ) -> Amounts:
     """`amounts` with the `step` of these `turns` added, after so many intervals. Each fragment is rounded by itself, so its
     bits do not depend on who owns it."""

@@ -222,6 +222,10 @@ class Pace:
         has_left = name not in self._answered and self.waiting.has_left(name, member.clock())
         return name in member.trusted and not has_left
 
+    def trouble_of(self, name: str) -> str | None:
+        """What keeps an unfinished member, or this site, from contributing; see `TroublesChanged`."""
+        return None if name == self._member.roster.site or self.is_present(name) else "silent"
+
     def far_ahead(self, before: Sequence[str]) -> list[str]:
         """The members that are too far ahead to train along with this site. Those of `before` that have finished stay among
         them, and so do all that have finished if this site does not know how long it will go on."""

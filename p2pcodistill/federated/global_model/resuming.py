@@ -147,7 +147,12 @@ def resume(
         interval_steps=now.interval_steps,
         class_rarities=metadata.class_rarities if now.class_rarities else b"",
         is_final=metadata.is_final and not is_longer,
-        work=replace(now.work, num_tokens=metadata.work.num_tokens, spent_tokens=metadata.work.spent_tokens),
+        work=replace(
+            now.work,
+            num_tokens=metadata.work.num_tokens,
+            spent_tokens=metadata.work.spent_tokens,
+            usual_speeds=metadata.work.usual_speeds,
+        ),
     )
     return replace(own, metadata=metadata), unpublished
 

@@ -21,6 +21,7 @@ from p2pcodistill.federated.global_model.events import (
     RolledBack,
     SetbackFound,
     TrainingBegunAgain,
+    TroublesChanged,
 )
 
 GLOBAL_MODEL_EVENTS = (
@@ -32,9 +33,15 @@ GLOBAL_MODEL_EVENTS = (
     RolledBack,
     SetbackFound,
     TrainingBegunAgain,
+    TroublesChanged,
 )
 _MIN_KEPT_SHARE = 0.5
 """The cap shortens honest contributions a little, too."""
+_TROUBLES = {
+    "silent": "{} is silent, and has stopped contributing",
+    "slow-link": "{} mostly sits out, because its link is too slow",
+    "spike": "{} has a spike, and drops or damps its intervals",
+}
 _WAITS = {
     "start": "to start",
     "present": "to send the present model",
@@ -52,6 +59,7 @@ class GlobalModelState:
     awaited: MembersAwaited | None = None
     left_out: dict[str, ContributionLeftOut] = field(default_factory=dict)
     """The last time that each member's training was found to have diverged; this site may be among them."""
+    troubles: dict[str, str] = field(default_factory=dict)
     finished: GlobalModelFinished | None = None
     own_model: OwnModelCompared | None = None
     setback: SetbackFound | None = None
@@ -64,7 +72,11 @@ class GlobalModelState:
             case ContributionLeftOut():
                 self.left_out[event.member] = event
             case GlobalModelFinished():
-                self.finished, self.awaited = event, None
+                self.finished = event
+                self.awaited = None
+                self.troubles = {}
+            case TroublesChanged():
+                self.troubles = event.troubles
             case SetbackFound():
                 self.setback = event
             case OwnModelCompared():
@@ -131,6 +143,11 @@ class GlobalModelStatus(CoreState):
         left_s = super().time_left_s
         return self.budget.time_left_s if left_s is None and self.state == "training" else left_s
 
+    @property
+    def troubles(self) -> dict[str, str]:
+        """See `TroublesChanged`."""
+        return {} if self.global_model is None else self.global_model.troubles
+
     def exchange_shortfalls(self) -> list[Shortfall] | None:
         """What is missing from the global model."""
         if self.global_model is None:
@@ -165,6 +182,13 @@ def event_in_words(event: Event, site: str) -> str | None:
             return (
                 f"has measured a validation loss of {loss:.3f}, far above the global model's best of {best_loss:.3f}. To "
                 f"go back to that checkpoint: p2pcodistill continue FILE --from {checkpoint}"
+            )
+        case TroublesChanged() if event.troubles or event.recovered:
+            parts = [
+                _TROUBLES.get(kind, "{} is in trouble").format(name) for name, kind in event.troubles.items()
+            ]
+            return "finds that " + "; ".join(
+                [*parts, *(f"{name} contributes again" for name in event.recovered)]
             )
         case TrainingBegunAgain():
             spent = (
@@ -205,7 +229,15 @@ def event_in_words(event: Event, site: str) -> str | None:
 
 def state_in_words(state: GlobalModelState, site: str) -> list[str]:
     """What holds for `site` now: whom it waits for or leaves out, and how it has ended."""
-    events = [state.awaited, *state.left_out.values(), state.setback, state.finished, state.own_model]
+    troubles = TroublesChanged(0, state.troubles, [])
+    events = [
+        state.awaited,
+        troubles,
+        *state.left_out.values(),
+        state.setback,
+        state.finished,
+        state.own_model,
+    ]
     return [told for event in events if event is not None and (told := event_in_words(event, site))]
 
 
@@ -265,7 +297,11 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
                 )
             )
     for name, event in state.left_out.items():
-        if name == site:
+        if name == site and end.has_recovered:
+            found.append(
+                (f"its training diverged before step {event.step} ({event.why}), and that was dropped", False)
+            )
+        elif name == site:
             advice = "lower the learning rate, or check this site's data"
             found.append((f"its own training has diverged ({event.why}); {advice}", True))
         elif name in end.left_out:

@@ -8,11 +8,13 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field, TypeAdapter, ValidationError
 
+from p2pcodistill.core.checkpoint.fragments import MAX_TURNS
 from p2pcodistill.errors import MalformedError
 
 MAX_TOKENS = 1 << 60
 
 _Count = Annotated[int, Field(ge=0, lt=MAX_TOKENS)]
+_Speeds = Annotated[tuple[Annotated[float, Field(ge=0, le=1e30)], ...], Field(max_length=MAX_TURNS)]
 _BASE64 = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
 
 
@@ -59,6 +61,11 @@ class Work:
     """With a budget: how late the other members' frames reach it; see `rounds`."""
     first: FirstUpdates | None = None
     """None before its first exchange, after a restart, and at a private site."""
+    num_outliers: _Count = 0
+    """How many of its last intervals in a row it has dropped or damped."""
+    last_speeds: _Speeds = ()
+    usual_speeds: _Speeds = ()
+    """How fast its weights move in each turn; see `guards.spikes`."""
 
     def after(self, interval: Interval) -> Work:
         """This work, and one more `interval`."""

@@ -399,6 +399,11 @@ class CoreState:
         """Whether the number of a published frame tells how many steps the site has made."""
         return True
 
+    @property
+    def troubles(self) -> dict[str, str]:
+        """The members that a feature has found to hold the run up, each with a word for the cause."""
+        return {}
+
     def exchange_shortfalls(self) -> list[Shortfall] | None:
         """What the finished site's exchange lacks, if a feature has replaced the exchange with teachers; otherwise None."""
         return None

@@ -1,0 +1,187 @@
+"""Keeps a loss spike at its site: each pseudo-gradient is judged against the site's recent ones.
+
+Scripts need not tell their loss, so the guard goes by two signs. A learning rate that is too high makes the pseudo-gradient
+longer. Garbage does not, under Adam, but it turns that of the output layer against its weights, since the model learns to
+predict nothing.
+
+An outlier never becomes the norm by lasting, only if most other members move as fast. Each turn of the fragments has a norm
+of its own.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.federated.global_model.contribution import Layout, Metadata
+from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, Sum
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.vectors import pieces
+from p2pcodistill.federated.global_model.work import Work
+
+CLIP_RATIO = 1.5
+"""A pseudo-gradient is clipped to this many times the usual length."""
+OUTLIER_RATIO = 2.0
+MAX_DROPPED = 4
+"""Further outliers in a row may be a wanted change. They go in at `DAMPED_RATIO` of the usual length."""
+DAMPED_RATIO = 0.2
+_STEPS_EXPONENT = 0.75
+"""A speed is a length (rms) over this power of its steps: noise adds up with 0.5, and a steady drift with 1."""
+_MIN_COSINE_FALL = 0.25
+_MAX_DEVIATIONS = 6
+_MIN_WATCHED_SHARE = 0.01
+_MIN_WATCHED_WEIGHTS = 2048
+"""The cosines of smaller matrices are mostly noise."""
+_SAMPLE = 8192
+"""So many numbers of each piece of a matrix go into its cosine."""
+
+
+class Verdict(NamedTuple):
+    """The `factor` by which a pseudo-gradient goes in, and `why` if it is an outlier. With 0, it is dropped."""
+
+    factor: float = 1.0
+    why: str = ""
+
+
+@dataclass(slots=True)
+class _Turn:
+    speeds: deque[float] = field(default_factory=lambda: deque(maxlen=3))
+    """Of its last sound intervals."""
+    last_speed: float = 0.0
+    num_steps: int = 0
+    """Of its open interval."""
+    num_outliers: int = 0
+    """In a row."""
+
+    @property
+    def usual_speed(self) -> float:
+        """The median, or more after a steady rise, as in a warm-up; 0 if it is too early to tell."""
+        if len(self.speeds) < 2:
+            return 0.0
+        rising = min(self.speeds[-1], self.speeds[1] ** 2 / self.speeds[0])
+        return max(statistics.median_high(self.speeds), rising)
+
+
+class SpikeGuard:
+    """The recent intervals of a site that knows the global model `known`, and whose ranks have `held` these tensors."""
+
+    def __init__(self, known: ContributionSum, held: Layout) -> None:
+        self._known = known
+        self._held = held
+        self._turns = [_Turn() for _ in range(known.owners.num_turns)]
+        self._cosines: defaultdict[str, deque[float]] = defaultdict(lambda: deque(maxlen=8))
+        self._sound_surplus = 0  # sound exchanges less outliers
+
+    @property
+    def num_outliers(self) -> int:
+        """How many of the last intervals in a row were outliers."""
+        return max(turn.num_outliers for turn in self._turns)
+
+    @property
+    def has_recovered(self) -> bool:
+        """Whether most intervals of this launch were sound, and no fault lasts."""
+        return self._sound_surplus > 0 and self.num_outliers <= MAX_DROPPED
+
+    def resume(self, told: Work) -> None:
+        """Keep the norm that an earlier launch has `told`, since a restart may bring a wrong learning rate."""
+        for turn, speed in zip(self._turns, told.usual_speeds, strict=False):
+            turn.speeds.extend([speed] * 3 if speed else [])
+
+    def add_steps(self, num_steps: int) -> None:
+        """The site has made so many steps since its last exchange."""
+        for turn in self._turns:
+            turn.num_steps += num_steps
+
+    def judge(
+        self, pseudo_gradient_N: Tensor, index: int, length: float, own: Metadata, others: Sequence[Work]
+    ) -> Verdict:
+        """The verdict on the turn with this `index`, whose pseudo-gradient has this `length`. The `others` train along."""
+        turn = self._turns[index]
+        if not (length and turn.num_steps):
+            return Verdict()
+        turn.last_speed = speed = _rounded(length / turn.num_steps**_STEPS_EXPONENT)
+        is_lasting = turn.num_outliers >= MAX_DROPPED
+        is_familiar = length <= own.largest_progress  # as after a new warm-up
+        ratio = speed / (turn.usual_speed or speed)
+        if ratio > OUTLIER_RATIO:
+            if not _is_common(speed, index, others, with_outliers=is_lasting or is_familiar):
+                kept = 1.0 if is_familiar else DAMPED_RATIO * is_lasting
+                return Verdict(
+                    kept / ratio, f"its weights moved {ratio:.1f} times as far as in its recent intervals"
+                )
+            turn.speeds.extend([speed] * 3)
+        owners = self._known.owners
+        of_ranks = owners.each(_cosines, owners, self._held, self._known.sum(), pseudo_gradient_N, index)
+        cosines = dict(sorted(item for of_rank in of_ranks for item in of_rank.items()))
+        for name, cosine in cosines.items():
+            if _has_fallen(cosine, self._cosines[name]):
+                why = f"it has begun to unlearn {name}, as on garbage data"
+                return Verdict(DAMPED_RATIO * is_lasting / max(1.0, ratio), why)
+        for name, cosine in cosines.items():
+            self._cosines[name].append(cosine)
+        turn.speeds.append(speed)
+        return Verdict(min(1.0, CLIP_RATIO / ratio))
+
+    def close(self, turns: frozenset[int], verdict: Verdict, work: Work) -> Work:
+        """End the interval of these `turns`. Returns `work` with what the site tells of it."""
+        self._sound_surplus += -1 if verdict.why else 1
+        for index, turn in enumerate(self._turns):
+            if index in turns:
+                turn.num_outliers = turn.num_outliers + 1 if verdict.why else 0
+            if index in turns or not verdict.factor:  # a drop resets all weights
+                turn.num_steps = 0
+        return replace(
+            work,
+            num_outliers=self.num_outliers,
+            last_speeds=_short([turn.last_speed for turn in self._turns]),
+            usual_speeds=_short([turn.usual_speed for turn in self._turns]),
+        )
+
+
+def _is_common(speed: float, index: int, others: Sequence[Work], *, with_outliers: bool) -> bool:
+    """Whether most `others` move about as fast. Unless `with_outliers`, that has to be usual for them."""
+    told = [work.last_speeds if with_outliers else work.usual_speeds for work in others]
+    speeds = [of_turns[index] for of_turns in told if index < len(of_turns)]
+    return speed <= CLIP_RATIO * statistics.median_low(speeds) if speeds else with_outliers
+
+
+def _has_fallen(cosine: float, recent: Sequence[float]) -> bool:
+    if len(recent) < 2:
+        return False
+    usual = statistics.median_low(recent)
+    deviation = statistics.median(abs(each - usual) for each in recent)
+    return cosine < min(0.0, usual - max(_MIN_COSINE_FALL, _MAX_DEVIATIONS * deviation))
+
+
+def _rounded(speed: float) -> float:
+    """The last digits of a length depend on the number of ranks."""
+    return float(f"{speed:.2g}")
+
+
+def _short(speeds: Sequence[float]) -> tuple[float, ...]:
+    return tuple(map(_rounded, speeds)) if any(speeds) else ()
+
+
+@remote
+def _cosines(
+    owners: Owners, held: Layout, model: Sum, pseudo_gradient_N: Tensor, turn: int
+) -> dict[str, float]:
+    """At one rank: between the pseudo-gradient and the weights, for each large matrix of this `turn`."""
+    least = max(_MIN_WATCHED_WEIGHTS, _MIN_WATCHED_SHARE * owners.num_weights)
+    cosines = {}
+    for name, place in held.places.items():
+        is_watched = len(held.shapes[name]) > 1 and place.stop - place.start >= least
+        if is_watched and owners.turns[turn].start <= place.start < owners.turns[turn].stop:
+            samples = (slice(piece.start, min(piece.stop, piece.start + _SAMPLE)) for piece in pieces(place))
+            pairs = (torch.stack([pseudo_gradient_N[each], model.of(each)]).double() for each in samples)
+            (own, product), (_, of_weights) = torch.stack([pair @ pair.T for pair in pairs]).sum(0).tolist()
+            cosines[name] = product and product / math.sqrt(own * of_weights)
+    return cosines

@@ -1,0 +1,72 @@
+"""Keeps the contributions of a long run small, so that float16 stays much finer than an outer step.
+
+With unlike data, each member pulls its own way for ever. The pulls cancel in the global model, but add up in each
+contribution. So at each exchange, members i and j move their contributions towards each other, which keeps their sum:
+
+    contribution[i] += rate * (contribution[j] - contribution[i])
+
+A contribution then holds at most the pulls of `HORIZON_INTERVALS`. The two need not act at the same time. Each tells the
+sum of its rates so far, and is never more than one rate ahead of the other. So a member that is slow, offline or of an
+earlier release leaves an error of at most one outer step, once.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TypeAlias
+
+from torch import Tensor
+
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.federated.global_model.contribution import Contribution
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.vectors import Amounts
+
+HORIZON_INTERVALS = 128
+"""A younger contribution is left as it is."""
+_UNIT = 2.0**-24
+"""Rates are whole multiples of this, so that their sums are exact."""
+
+Step: TypeAlias = Callable[[slice], Iterator[tuple[slice, Tensor]]]
+"""What an exchange adds to a contribution within the place of a fragment, in pieces, each with its place."""
+
+
+def rebalanced(
+    step: Step,
+    site: str,
+    own: Contribution,
+    others: Mapping[str, Contribution],
+    lengths: Mapping[int, float],
+    owners: Owners,
+) -> tuple[Step, dict[str, tuple[int, ...]]]:
+    """`step` with the moves of `site` towards the `others`, and its `History.rebalanced` after them. `lengths` has the size
+    (rms) of a whole outer step in each turn that is exchanged. The moves shrink with it as the learning rate decays."""
+    ledger = dict(own.metadata.history.rebalanced)
+    oldest = max(each.metadata.num_exchanges for each in (own, *others.values()))
+    if oldest < HORIZON_INTERVALS * owners.num_turns:
+        return step, ledger
+    moves = []
+    for turn, length in lengths.items():
+        own_rms = owners.rms(own.amounts, [turn])
+        for name, other in others.items():
+            rate = length and length / max(HORIZON_INTERVALS * length, own_rms + other.amounts.rms)
+            ours = [*ledger.get(name, [0] * owners.num_turns)]
+            theirs = dict(enumerate(other.metadata.history.rebalanced.get(site, ()))).get(turn, 0)
+            units = int(rate / (1 + len(others)) / _UNIT) - max(0, ours[turn] - theirs)
+            if units > 0:
+                ours[turn] += units
+                ledger[name] = tuple(ours)
+                moves.append((turn, units * _UNIT, other.amounts))
+    return functools.partial(_moved, owners, step, own.amounts, moves), ledger
+
+
+@remote
+def _moved(
+    owners: Owners, step: Step, own: Amounts, moves: Sequence[tuple[int, float, Amounts]], place: slice
+) -> Iterator[tuple[slice, Tensor]]:
+    here = [move for move in moves if owners.turns[move[0]].start <= place.start < owners.turns[move[0]].stop]
+    for piece, step_P in step(place):
+        for _, rate, other in here:
+            step_P.add_(other[piece], alpha=rate)
+        yield piece, step_P.sub_(own[piece], alpha=sum(rate for _, rate, _ in here))

@@ -1,0 +1,68 @@
+"""The contributions of a long run stop growing, and their sum is what it would have been."""
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+import torch
+from federated.global_model.labs import BUDGET, STEP_S, train
+from torch import Tensor
+
+from benchmarks.as_if_large import in_fragments
+from p2pcodistill.federated.global_model import member, rebalancing
+from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.vectors import Amounts, rms
+
+SIZE = 256
+STEP = 0.01
+
+
+def tug(num_rounds: int, takes_part: Callable[[int], bool]) -> tuple[float, float]:
+    """Two members pull against each other with all of their steps, and b only moves towards a in the rounds in which it
+    `takes_part`. Returns the size of a's contribution and that of the sum, in steps."""
+    owners = Owners([SIZE])
+    pull_N = STEP * torch.randn(SIZE, generator=torch.Generator().manual_seed(0)).sign()
+    held = dict.fromkeys("ab", Contribution(Metadata(), Amounts(torch.zeros(SIZE).half()), Tensor(), {}))
+    for index in range(num_rounds):
+        before = dict(held)
+        for name, other, sign in (("a", "b", 1), ("b", "a", -1)):
+            own = before[name]
+            others = {other: before[other]} if name == "a" or takes_part(index) else {}
+            step, ledger = rebalancing.rebalanced(
+                lambda place, sign=sign: [(place, sign * pull_N)], name, own, others, {0: 3 * STEP}, owners
+            )
+            metadata = replace(own.metadata, num_exchanges=index + 1).with_history(rebalanced=ledger)
+            held[name] = replace(
+                own, metadata=metadata, amounts=member._grown(owners, own.amounts, step, [0], index)
+            )
+    a_N, b_N = (each.amounts.flat_N.float() for each in held.values())
+    return rms(a_N) / STEP, rms(a_N + b_N) / STEP
+
+
+def test_contributions_stop_growing() -> None:
+    size, error = tug(1000, lambda _: True)
+
+    assert size < 1.05 * rebalancing.HORIZON_INTERVALS
+    assert error < 0.1
+
+
+@pytest.mark.parametrize("takes_part", [lambda index: index < 200, lambda _: False], ids=["stops", "never"])
+def test_a_member_that_does_not_take_part_costs_one_step_once(takes_part: Callable[[int], bool]) -> None:
+    assert tug(400, takes_part)[1] < 1.5
+
+
+def test_unequal_sites_train_as_well_through_a_kill(monkeypatch: pytest.MonkeyPatch) -> None:
+    faults = [
+        {"kind": "kill", "sites": ("c",), "at_s": 5.0},
+        {"kind": "restart", "sites": ("c",), "at_s": 8.0},
+    ]
+    options = {"num_tokens": BUDGET // 2, "late_steps": 1, "step_time_s": {"b": 2 * STEP_S}, "faults": faults}
+    with in_fragments(4200):
+        young = train(**options)
+        monkeypatch.setattr(rebalancing, "HORIZON_INTERVALS", 4)
+        old = train(**options)
+
+    assert old.differ() == []
+    assert old.loss() != young.loss()
+    assert old.loss() < 1.03 * young.loss()

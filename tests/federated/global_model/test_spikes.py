@@ -1,0 +1,162 @@
+"""A loss spike stays at its site, and a wanted change gets through."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from federated.global_model.language_sites import FREQUENCIES_V, INTERVAL_STEPS, NUM_IDS, Script, Site
+
+from p2pcodistill.core.node.prometheus import metrics_of, render
+from p2pcodistill.errors import MalformedError
+from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.federated.global_model.events import (
+    ContributionLeftOut,
+    GlobalModelFinished,
+    TroublesChanged,
+)
+from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED
+from p2pcodistill.federated.global_model.status import GlobalModelStatus, shortfalls_of, state_in_words
+from p2pcodistill.federated.global_model.work import Work
+from p2pcodistill.simulation.board import MemoryBoard
+
+
+class Pair:
+    """The sites a and b, after a few sound intervals."""
+
+    def __init__(self, rate: float = 0.001, **table: Any) -> None:
+        self.rate = rate
+        self.board = MemoryBoard()
+        self.script = Script(1)
+        self.table = {"outer_optimizer": "orthogonal"} | table
+        self.a = Site("a", "ab", self.board, self.script, **self.table)
+        self.b = Site("b", "ab", self.board, Script(2), **self.table)
+        self.train(5)
+
+    def train(self, num_intervals: int, at_a: float = 1, at_b: float = 1) -> float:
+        """With these factors for the learning rate. Returns how far the global model moves in the last interval."""
+        for _ in range(num_intervals):
+            before_N = self._weights()
+            for _ in range(INTERVAL_STEPS):
+                for site, factor in ((self.a, at_a), (self.b, at_b)):
+                    site.optimizers[0].param_groups[0]["lr"] = self.rate * factor
+                    site.update()
+        return float((self._weights() - before_N).norm())
+
+    def _weights(self) -> torch.Tensor:
+        with self.b.codistiller.global_weights():
+            return torch.nn.utils.parameters_to_vector(self.b.model.parameters()).detach()
+
+
+def num_dropped(site: Site) -> int:
+    return sum(isinstance(event, ContributionLeftOut) for event in site.events)
+
+
+def status_of(site: Site) -> GlobalModelStatus:
+    status = GlobalModelStatus("site")
+    for event in site.events:
+        status.take(event)
+    return status
+
+
+@pytest.mark.parametrize("factor", [8, 100])
+def test_a_spike_is_dropped_and_the_others_hear_of_it(factor: int) -> None:
+    pair = Pair()
+    usual = pair.train(1)
+
+    assert pair.train(3, at_a=factor) < 2 * usual
+    status = status_of(pair.b)
+    assert "a has a spike" in state_in_words(status.global_model, "b")[0]
+    metrics = render(metrics_of(status, run="run", version="1", now_s=0, free_bytes=None))
+    assert 'p2pcodistill_member_trouble{member="a",trouble="spike"} 1' in metrics
+
+    pair.train(2)
+    assert num_dropped(pair.a) == 3
+    assert [event for event in pair.b.events if isinstance(event, TroublesChanged)][-1].recovered == ["a"]
+
+
+def test_a_key_turns_the_guard_off() -> None:
+    pair = Pair(guards_spikes=False)
+    usual = pair.train(1)
+
+    assert pair.train(3, at_a=8) > 2 * usual
+    assert not num_dropped(pair.a)
+
+
+def test_garbage_is_dropped_although_it_moves_the_weights_no_farther() -> None:
+    pair = Pair(rate=0.01)  # so that there is something to unlearn
+    pair.script.frequencies_V = torch.ones(NUM_IDS)
+    pair.train(2, at_a=0.5)
+    pair.script.frequencies_V = FREQUENCIES_V
+    pair.train(2)
+
+    whys = [event.why for event in pair.a.events if isinstance(event, ContributionLeftOut)]
+    assert whys and all("unlearn" in why for why in whys)
+    assert not pair.a.metadata.work.num_outliers
+
+
+def test_a_lasting_fault_does_not_become_the_norm_even_after_a_restart() -> None:
+    pair = Pair()
+    usual = pair.train(1)
+
+    assert pair.train(12, at_a=8) < 2 * usual
+    assert pair.a.metadata.work.num_outliers == 12
+    assert num_dropped(pair.a) <= MAX_DROPPED
+    assert sum("guards_spikes = false" in warning for warning in pair.a.warnings) == 1
+
+    pair.a = Site("a", "ab", pair.board, pair.script, **pair.table)
+    pair.a.codistiller.skip_published_steps()
+    pair.train(1, at_a=8)
+    assert pair.a.metadata.work.num_outliers == 1
+
+
+def test_a_higher_rate_at_all_sites_gets_through() -> None:
+    pair = Pair()
+    pair.train(MAX_DROPPED + 3, at_a=6, at_b=6)
+
+    assert num_dropped(pair.a)
+    assert pair.a.metadata.work.num_outliers == pair.b.metadata.work.num_outliers == 0
+
+
+@pytest.mark.parametrize("is_common", [False, True])
+def test_a_new_warm_up_a_warm_restart_and_a_larger_batch_drop_nothing(is_common: bool) -> None:
+    pair = Pair()
+    for factor in (0, 0.02, 0.2, 0.4, 0.6, 0.8, 1, 0.1, 0.1, 0.1, 1, 1):
+        pair.train(1, factor, factor if is_common else 1)
+    pair.script.batch_size *= 4
+    pair.train(3)
+
+    assert num_dropped(pair.a) == num_dropped(pair.b) == pair.a.metadata.work.num_outliers == 0
+
+
+@pytest.mark.parametrize(("num_bad", "num_good", "is_fault"), [(1, 2, False), (6, 0, True)])
+def test_only_a_site_that_has_not_recovered_ends_with_a_fault(
+    num_bad: int, num_good: int, is_fault: bool
+) -> None:
+    pair = Pair()
+    pair.script.loss_factor = float("nan")
+    pair.train(num_bad)
+    pair.script.loss_factor = 1.0
+    for _ in range(num_good):
+        pair.train(1)
+    pair.a.codistiller.finish()
+
+    state = status_of(pair.a).global_model
+    assert isinstance(state.finished, GlobalModelFinished)
+    assert [found for text, found in shortfalls_of(state, "a") if "diverged" in text] == [is_fault]
+
+
+def test_stored_metadata_opens() -> None:
+    stored = bytearray(Path(__file__).with_name("stored-metadata.bin").read_bytes())
+    metadata = Metadata.decode(torch.frombuffer(stored, dtype=torch.uint8))
+
+    assert metadata.history.rebalanced == {"b": (65536, 0)}
+    told = {"num_outliers": 2, "last_speeds": (0.03, 0.02), "usual_speeds": (0.002, 0.001)}
+    assert metadata.work == replace(metadata.work, **told)
+
+
+@pytest.mark.parametrize("speeds", ["[NaN]", "[-1.0]", "[1e300]", str([1.0] * 9)])
+def test_impossible_speeds_are_refused(speeds: str) -> None:
+    with pytest.raises(MalformedError):
+        Work.decode(f'{{"usual_speeds": {speeds}}}'.encode())
