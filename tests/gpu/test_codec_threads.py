@@ -8,6 +8,8 @@ from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec import threads
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.group.machine import THIS_MACHINE, submit
+from p2pcodistill.federated.global_model.background import Background
 
 
 def test_helpers_use_the_senders_stream_and_write_the_frames_of_the_host(gpu, monkeypatch):
@@ -23,3 +25,14 @@ def test_helpers_use_the_senders_stream_and_write_the_frames_of_the_host(gpu, mo
                 encoder.encode(Snapshot(step, tensors, {}), sink := io.BytesIO())
                 written.append(sink.getvalue())
     assert frames["cuda"] == frames["cpu"]
+
+
+def test_threads_beside_training_are_on_the_gpu_of_their_rank(gpu, monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+    torch.cuda.set_device("cuda:1")
+    sending, background = THIS_MACHINE.start_thread("sending"), Background()
+    found = [submit(sending, torch.cuda.current_device).result()]
+    background.start(lambda: found.append(torch.cuda.current_device()))
+    sending.close()
+    background.close()
+    assert found == [1, 1]

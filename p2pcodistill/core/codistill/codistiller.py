@@ -535,6 +535,7 @@ class CoreCodistiller:
             self.poll()
         if self._setup_checks and self._collaboration.writes_weights and not self.stop_requested:
             self._setup_checks.settle_optimizers()
+            self._ranks.barrier()  # before rank 0 has the others' weights read
         self.publish()
         if self._collaboration.writes_weights or evaluate is not unmeasured:
             self._finishing = evaluate

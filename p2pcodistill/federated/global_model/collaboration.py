@@ -48,7 +48,12 @@ from p2pcodistill.federated.global_model.guards.harm import find_harmful, suspec
 from p2pcodistill.federated.global_model.history import History, Roster
 from p2pcodistill.federated.global_model.interim import Interim, in_place, interim_of
 from p2pcodistill.federated.global_model.member import Member, Origin
-from p2pcodistill.federated.global_model.mismatches import DIRECTION_STEPS, Mismatches, output_layer_of
+from p2pcodistill.federated.global_model.mismatches import (
+    DIRECTION_STEPS,
+    Mismatches,
+    direction_sums,
+    output_layer_of,
+)
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.pace import Pace
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
@@ -236,6 +241,7 @@ class GlobalModel(Collaboration):
         start_s = time.perf_counter()
         self._num_updates += 1
         self._has_shown_global_model = False
+        self._weights.note_update(self._num_updates)
         if self._num_updates == TRIED_AFTER_UPDATES:
             self._check_room()
         if self._coordinator is not None:
@@ -269,15 +275,21 @@ class GlobalModel(Collaboration):
             return
         coordinator = self._coordinator
         weights = self._weights
-        vector_N = weights.paired(vectors.empty(self._owners.size))
+        owners = self._owners
         if coordinator is not None:
             coordinator.collect()
-            self._owners.each(coordinator.correction.without_progress().fill, vector_N)
-        weights.meet()
-        weights.read_less(vector_N)
-        weights.meet()
+        sums = []
+        for turn in range(owners.num_turns):  # only the pages of one turn are touched at a time
+            vector_N = weights.paired(vectors.empty(owners.size))
+            if coordinator is not None:
+                owners.each(coordinator.correction.without_progress().fill_turn, vector_N, turn)
+            weights.meet()
+            weights.read_less(vector_N, [turn])
+            weights.meet()
+            if coordinator is not None:
+                sums += owners.each(direction_sums, vector_N, owners, turn)
         if coordinator is not None and coordinator.mismatches is not None:
-            coordinator.mismatches.note_direction(vector_N, DIRECTION_STEPS)
+            coordinator.mismatches.note_direction(sums, DIRECTION_STEPS)
 
     def _exchange_if_due(self, ending: frozenset[int], step: int) -> None:
         """An exchange that finds the background busy is put off until that is free, but by no more than an interval."""
@@ -464,6 +476,8 @@ class GlobalModel(Collaboration):
             weights.meet()
             return result
 
+        if is_called:
+            owners.each(weights.await_update, self._num_updates)
         self._part.check_frozen()
         wants = [0, 0]
         if coordinator is not None:

@@ -40,6 +40,11 @@ class WithoutProgress:
         self.fill(values, place.start)
         return values
 
+    def fill_turn(self, vector_N: Tensor, turn: int) -> None:
+        """Write one `turn` of it into its place."""
+        place = self._owners.turns[turn]
+        self.fill(vector_N[place], place.start)
+
     def fill(self, values: Tensor, start: int = 0) -> None:
         """Write it into `values`, from `start` on."""
         for turn, place in enumerate(self._owners.turns):

@@ -67,11 +67,11 @@ class Mismatches:
 
     # --- what this site tells ----------------------------------------------------------------------------------------
 
-    def note_direction(self, progress_N: Tensor, num_steps: int) -> None:
-        """The site's first `num_steps` updates have made this progress."""
+    def note_direction(self, sums: list[list[float]], num_steps: int) -> None:
+        """The site's first `num_steps` updates have these `direction_sums`."""
         if self._first.num_steps or num_steps < DIRECTION_STEPS - 1:
             return
-        self._tell(num_steps=num_steps, direction=_direction_of(progress_N, self._member.owners))
+        self._tell(num_steps=num_steps, direction=_direction_of(sums, self._member.owners))
 
     def note_interval(self, progress_N: Tensor, interval: Interval, turns: Collection[int]) -> None:
         """The site is about to contribute the progress of these `turns`."""
@@ -81,7 +81,7 @@ class Mismatches:
             return
         self._tell()
         if owners.num_turns == 1:
-            self.note_direction(progress_N, interval.num_steps)
+            self.note_direction(owners.each(direction_sums, progress_N, owners, 0), interval.num_steps)
         if member.config.tells_batch_size and member.wants_importance and interval.num_tokens:
             exponent = round(math.log2(interval.num_tokens / interval.num_steps))
             self._tell(batch_tokens=1 << max(0, exponent))
@@ -219,22 +219,22 @@ def _is_uncounted(metadata: Metadata) -> bool:
 
 
 @remote
-def _direction_sums(progress_N: Tensor, owners: Owners) -> list[float]:
-    """At one rank: sums over every 31st weight of its fragments."""
+def direction_sums(progress_N: Tensor, owners: Owners, turn: int) -> list[float]:
+    """At one rank: sums over every 31st weight of its fragments in one `turn`."""
     sums_K = torch.zeros(_NUM_DIRECTION_SUMS, dtype=torch.float32, device="cpu")
-    for progress_F in (progress_N[place] for place in owners.places.values()):
+    for progress_F in (
+        progress_N[place] for index, place in owners.places.items() if owners.turn_of[index] == turn
+    ):
         num_rows = len(progress_F) // len(sums_K)
         sums_K += progress_F[: num_rows * len(sums_K)].view(num_rows, len(sums_K)).sum(0)
     return [*sums_K.tolist()]
 
 
-def _direction_of(progress_N: Tensor, owners: Owners) -> str:
+def _direction_of(sums: list[list[float]], owners: Owners) -> str:
     """The sums of all ranks, as bytes. Empty if there are too few weights, or if they have not moved."""
     if owners.num_weights < 2 * _NUM_DIRECTION_SUMS:
         return ""
-    sums_K = torch.tensor(
-        owners.each(_direction_sums, progress_N, owners), dtype=torch.float32, device="cpu"
-    ).sum(0)
+    sums_K = torch.tensor(sums, dtype=torch.float32, device="cpu").sum(0)
     sums_K -= sums_K.mean()
     if not 0 < (largest := float(sums_K.abs().max())) < math.inf:
         return ""

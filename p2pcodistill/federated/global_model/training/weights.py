@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from types import MappingProxyType
@@ -19,10 +20,12 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, own_names
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.rpc import MAX_SILENCE_S
 from p2pcodistill.core.distributed.shards import cut_like, full_tensor, is_sharded, to_local
 from p2pcodistill.core.distributed.transfers import Transfers, split_like
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.owners import Owners, Vector
@@ -62,6 +65,25 @@ class Weights:
         self._split: tuple[Tensor, dict[str, Tensor]] | None = None
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
         self._copied: dict[torch.device, torch.cuda.Event] = {}
+        self._updated = threading.Condition()
+        self._num_updates = 0
+        self._training_streams: list[torch.cuda.Stream] = []
+
+    def note_update(self, num_updates: int) -> None:
+        """On the training thread, which has made or queued so many updates."""
+        if self._owners.is_spread and not self._part.is_sharded:
+            with self._updated:
+                self._num_updates = num_updates
+                self._training_streams = [*map(torch.cuda.current_stream, self._gpus())]
+                self._updated.notify_all()
+
+    def await_update(self, num_updates: int) -> None:
+        """Before another thread reads the weights: wait until they have so many updates. Raises GroupError."""
+        with self._updated:
+            if not self._updated.wait_for(lambda: self._num_updates >= num_updates, MAX_SILENCE_S):
+                raise GroupError("a rank has made fewer updates than rank 0: give each as many batches")
+        for stream in self._training_streams:
+            stream.synchronize()
 
     def new_vector(self, size: int, dtype: torch.dtype = torch.float32) -> Tensor:
         """Unfilled memory on the host, which is pinned if the weights are on a GPU."""
