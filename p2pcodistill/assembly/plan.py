@@ -107,7 +107,7 @@ class SitePlan(CorePlan[NodeConfig]):
     @property
     def warning(self) -> str | None:
         """See `CorePlan`."""
-        return self.burn_in_warning or self.revocation_warning
+        return self.burn_in_warning or self.revocation_warning or super().warning
 
     @property
     def topology_digest(self) -> bytes:

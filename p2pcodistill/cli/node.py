@@ -133,7 +133,7 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.cli.models.evaluate_together import evaluating, print_evaluation, require_evaluable
         from p2pcodistill.core.node import Node
         from p2pcodistill.core.node.process import RESTARTING
-        from p2pcodistill.core.telemetry.state.ending import tell_endings
+        from p2pcodistill.core.telemetry.state.ending import tell_endings, tell_teaching
         from p2pcodistill.report.convergence import convergence_in_words
         from p2pcodistill.report.terminal.view import make_view
         from p2pcodistill.training.tasks.data_summary import overview_of
@@ -175,6 +175,8 @@ def _node(options: argparse.Namespace) -> int:
             print(f"p2pcodistill: {escaped(lacking.in_words)}", file=sys.stderr)
             return ConfigError.exit_status
         if outcome.reason == "finished":
+            for told in tell_teaching(config.name, node.state):
+                print(told)
             for told in tell_endings(config.name, node.state):
                 print(f"p2pcodistill: {told}", file=sys.stderr)
             if (judged := node.state.convergence) is not None:

@@ -258,6 +258,14 @@ def require_same_run(
     return theirs != ours
 
 
+def fixed_weight_of(path: Path) -> float | None:
+    """The number that `codistillation.weight` was when the folder `path` was last used, as it always was up to 0.3.0."""
+    try:
+        return float(json.loads((path / CONFIG_FILE).read_bytes())["codistillation"]["weight"])
+    except (OSError, ValueError, TypeError, KeyError):
+        return None
+
+
 def stage_of(path: Path) -> int:
     """The stage of the global model in which the folder `path` was last used; 0 if it does not say."""
     return recorded_number(path, "stage")

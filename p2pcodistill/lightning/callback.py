@@ -75,11 +75,12 @@ class Codistillation(Callback):  # type: ignore[misc]
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         if trainer.world_size == 1:
             os.environ.update(self._hidden)
-        if stage == "fit":  # the tuner trains before `on_fit_start`, without any callbacks
+        # The tuner trains before `on_fit_start`, without any callbacks, and `validation_step` may call `loss`.
+        if stage == "fit" or self._codistiller is None:
             pl_module.codistiller = idle_codistiller()
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        if stage == "fit":
+        if stage == "fit" or self._codistiller is None:
             vars(pl_module).pop("codistiller", None)
             self._release_trainer()
 
@@ -134,6 +135,10 @@ class Codistillation(Callback):  # type: ignore[misc]
             return  # gradients are still being accumulated
         self._step = trainer.global_step
         codistiller = pl_module.codistiller
+        if (fit := codistiller.context.fit) is not None:
+            fit.advice = "also call self.codistiller.loss(logits, inputs, targets) in validation_step"
+            if math.isfinite(trainer.num_training_batches):
+                fit.repeats.told_passes = trainer.current_epoch
         self._updates.step(is_last=self._budget is None and _is_last_step(trainer))
         if self._budget is not None:
             self._budget.follow()

@@ -8,7 +8,7 @@ from typing import Any
 
 from rich.filesize import decimal
 
-from p2pcodistill.core.telemetry.state.ending import tell_endings
+from p2pcodistill.core.telemetry.state.ending import tell_endings, tell_teaching
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.report.arms import KINDS, ArmResult
 from p2pcodistill.report.convergence import convergence_of_arms
@@ -30,6 +30,7 @@ def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
                 found += [f"{site}: {fact}." for fact in history.state.facts]
             name = f"{site} ({arm.name}{of_seed(arm.seed, summary)})" if summary["is_compared"] else site
             found += [f"{told}." for told in tell_endings(name, history.state)]
+            found += [f"{told}." for told in tell_teaching(name, history.state)]
             found += [f"{name} {told}" for told in _on_training(history, summary["num_steps"])]
             found += [f"{name} {told}" for told in _on_exchange(history)]
     found += convergence_of_arms(arms, is_simulated=summary["is_compared"])

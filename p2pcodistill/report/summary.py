@@ -264,6 +264,11 @@ def _arm_summary(arm: ArmResult, compared: Sequence[ArmResult]) -> dict[str, Any
                 "bytes_relayed_by_origin": dict(history.num_bytes_relayed),
                 "relay_by_teacher": dict(history.relays),
                 "peers": {name: _peer_summary(peer) for name, peer in history.peers.items()},
+                "mean_weight_by_teacher": {
+                    name: teacher.mean_weight(history.num_steps)
+                    for name, teacher in history.state.learning.teachers.items()
+                    if teacher.weights
+                },
                 "num_gatings_by_teacher": dict(history.num_gatings),
                 "num_expiries_by_teacher": dict(history.num_expiries),
                 "num_faults": len(history.faults),

@@ -120,12 +120,14 @@ class LogitsRecorder:
             getattr(unwrap(model), "active_peft_config", None), "is_prompt_learning", False
         )
         self._hidden: Any = None
+        self.is_validating = False
+        """Whether a call without gradients is going to be observed."""
 
     def keep_hidden(self) -> None:
         """From now on, remember what the model's body returns."""
 
         def keep(_: nn.Module, __: Any, output: Any) -> None:
-            self._hidden = output if torch.is_grad_enabled() else None
+            self._hidden = output if torch.is_grad_enabled() or self.is_validating else None
 
         self._body.register_forward_hook(keep)
 

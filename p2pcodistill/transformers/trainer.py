@@ -251,6 +251,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             is_training = self.model.training and torch.is_grad_enabled()
             if self.is_trying_weights and not is_training and self.corrects_labels:
                 return self._evaluate_corrected(model, inputs, *args, **kwargs)
+            if not torch.is_grad_enabled() and self._fits_teachers:
+                return self._validate(model, inputs, *args, **kwargs)
             if not (is_training and (self._is_learning or self.corrects_labels)):
                 return super().compute_loss(model, inputs, *args, **kwargs)
             batch = dict(inputs)  # some trainers take the labels out
@@ -273,6 +275,31 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             return (loss, *others) if isinstance(result, tuple) else loss
         finally:
             self._comparison.student.forget_hidden()
+
+    @property
+    def _fits_teachers(self) -> bool:
+        """Whether the batches of an evaluation are needed to fit the teachers' weights."""
+        if not (self.is_in_train and self._comparison.is_settled) or self.is_trying_weights:
+            return False
+        fit = self.codistiller.context.fit
+        return fit is not None and fit.wants_validation(self.codistiller.num_steps)
+
+    def _validate(self, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        """`compute_loss` for a batch of the evaluation set, which the codistiller gets to see."""
+        batch = dict(inputs)
+        self._comparison.student.is_validating = True
+        try:
+            with observed(model) as calls:
+                result = super().compute_loss(model, inputs, *args, **kwargs)
+        finally:
+            self._comparison.student.is_validating = False
+        loss = result[0] if isinstance(result, tuple) else result
+        if calls:
+            with self.accelerator.autocast():
+                self._comparison.loss(
+                    self.codistiller, Step(batch, self._labels_in(batch), calls, loss, lambda: loss)
+                )
+        return result
 
     def _evaluate_corrected(
         self, model: nn.Module, inputs: Any, return_outputs: bool = False, **kwargs: Any
@@ -330,6 +357,13 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             replace_jit_checkpoint(self)
             preemption.listen()
         self._restore_codistiller()
+        if (fit := self.codistiller.context.fit) is not None:
+            fit.classes.has_label_per_row = is_classifier(self)
+            fit.advice = (
+                "give the trainer an eval_dataset and an eval_strategy"
+                if self.args.eval_strategy == "no"
+                else ""
+            )
         with fit_to_copy(self.model):
             self.codistilled_updates = Updates(self.codistiller, self.state.global_step, self.state.max_steps)
         self._tokens = TokenCount(self.get_tp_size() * self.get_cp_size())
@@ -341,6 +375,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
     def end_update(self) -> None:
         """Tell the codistiller of an update, and follow the progress of a run with a budget."""
         is_last = self.state.global_step >= self.state.max_steps and not self.args.load_best_model_at_end
+        if (fit := self.codistiller.context.fit) is not None:
+            fit.repeats.told_passes = self.state.epoch
         num_tokens = self._tokens.take(self.codistiller) if self._counts_tokens else None
         with fit_to_copy(self.model):
             self.codistilled_updates.step(is_last=is_last, num_tokens=num_tokens)

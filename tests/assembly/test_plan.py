@@ -80,3 +80,22 @@ def test_a_run_of_0_3_0_keeps_its_embedding_and_its_split(
         plan.open_run_folder().close()
         assert plan.task.architecture_options.get("vocab_size") == vocab_size
         assert plan.task.max_held_out_bytes == num_held_out
+
+
+@pytest.mark.parametrize(
+    ("table", "expected"), [({}, 1.0), ({"weight": "fitted"}, "fitted"), ({"weight": 0.5}, 0.5)]
+)
+def test_a_run_of_an_earlier_version_keeps_its_fixed_weight(
+    table: dict[str, Any], expected: Any, tmp_path: Path
+) -> None:
+    new = plan_with({}, tmp_path)
+    assert new.exchange_spec().codistillation.weight == "fitted"
+    new.open_run_folder().close()
+    file = new.run_folder / "config.json"
+    earlier = json.loads((Path(__file__).parents[1] / "report/stored-run/config.json").read_text())
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"codistillation": earlier["codistillation"]}))
+    for _ in range(2):
+        plan = plan_with({}, tmp_path, codistillation=table)
+        plan.open_run_folder().close()
+        assert plan.exchange_spec().codistillation.weight == expected
+        assert ("keeps the fixed" in (plan.warning or "")) == (not table)

@@ -53,6 +53,7 @@ class Classifier(lightning.LightningModule):
     def validation_step(self, inputs: Tensor) -> None:
         self.log("val_loss", functional.cross_entropy(self(inputs), inputs.argmax(-1)))
         self.log("val_accuracy", 0.5)
+        self.codistiller.loss(self(inputs), inputs, inputs.argmax(-1))
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
         return torch.optim.SGD(self.parameters(), lr=0.1)
@@ -206,3 +207,12 @@ def test_a_trainer_that_would_use_one_of_several_ranks_is_told_what_to_pass(
     )
     with pytest.raises(ConfigError, match=advice):
         trainer.fit(Classifier(), DataLoader(torch.eye(3)), DataLoader(torch.eye(3)))
+
+
+def test_the_weights_are_fitted_in_validation_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    exchange = ScriptedExchange(ready=reference_of(ModelPart.of(Classifier(), "trained"), 1))
+    exchange.offer(1)
+    model = fit(exchange, tmp_path, monkeypatch, max_steps=12)
+    assert [event.batches for event in exchange.events if event.name == "teachers-weighed"] == ["validation"]
+    make_trainer(exchange, tmp_path, monkeypatch).validate(model, DataLoader(torch.eye(3)), verbose=False)
+    assert not hasattr(model, "codistiller")

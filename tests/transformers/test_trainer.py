@@ -48,6 +48,7 @@ from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     FinalMeanTried,
     StepMeasured,
+    TeachersWeighed,
     TrainingEnded,
     TrainingStarted,
     WeightsAveraged,
@@ -764,3 +765,17 @@ def test_early_stopping_finishes_the_run_and_tensorboard_has_the_teachers(
     assert [(event.step, event.finished) for event in site.all(TrainingEnded)] == [(2, True)]
     curves = EventAccumulator(str(tmp_path / "board")).Reload().Tags()["scalars"]
     assert {"train/loss", "train/distillation_loss", "train/teacher_staleness_steps/tokyo"} <= set(curves)
+
+
+@pytest.mark.parametrize(("strategy", "batches"), [("steps", "validation"), ("no", "repeated training")])
+def test_the_weights_are_fitted_on_the_evaluation_set(
+    strategy: str, batches: str, site: Site, tmp_path: Path
+) -> None:
+    site.teach(varied(gpt2, 1))
+    rows = texts(list)
+    settings = arguments(tmp_path, max_steps=8, eval_strategy=strategy, eval_steps=2)
+    trainer = Trainer(varied(gpt2, 2), settings, train_dataset=rows, eval_dataset=rows)
+    integration.codistil(trainer)
+    trainer.train()
+    assert [event.batches for event in site.all(TeachersWeighed)] == [batches]
+    assert any("eval_strategy" in getattr(event, "why", "") for event in site.events) == (strategy == "no")

@@ -148,7 +148,9 @@ class CoreCodistiller:
         no_teachers = TeacherBank(part, (), forward_stateless)
         alone = Context(
             model=student,
-            config=config,
+            config=config.model_copy(
+                update={"weight": config.fixed_weight}
+            ),  # strategies may compute with it
             schedule=[],
             teachers=no_teachers,
             gate=Gate((), config.gate_margin, no_teachers.device, criterion=criterion, loss=config.loss),
@@ -170,6 +172,7 @@ class CoreCodistiller:
         for strategy in strategies:
             strategy.setup(self.context)
         self._late = LateWeights(part) if exchange is not None and stand_in is None else None
+        self.context = replace(self.context, fit=self._teaching.fit)
 
         self._endings = [collaboration.finish] if collaboration.writes_weights else []
         self._endings += [strategy.finish for strategy in strategies if strategy.has_ending]
@@ -200,7 +203,9 @@ class CoreCodistiller:
                     "shared= is for classifiers, with one class for each example: exchange weights instead"
                 )
             said = Outputs("classes")
-        only_distils = self.has_teachers and self.context.config.weight > 0 and len(self._strategies) == 1
+        only_distils = (
+            self.has_teachers and self.context.config.fixed_weight > 0 and len(self._strategies) == 1
+        )
         if said.kind == "none" and only_distils:
             raise ConfigError(
                 'with outputs="none", no predictions are compared, so this site would learn nothing from its teachers: set '
@@ -325,6 +330,9 @@ class CoreCodistiller:
         The teachers run here, under the current autocast. The first call also tries one out on the batch. With shared
         examples, the student runs on some of these here, and is compared with its teachers there instead.
 
+        Call it on validation batches, too, with gradients disabled: the teachers' weights are fitted on these. If the model
+        is sharded, every rank has to. Do not call it on test data before training has ended.
+
         A global model can do without this call. The site then does not distil from members that have left.
 
         Args:
@@ -338,7 +346,7 @@ class CoreCodistiller:
 
         Returns:
             The term, to which those of the `strategies` of `join` are added. The teachers' part is 0 during burn-in and
-            while there is no teacher. While gradients are disabled, as in an evaluation, nothing runs, and all of it is 0.
+            while there is no teacher. While gradients are disabled, as in a validation, all of it is 0.
 
         Raises:
             ConfigError: `logits` is no tensor, or a teacher cannot be run on the batch or compared with the student.
@@ -369,6 +377,9 @@ class CoreCodistiller:
                 given = logits if self._are_logits_left_as_given else gather_logits(logits, keeps_head=False)
                 batch = Batch(given, inputs, targets, mask)
                 terms = [strategy.loss(batch, self._num_steps) for strategy in self._strategies]
+        elif self.context.fit is not None and logits is not None:
+            inputs = (inputs, targets) if self._passes_targets else inputs
+            self.context.fit.validate(Batch(logits, inputs, targets, mask), self._num_steps)
         if found := [term for term in terms if term is not None]:
             return sum(found[1:], found[0])
         return torch.zeros(

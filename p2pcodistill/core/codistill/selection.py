@@ -35,7 +35,9 @@ def teacher_strategies(config: CodistillationConfig, shared: Predictions | None)
     """The ways of learning from teachers that the settings ask for. Raises ConfigError if these do not go together."""
     if shared is not None:
         config.require_no_weights()
-    distillation = Distillation() if shared is None else SharedDistillation(shared)
+    distillation = (
+        Distillation(fits_weights=config.weight == "fitted") if shared is None else SharedDistillation(shared)
+    )
     return [distillation, Averaging()] if config.averaging_share > 0 else [distillation]
 
 

@@ -144,7 +144,7 @@ class WithTeachers(Collaboration):
     @property
     def distils(self) -> bool:
         """See `Collaboration`."""
-        return bool(self._bank.teachers) and self._config.weight > 0
+        return bool(self._bank.teachers) and self._config.fixed_weight > 0
 
     def note_held_out_loss(self, loss: float) -> None:
         """The gate learns of the loss at the next round."""

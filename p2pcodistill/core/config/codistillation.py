@@ -28,9 +28,9 @@ class CodistillationConfig(StrictModel):
     """Steps after burn-in over which the distillation weight grows from 0; 0: full weight at once, as in the paper."""
     exchange_interval_steps: PositiveInt = 50
     """Steps between published checkpoints. The first one is published at the end of burn-in, if there is any."""
-    weight: NonNegativeFloat = 1.0
-    """Factor by which the distillation loss is multiplied; the paper uses 1. With 0 and an `averaging_share`, sites only
-    average."""
+    weight: NonNegativeFloat | Literal["fitted"] = "fitted"
+    """Factor by which the distillation loss is multiplied; the paper uses 1. `fitted`: each teacher gets the weight that it
+    earns on this site's validation data. With 0 and an `averaging_share`, sites only average."""
     averaging_share: Annotated[float, Field(ge=0, le=1)] = 0.0
     """Also learn from weights: move by this share of the way towards the mean of the teachers' when newer ones arrive. Only
     for sites that start from the same weights, as in fine-tuning; 0: learn from predictions alone."""
@@ -76,6 +76,11 @@ class CodistillationConfig(StrictModel):
                 "averaging_share needs teachers as exact as the student's own weights: leave out teacher_precision"
             )
         return self
+
+    @property
+    def fixed_weight(self) -> float:
+        """The weight of the distillation loss while none has been fitted."""
+        return 1.0 if self.weight == "fitted" else self.weight
 
     def require_no_weights(self) -> None:
         """Raise ConfigError for settings that do not suit an exchange of predictions on shared examples."""

@@ -17,12 +17,12 @@ from p2pcodistill.core.config.site import (
     identity_file_of,
     run_folder_of,
 )
-from p2pcodistill.core.config.strict import StrictModel, defaults_of
+from p2pcodistill.core.config.strict import StrictModel, defaults_of, with_defaults
 from p2pcodistill.core.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
 from p2pcodistill.core.gossip.messages import MODEL_DIGEST_BYTES
 from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.identity import Identity, PublicIdentity
-from p2pcodistill.core.runfolder import RunFolder, RunPaths, require_same_run
+from p2pcodistill.core.runfolder import RunFolder, RunPaths, fixed_weight_of, require_same_run
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.flooded import FloodedTopology, flooded_neighbours
 from p2pcodistill.core.transport.base import check_address, is_loopback, split_address
@@ -119,6 +119,12 @@ class CorePlan(Generic[ConfigT]):
         self.stage = 1
         """With a later stage than the run folder has seen, training begins again."""
         self.run_folder = run_folder_of(config, base_folder)
+        self._codistillation = config.codistillation
+        if (
+            config.codistillation.weight == "fitted"
+            and (weight := fixed_weight_of(self.run_folder)) is not None
+        ):
+            self._codistillation = with_defaults(config.codistillation, {"weight": weight})
         self.script = config.group.script and (base_folder / config.group.script).absolute()
         """The user's own training script, if there is one."""
         self.model_digest = UNKNOWN_MODEL
@@ -138,7 +144,13 @@ class CorePlan(Generic[ConfigT]):
     @property
     def warning(self) -> str | None:
         """What the user should know at once, although the site can start."""
-        return None
+        weight = self._codistillation.weight
+        if weight == self._config.codistillation.weight or not self.teachers or self._config.shares_model:
+            return None
+        return (
+            f"this run keeps the fixed codistillation.weight of {weight} that it has had so far: to fit the teachers' "
+            'weights instead, set it to "fitted"'
+        )
 
     @property
     def out_of_reach(self) -> dict[str, str]:
@@ -196,7 +208,7 @@ class CorePlan(Generic[ConfigT]):
             name=config.name,
             members=self.training_members,
             topology=self._graph.digest.hex(),
-            codistillation=config.codistillation,
+            codistillation=self._codistillation,
             frames=config.frames,
             group=WorkersDescription(
                 num_ranks=group.num_ranks,
@@ -235,7 +247,7 @@ class CorePlan(Generic[ConfigT]):
             run=config.run,
             teachers=tuple(dict(table) for table in self.topology.schedule_of(config.name)),
             num_students=len(self.students),
-            codistillation=config.codistillation,
+            codistillation=self._codistillation,
             frames=config.frames,
             max_frame_bytes=config.max_frame_bytes,
         )

@@ -27,6 +27,7 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.ranks import Ranks as Ranks
 from p2pcodistill.core.teachers.bank import Forward, TeacherBank
+from p2pcodistill.core.teachers.fit import TeacherFit
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.staleness import Limits
@@ -116,6 +117,8 @@ class Context:
     """Runs a model like the student on the inputs of a batch."""
     exchange: Exchange | None
     """The connection to the node, if a strategy has replaced the exchange with teachers; otherwise None."""
+    fit: TeacherFit | None = None
+    """For training loops: what fits the teachers' weights. None if they are fixed, and in what strategies are given."""
 
     def trusted_teachers(self) -> dict[str, nn.Module]:
         """The loaded teachers with the student's definition that are not gated, expired or revoked.
@@ -123,6 +126,7 @@ class Context:
         Returns:
             Their models by the site's name. Do not change them.
         """
+        self.gate.judges_all = True
         bank, left_out = self.teachers, self.gate.gated | self.limits.expired
         if bank.student.module is not self.model:
             return {}  # something else than weights travels
@@ -265,6 +269,8 @@ class Strategy:
 class Teaching(Strategy):
     """A strategy that runs teachers in the updates. The codistiller shows what the first of these does."""
 
+    fit: TeacherFit | None = None
+    """What fits the teachers' weights; None if they are fixed."""
     last_loss: Tensor | None = None
     """The distillation loss of the last batch, unweighted and detached; None if nobody taught."""
 

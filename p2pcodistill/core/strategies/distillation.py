@@ -3,7 +3,8 @@
     loss += weight * psi(mean over teachers j of p_j(x), p_i(x))    for x in the student's own batch
 
 The teachers in an update are those whose turn it is in the schedule, provided that their checkpoints have arrived, are
-within the limits on staleness and age (`teachers.staleness`), and are not gated (`teachers.gate`).
+within the limits on staleness and age (`teachers.staleness`), and are not gated (`teachers.gate`). Unless the site's
+file fixes the weight, each of them has a weight of its own (`teachers.fit`), and `weight` is their sum.
 """
 
 from __future__ import annotations
@@ -20,10 +21,12 @@ from p2pcodistill.core.strategies.checks.inference import Inference
 from p2pcodistill.core.strategies.offers import TakesShare
 from p2pcodistill.core.teachers.bank import State, map_tensors
 from p2pcodistill.core.teachers.batch_checks import keep_sound
+from p2pcodistill.core.teachers.fit import TeacherFit
 from p2pcodistill.core.teachers.head_logits import gather_like
 from p2pcodistill.core.teachers.outputs import Outputs
 from p2pcodistill.core.teachers.schedule import distillation_weight, teachers_due
 from p2pcodistill.core.teachers.staleness import weigh_by_age
+from p2pcodistill.core.telemetry.training_events import TeachersWeighed
 from p2pcodistill.errors import ConfigError
 
 
@@ -104,28 +107,32 @@ class Distillation(Teaching):
     name = "distillation"
     gathers_logits = True
 
+    def __init__(self, *, fits_weights: bool = False) -> None:
+        self._fits_weights = fits_weights
+
     def setup(self, context: Context) -> None:
         self._student, self._config, self._schedule = context.model, context.config, context.schedule
         self._bank, self._gate, self._limits = context.teachers, context.gate, context.limits
+        self._report = context.report
         self._has_dry_run = not context.teachers.teachers
-        self._inference = Inference(context, distils=context.config.weight > 0)
+        self._inference = Inference(context, distils=context.config.fixed_weight > 0)
+        self.fit = TeacherFit(context) if self._fits_weights and self._bank.teachers else None
 
     def teacher_weights(self, step: int) -> dict[str, float]:
         """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank.
 
         This leaves aside burn-in, the ramp, and teachers that the gate keeps out of a single batch.
         """
-        return self._weigh(self._eligible(step))
+        return self._weigh(self._eligible(step))[0]
 
     def running(self, step: int) -> set[str]:
         """The teachers that teach, those that are probed, and the mean of weights that is on trial, if there is one."""
-        return self._cast(step)[1]
-
-    def _cast(self, step: int) -> tuple[dict[str, float], set[str]]:
-        """The weights of those who teach in the next update, and all who run in it."""
-        eligible = self._eligible(step) if self._weight(step) > 0 else {}
-        weights = self._weigh(eligible)
-        return weights, {*weights, *self._gate.probed.intersection(eligible), *self._gate.on_trial}
+        if self._weight(step) <= 0:
+            return set(self._gate.on_trial)
+        eligible = self._eligible(step)
+        awake = eligible.keys() if self._gate.judges_all else self._fitted(eligible).keys()
+        probed = () if self.fit is None else self.fit.probed
+        return {*(awake - (self._gate.gated - self._gate.probed)), *probed, *self._gate.on_trial}
 
     def _weight(self, step: int) -> float:
         return 0.0 if self._gate.outputs.kind == "none" else distillation_weight(self._config, step)
@@ -144,10 +151,25 @@ class Distillation(Teaching):
         """For subclasses that judge teachers before the gate does."""
         return True
 
-    def _weigh(self, eligible: Mapping[str, float]) -> dict[str, float]:
+    def _fitted(self, eligible: Mapping[str, float]) -> Mapping[str, float]:
+        """The fitted weights of those that do not rest; before the first fit, the weights of all in the schedule."""
+        if self.fit is None or not self.fit.weights:
+            return eligible
+        return {name: weight for name in eligible if (weight := self.fit.weights.get(name))}
+
+    def _weigh(self, eligible: Mapping[str, float]) -> tuple[dict[str, float], float]:
+        """The shares of those who teach, which add up to 1, and the factor that the fit gives their loss.
+
+        A fitted weight is lowered as far as the schedule and its age make a teacher count less than another."""
+        fitted = self._fitted(eligible)
         gated = self._gate.gated
-        ages_s = {name: self._limits.age_s(name) for name in eligible if name not in gated}
-        return weigh_by_age(eligible, ages_s, self._config.age_half_life_s)
+        ages_s = {name: self._limits.age_s(name) for name in fitted if name not in gated}
+        shares = weigh_by_age(eligible, ages_s, self._config.age_half_life_s)
+        if fitted is eligible:
+            return shares, 1.0
+        weights = {name: fitted[name] * share / max(shares.values()) for name, share in shares.items()}
+        total = sum(weights.values())
+        return {name: weight / total for name, weight in weights.items()}, total
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
         """The weighted psi of this batch; see `Codistiller.loss`."""
@@ -158,6 +180,9 @@ class Distillation(Teaching):
         logits, inputs, targets, _ = self._inference.check(batch) if self._bank.teachers else batch
         weight = self._weight(step)
         is_due = bool(self._bank.teachers and (weight > 0 or self._gate.on_trial))
+        shares, factor = self._weigh(self._eligible(step)) if weight > 0 else ({}, 1.0)
+        if self.fit is not None:
+            self.fit.note_batch(batch)
         psi = None
         if is_due or not self._has_dry_run:
             # What is not compared may be anything, such as the loss of the whole batch.
@@ -171,20 +196,39 @@ class Distillation(Teaching):
                 dry_run(*parts, logits=rows.logits, inputs=rows.inputs, targets=rows.targets)
                 self._has_dry_run = self._gate.has_batches = True
             if is_due:
-                psi = self._distil(rows, step)
+                psi = self._distil(rows, shares, step)
         self.last_loss = None if psi is None else psi.detach()
-        return None if psi is None else weight * psi
+        return None if psi is None else weight * factor * psi
 
     def after_update(self, step: int) -> None:
         self._inference.after_update(step)
 
-    def _distil(self, batch: _Batch, step: int) -> Tensor | None:
+    def after_sync(self, step: int) -> None:
+        if self.fit is not None:
+            self.fit.after_sync(step)
+            if self.fit.is_reliable:  # it sees for itself whether a teacher that lags holds the student back
+                self._gate.outdated = frozenset()
+
+    def state_dict(self) -> dict[str, Any] | None:
+        return None if self.fit is None else self.fit.state_dict()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if self.fit is not None:
+            self.fit.load_state_dict(state)
+        else:
+            self._report(TeachersWeighed(0, {}, ""))
+
+    def _distil(self, batch: _Batch, weights: Mapping[str, float], step: int) -> Tensor | None:
         """The psi of this batch; None if nobody teaches. Also runs the teachers that are being probed."""
-        weights, running = self._cast(step)
-        predicted = self._bank.predict(batch.inputs, running)
+        predicted = self._bank.predict(batch.inputs, self.running(step))
         predicted = {name: gather_like(theirs, batch.logits) for name, theirs in predicted.items()}
         if batch.mask is not None:
             predicted = {name: _blank_out(theirs, batch.mask) for name, theirs in predicted.items()}
+        if self.fit is not None and predicted:
+            seen = Batch(*batch[:4])
+            self.fit.probe(seen, predicted, step)
+            if self.fit.weights and self.fit.classes.applies_to(seen):
+                batch = batch._replace(logits=self.fit.classes.weighted(seen), uncut=None)
         watched = self._gate.watch(batch.logits, predicted, batch.targets, batch.mask)
         if not weights:
             return None

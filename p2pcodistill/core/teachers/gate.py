@@ -21,6 +21,7 @@ student's by half the margin, and not by more than a quarter of what the student
 
 *Outdated teachers*, which have made far fewer steps than the student (see `staleness.is_outdated`), hold it back long before
 they are worse by the margin. They are gated as soon as they are worse at all, and teach again once they are no worse.
+This only serves where weights are fixed, or cannot be fitted on labels that are new to the student (`fit`).
 
 A gated teacher does not run, except for probes: a round's steps in which it runs and is measured without teaching. It is
 probed when a newer version arrives, and every few rounds. As soon as a probe is within the margin, it teaches again.
@@ -109,6 +110,11 @@ class Gate:
         ] = {}  # of the versions in use, as far as they have been judged or doubted
         self.outdated: frozenset[str] = frozenset()
         """The teachers that have made far fewer steps than the student; the same on every rank."""
+        self.accepted_losses: Mapping[str, float] = {}
+        """The losses with which teachers have earned a fitted weight. Such a teacher knows something that the student does
+        not, so it is only gated once it is worse than that, too."""
+        self.judges_all = False
+        """Whether teachers with a fitted weight of 0 run all the same, because a strategy relies on their verdicts."""
         self._num_batches = 0
         self.has_batches = False
         """Whether the training loop shows its batches. One that compares no outputs need not: then no mean is refused."""
@@ -251,6 +257,8 @@ class Gate:
             # that are worse than guessing are too bad.
             if self.held_out_loss is None and self.criterion is None:
                 least = math.inf
+        if teacher in self.accepted_losses and self.outputs.are_classes and MEAN not in self._rows:
+            student_loss = student_loss.clamp_min(self.accepted_losses[teacher])
         if unit is None:
             return student_loss.clamp_min(min(least, most))
         return student_loss.clamp_min((least / unit).clamp_max(most))

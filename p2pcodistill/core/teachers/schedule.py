@@ -15,7 +15,7 @@ def distillation_weight(config: CodistillationConfig, num_steps: int) -> float:
     num_steps_after_burn_in = num_steps + 1 - config.burn_in_steps
     if num_steps_after_burn_in <= 0:
         return 0.0
-    return config.weight * min(1.0, num_steps_after_burn_in / max(1, config.ramp_steps))
+    return config.fixed_weight * min(1.0, num_steps_after_burn_in / max(1, config.ramp_steps))
 
 
 def teachers_due(

@@ -165,6 +165,17 @@ class TeacherReadmitted(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class TeachersWeighed(Event):
+    """After `step` updates, the teachers have these fitted `weights`. One with 0 rests. `batches` is what they were fitted
+    on: `validation`, `training` or `repeated training`. Both are empty if a restart has fixed the weight."""
+
+    name: ClassVar[str] = "teachers-weighed"
+    step: int
+    weights: dict[str, float]
+    batches: str
+
+
+@dataclass(frozen=True, slots=True)
 class TeacherExpired(Event):
     """This version of `teacher` is over a limit on staleness or age, and does not teach until a newer one comes."""
 

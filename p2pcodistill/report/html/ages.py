@@ -1,4 +1,4 @@
-"""The age of the teachers in use: each student's staleness and lag over its steps."""
+"""The teachers in use over each student's steps: their staleness and lag, and their fitted weights."""
 
 from __future__ import annotations
 
@@ -63,6 +63,36 @@ def staleness_and_lag(arms: Sequence[ArmResult]) -> Figure | None:
         ]
         handles += [Line2D([], [], color=colours[name], linewidth=1.3, label=name) for name in strangers]
         figure.legend(handles=handles, loc="outside lower center", ncols=2)
+        return figure
+
+
+def fitted_weights(arms: Sequence[ArmResult]) -> Figure | None:
+    """A panel for each of the first students of the first arm that fits its teachers' weights; None if no arm does."""
+    for arm in arms:
+        fitted = {
+            student: history
+            for student, history in arm.sites.items()
+            if any(teacher.weights for teacher in history.state.learning.teachers.values())
+        }
+        if fitted:
+            break
+    else:
+        return None
+    with style():
+        num_rows = min(len(fitted), MAX_PANELS)
+        figure, panels = new_figure(9.0, 0.7 + 1.55 * num_rows, num_rows=num_rows, share_axes=True)
+        colours = site_colours(arms)
+        for axes, (student, history) in zip(panels, fitted.items(), strict=False):
+            for name, teacher in history.state.learning.teachers.items():
+                if teacher.weights:
+                    steps, weights = zip(*teacher.weights, strict=True)
+                    colour = colours.setdefault(name, SITE_COLOURS[len(colours) % len(SITE_COLOURS)])
+                    end = max(history.num_steps, steps[-1])
+                    axes.step([*steps, end], [*weights, weights[-1]], where="post", color=colour, label=name)
+            axes.axhline(1, color=FAINT_INK, linewidth=0.8, linestyle=":")
+            axes.set(title=f"the teachers of {student}", ylabel="weight")
+            axes.legend(loc="center left", bbox_to_anchor=(1, 0.5))
+        panels[-1].set(xlabel="step of the student", xlim=(0, None), ylim=(-0.05, None))
         return figure
 
 

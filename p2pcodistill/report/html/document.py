@@ -29,7 +29,7 @@ from p2pcodistill.report.figure_words import (
     times,
 )
 from p2pcodistill.report.html import figures
-from p2pcodistill.report.html.ages import MAX_PANELS, staleness_and_lag
+from p2pcodistill.report.html.ages import MAX_PANELS, fitted_weights, staleness_and_lag
 from p2pcodistill.report.html.edges import EdgeResults, edge_rows
 from p2pcodistill.report.html.learning_curves import learning_curves, training_curve
 from p2pcodistill.report.html.page import render
@@ -269,6 +269,7 @@ def _pictures(arms: Sequence[ArmResult], summary: Summary) -> dict[str, Markup]:
         drawn["training_curve"] = training_curve(histories[0])
     if any(h.has_steps for arm in arms if arm.kind == "codistilled" for h in arm.sites.values()):
         drawn |= {"ages": staleness_and_lag(arms), "traffic": traffic(arms)}
+    drawn["weights"] = fitted_weights(arms)
     # matplotlib escapes the text that it writes into SVG.
     return {name: Markup(figures.to_svg(figure, name) if figure else "") for name, figure in drawn.items()}
 

@@ -70,9 +70,12 @@ def _others_in_words(progress: SiteState) -> list[str]:
         named = " and ".join(filter(None, [", ".join(held[:-1]), *held[-1:]]))
         told = named if len(held) <= _MAX_NAMED_PEERS else f"{len(held)} members"
         return [f"with the contributions of {told}"] if held else []
-    resting = progress.resting_teachers
+    how = {
+        name: f" with weight {of.weight:.2f}" for name, of in progress.learning.teachers.items() if of.weight
+    }
+    how |= dict.fromkeys(progress.resting_teachers, " and not teaching")
     return [
-        f"{teacher} {steps} steps stale{' and not teaching' if teacher in resting else ''}"
+        f"{teacher} {steps} steps stale{how.get(teacher, '')}"
         for teacher, steps in progress.staleness_steps.items()
     ]
 

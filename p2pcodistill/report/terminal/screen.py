@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
@@ -114,7 +115,7 @@ def screen(
     room = max(0, max_body_lines - len(body))
     estimates = _estimate_lines(groups, room)
     lines, room = lines + estimates, room - len(estimates)
-    lines += _wrap(_link_lines(groups), num_columns, room)[:room]
+    lines += _wrap([*_link_lines(groups), *_weight_lines(groups)][:room], num_columns, room)[:room]
     for line in lines:
         line.no_wrap = True
         line.truncate(num_columns, overflow="ellipsis")
@@ -439,6 +440,19 @@ def _synthetic_lines(groups: Groups) -> list[Text]:
         for progress in sites.values()
         if progress.synthetic is not None
     ]
+
+
+def _weight_lines(groups: Groups) -> list[Text]:
+    """Each teacher's fitted weight over the run so far. A full block stands for 2."""
+    lines = []
+    for group, sites in groups.items():
+        for site, progress in sites.items():
+            for name, teacher in progress.learning.teachers.items():
+                if weights := [weight for _, weight in teacher.weights]:
+                    shown = weights[:: -math.ceil(len(weights) / MAX_BAR_CHARACTERS)][::-1]
+                    curve = "".join("_▁▂▃▄▅▆▇█"[min(8, math.ceil(4 * weight))] for weight in shown)
+                    lines.append(f"~ {site} ({group}): the weight of {name} is {weights[-1]:.2f} {curve}")
+    return [Text(printable(line), style="dim") for line in lines]
 
 
 def _link_lines(groups: Groups) -> list[Text]:

@@ -126,6 +126,7 @@ class SiteStatus:
                     "staleness_steps": staleness_steps.get(name),
                     "age_s": self.age_s(teacher.in_use_since_s),
                     "num_taught_steps": state.learning.num_taught_steps(teacher),
+                    "weight": teacher.weight,
                     "num_refused": teacher.num_refused,
                     "num_averaged": teacher.num_averaged,
                     "why_not_averaged": teacher.unmoved,
@@ -269,6 +270,8 @@ class SiteStatus:
         stale = self.state.staleness_steps.get(name, 0)
         why = _why_not_teaching(teacher)
         resting = f"; does not teach for now: {why}" if why else ""
+        if teacher.weight and not why:
+            resting = f"; teaches with a weight of {teacher.weight:.2f}"
         held = "step"
         if (model := self.state.global_model) is not None:
             if model.finished is not None and name in model.finished.steps:

@@ -203,7 +203,6 @@ def for_fine_tuning(adapter_rank: int) -> Mapping[str, Mapping[str, Any]]:
         "codistillation": {
             "burn_in_steps": 0,
             "averaging_share": 0.5,
-            "weight": 0.3,  # more pulls a student towards teachers that know little of its own classes
             "exchange_interval_steps": 25 if adapter_rank else 50,
         },
     }

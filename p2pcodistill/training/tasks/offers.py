@@ -56,8 +56,10 @@ class Offers:
     """Its inverse, which gives a new model those weights. A model around a network of transformers needs none."""
     num_held_out: int | None = None
     """The site's validation examples. Without them, its figures have no interval and stay off its card."""
+    read_held_out: Callable[[Tensor], tuple[Any, Any]] | None = None
+    """Like `next_batch`, for the validation examples with these indices. The teachers' weights are fitted on them."""
     held_out_groups: Sequence[int] = ()
-    """A key for each of these, which is the same for those that are not independent, such as one patient's."""
+    """A key for each validation example, which is the same for those that are not independent, such as one patient's."""
     num_examples: float | None = None
     """The site's training examples, which are its weight in the global model."""
     class_counts: Sequence[float] | None = None
@@ -97,6 +99,7 @@ class Offers:
             save_folder=both.save if both else function("save_folder"),
             load_folder=function("load_folder"),
             num_held_out=None if num_held_out is None else int(num_held_out),
+            read_held_out=function("read_held_out"),
             held_out_groups=offered("held_out_groups", Sequence) or (),
             num_examples=None if num_examples is None else float(num_examples),
             class_counts=getattr(task, "class_counts", None),

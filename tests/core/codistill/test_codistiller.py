@@ -186,7 +186,7 @@ def test_each_teacher_that_runs_does_so_once_a_batch() -> None:
     model = linear(0)
     codistiller = Codistiller(
         model,
-        EACH_STEP,
+        EACH_STEP.model_copy(update={"weight": 1.0}),
         exchange=board.exchange("berlin", ("tokyo", "lagos")),
         teachers=[{"tokyo": 2.0, "lagos": 1.0}, {"tokyo": 1.0}],
         num_students=0,

@@ -97,7 +97,9 @@ def scaled(model: nn.Module, factor: float) -> nn.Module:
 
 
 def teaches(student: nn.Module, teacher: nn.Module, label: Callable[[Tensor], Tensor], kind: str) -> bool:
-    codistiller = taught(student, teacher, settings={"exchange_interval_steps": 2}, outputs=kind)
+    codistiller = taught(
+        student, teacher, settings={"exchange_interval_steps": 2, "weight": 1.0}, outputs=kind
+    )
     for _ in range(3):
         inputs = torch.randn(256, 3)
         codistiller.loss(student(inputs), inputs, label(student(inputs).detach()))

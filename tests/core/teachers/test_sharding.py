@@ -196,6 +196,23 @@ def logits_and_gradients_are_those_of_the_whole_model() -> None:
     Run(shard_like_accelerate).assert_like(usual())
 
 
+def fitted_weights(prepare: Callable[[Model], Model], tokens: Tensor | None) -> dict[str, float]:
+    run = Run(prepare)
+    if tokens is not None:
+        with torch.no_grad():
+            run.codistiller.loss(run.model(tokens), tokens, (tokens + 1) % NUM_TOKENS)
+    for _ in range(2):
+        run.codistiller.step()
+    return run.codistiller.context.fit.weights
+
+
+def all_ranks_fit_one_weight_whichever_of_them_validate() -> None:
+    tokens = torch.arange(NUM_TOKENS)
+    of_rank_zero = fitted_weights(lambda model: model, None if dist.get_rank() else tokens)
+    assert 0 < of_rank_zero["tokyo"] != 1
+    assert fitted_weights(shard, tokens[dist.get_rank() :: 2]) == pytest.approx(of_rank_zero, abs=2e-3)
+
+
 def snapshots_are_exact() -> None:
     run = usual(shard)
     weights = {name: full_tensor(tensor) for name, tensor in run.model.state_dict().items()}
@@ -382,6 +399,7 @@ CASES = {
     case.__name__: case
     for case in (
         logits_and_gradients_are_those_of_the_whole_model,
+        all_ranks_fit_one_weight_whichever_of_them_validate,
         snapshots_are_exact,
         each_rank_holds_its_share_of_a_teacher_and_no_more_with_time,
         teachers_can_take_fewer_bytes,

@@ -25,6 +25,7 @@ class SharedDistillation(Distillation):
     name = "shared"
 
     def __init__(self, own: SharedPredictions) -> None:
+        super().__init__()
         self._own = own
         self.stand_in = StandIn(own.student, own.part)
 

@@ -20,6 +20,7 @@ _TO_CORRECT = frozenset(
 """What is refused for these reasons will be until somebody corrects a file, or makes room on the disk."""
 _MIN_TAUGHT_RATIO = 0.1
 """A gated teacher that has taught in a smaller share of the steps was kept out for good."""
+_MIN_MEAN_WEIGHT = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +34,40 @@ class Ending:
 def tell_endings(site: str, state: CoreState) -> list[str]:
     """A sentence for each thing that did not come about at `site`."""
     return [f"{site} has finished, but {shortfall}" for shortfall in ending_of(state).shortfalls]
+
+
+def tell_teaching(site: str, state: CoreState) -> list[str]:
+    """Who has taught a site that fits its teachers' weights, in a sentence for each, or that nobody could."""
+    learning = state.learning
+    told = []
+    for name, teacher in learning.teachers.items():
+        if _is_of_no_help(state, name):
+            told.append(
+                f"{site} had next to nothing to learn from the predictions of {name}: they did not help on its data"
+            )
+        elif teacher.weights:
+            told.append(
+                f"{name} taught {site} in {learning.num_taught_steps(teacher)} of {learning.num_usable_steps(teacher)} "
+                f"steps, with a mean weight of {teacher.mean_weight(learning.step):.2f}"
+            )
+    names = state.teachers
+    if names and all(_is_of_no_help(state, name) and not _has_given_weights(state, name) for name in names):
+        told = [
+            f"{site} has trained as if alone, because nobody could teach it: the predictions of {', '.join(names)} did not "
+            "help on its data. If you expected them to, compare the sites' classes and vocabularies; to learn from them "
+            "anyway, set codistillation.weight"
+        ]
+    return [*map(printable, told)]
+
+
+def _is_of_no_help(state: CoreState, name: str) -> bool:
+    """Whether the fit has let this teacher rest. That is a result, and nothing to correct, unless the teacher is ruined."""
+    teacher = state.learning.teachers.get(name, TeacherState())
+    return (
+        bool(teacher.weights)
+        and not teacher.is_ruined
+        and teacher.mean_weight(state.learning.step) < _MIN_MEAN_WEIGHT
+    )
 
 
 def ending_of(state: CoreState) -> Ending:
@@ -120,7 +155,7 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
     teacher = state.learning.teachers.get(name, TeacherState())
     if state.only_evaluates and teacher.in_use is not None and state.num_published:
         return None  # it has no burn-in, and its steps are no updates
-    if _has_given_weights(state, name):
+    if _has_given_weights(state, name) or _is_of_no_help(state, name):
         return None
     num_taught = state.learning.num_taught_steps(teacher)
     num_usable = state.learning.num_usable_steps(teacher)

@@ -19,6 +19,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherReadmitted,
     TeacherRefused,
     TeacherSwapped,
+    TeachersWeighed,
     TrainingEnded,
     TrainingStarted,
     WeightsAveraged,
@@ -29,6 +30,8 @@ Version: TypeAlias = tuple[int, int]
 """(incarnation, step)."""
 _MAX_HEARD = 64
 """Announcements of one teacher whose times are kept until a version comes into use."""
+_MAX_WEIGHTS = 512
+"""Fits of one teacher that are kept. In a long run, the older ones are thinned out."""
 
 
 @dataclass(slots=True)
@@ -44,6 +47,8 @@ class TeacherState:
     """Why the gate keeps it out."""
     is_outdated: bool = False
     """Whether that is only because the student is far ahead of it."""
+    is_ruined: bool = False
+    """Whether it is because its predictions are not finite."""
     expired: str | None = None
     """Which limit on staleness or age its version exceeds."""
     num_refused: int = 0
@@ -63,11 +68,34 @@ class TeacherState:
     """Why they did not the last time; None if they did."""
     heard_s: list[tuple[Version, float]] = field(default_factory=list)
     """Versions newer than the one in use, and when they were announced."""
+    weights: list[tuple[int, float]] = field(default_factory=list)
+    """Its fitted weights, each with the step from which it held. Empty if the site's file fixes the weight."""
+
+    @property
+    def weight(self) -> float | None:
+        """Its present fitted weight."""
+        return self.weights[-1][1] if self.weights else None
+
+    def weigh(self, step: int, weight: float) -> None:
+        """It has `weight` from `step` on, whatever it had there before a restart."""
+        while self.weights and self.weights[-1][0] >= step:
+            self.weights.pop()
+        if len(self.weights) >= _MAX_WEIGHTS:
+            first = self.weights[0][0]
+            span = 2 * (step - first) // _MAX_WEIGHTS
+            self.weights = sorted({(fit[0] - first) // span: fit for fit in reversed(self.weights)}.values())
+        self.weights.append((step, weight))
+
+    def mean_weight(self, last_step: int) -> float:
+        """The mean of its `weights` over the steps up to `last_step`. It must have any."""
+        ends = [*(step for step, _ in self.weights[1:]), max(last_step, self.weights[-1][0] + 1)]
+        total = sum(weight * (end - step) for (step, weight), end in zip(self.weights, ends, strict=True))
+        return total / (ends[-1] - self.weights[0][0])
 
     @property
     def resting(self) -> str | None:
         """Why it does not teach although it is in use; None if it does, or is not in use."""
-        return self.gated or self.expired
+        return self.gated or self.expired or ("its fitted weight is 0" if self.weight == 0 else None)
 
     @property
     def is_arriving(self) -> bool:
@@ -110,7 +138,7 @@ class TeacherTracker:
 
     @property
     def resting(self) -> dict[str, str]:
-        """The reason for each teacher that is in use but does not teach: it is gated, or over a limit."""
+        """The reason for each teacher that is in use but does not teach: it is gated, over a limit, or of no help."""
         return {name: why for name, teacher in self.teachers.items() if (why := teacher.resting)}
 
     def update(self, event: Event, time_s: float = 0.0) -> None:
@@ -133,10 +161,19 @@ class TeacherTracker:
             case TeacherGated():
                 self.of(event.teacher).gated = event.why
                 self.of(event.teacher).is_outdated = event.is_outdated
+                self.of(event.teacher).is_ruined = event.loss is None
                 self._note(self.of(event.teacher), event.step)
             case TeacherReadmitted():
                 self.of(event.teacher).gated = None
+                self.of(event.teacher).is_ruined = False
                 self._note(self.of(event.teacher), event.step)
+            case TeachersWeighed():
+                for name, weight in event.weights.items():
+                    self.of(name).weigh(event.step, weight)
+                    self._note(self.of(name), event.step)
+                if not event.weights:
+                    for teacher in self.teachers.values():
+                        teacher.weights.clear()
             case TeacherExpired():
                 self.of(event.teacher).expired = event.why
                 self._note(self.of(event.teacher), event.step)
@@ -159,6 +196,7 @@ class TeacherTracker:
                 if event.start_step == 0:  # these decisions are only kept in checkpoints
                     for teacher in self.teachers.values():
                         teacher.gated = teacher.expired = None
+                        teacher.weights.clear()
 
     def _note(self, teacher: TeacherState, step: int) -> None:
         """After `step`, the teacher came into use, or began or ceased to teach."""

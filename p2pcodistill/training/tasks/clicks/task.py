@@ -188,6 +188,15 @@ class ClicksTask:
         )
         return (dense_BD, buckets_BK), labels_B.long()
 
+    def read_held_out(self, indices_B: Tensor) -> tuple[Inputs, Tensor]:
+        """See `tasks.offers.Offers`."""
+        chosen = self._held_out.take(indices_B.numpy())
+        dense_BD, buckets_BK, labels_B = (
+            to_device(torch.from_numpy(part), self._device)
+            for part in (chosen.dense_ND, chosen.buckets_NK, chosen.labels_N)
+        )
+        return (dense_BD, buckets_BK), labels_B.long()
+
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
         """(logits_B2, state) of `model`; a `teachers.bank.Forward`."""
         return model(*inputs), state

@@ -68,6 +68,10 @@ class SequenceTask:
         """Like `next_batch`, for these of the `num_examples` training sequences."""
         return self._train.read(indices_B.tolist(), self._device)
 
+    def read_held_out(self, indices_B: Tensor) -> tuple[Inputs, Tensor]:
+        """See `tasks.offers.Offers`."""
+        return self._held_out.read(indices_B.tolist(), self._device)
+
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
         """Return (logits_BWK, the unchanged state) of `model`; a `teachers.bank.Forward`."""
         return model(*inputs), state

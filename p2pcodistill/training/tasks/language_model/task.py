@@ -115,6 +115,14 @@ class LanguageModelTask:
             inputs_BT = torch.cat([inputs_BT, self._data.unlabelled.next_batch()[0]])
         return to_device(inputs_BT, self._device), to_device(targets_BT, self._device)
 
+    def read_held_out(self, indices_B: Tensor) -> tuple[Tensor, Tensor]:
+        """See `tasks.offers.Offers`."""
+        text = self._data.held_out
+        size = min(self._config.window_tokens + 1, len(text))
+        starts = (indices_B * self._config.window_tokens).clamp_max(len(text) - size).tolist()
+        windows_BT = to_device(torch.stack([text[at : at + size].long() for at in starts]), self._device)
+        return windows_BT[:, :-1], windows_BT[:, 1:]
+
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
         """Return (logits_BTV, hidden) of `model`; a `teachers.bank.Forward`."""
         logits_BTV, hidden = model(inputs, state)

@@ -94,6 +94,11 @@ class TableTask:
         rows = self._site.rows.take(self._site.train[indices_B.numpy()])
         return self._inputs(rows), to_device(self._targets(rows), self._device)
 
+    def read_held_out(self, indices_B: Tensor) -> tuple[tuple[Tensor, Tensor], Tensor]:
+        """See `tasks.offers.Offers`."""
+        rows = self._site.held_out.take(indices_B.numpy())
+        return self._inputs(rows), to_device(self._targets(rows), self._device)
+
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
         """(logits_BK, the unchanged state) of `model`; a `teachers.bank.Forward`."""
         outputs_BK = model(*inputs)

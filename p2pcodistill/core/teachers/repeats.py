@@ -1,0 +1,82 @@
+"""Whether a student has seen its training batches before, judged by how often its first examples have come back."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.teachers.bank import map_tensors
+
+_NUM_MARKED = 64
+_WINDOW_TOKENS = 16
+"""Text is known by runs of so many tokens, because it may be cut at other places when it comes back."""
+_MIXER = 0x5851F42D4C957F2D
+
+
+def tensors_in(inputs: Any) -> list[Tensor]:
+    """The tensors among a batch's inputs that have rows."""
+    found: list[Tensor] = []
+
+    def note(tensor: Tensor) -> Tensor:
+        if tensor.ndim and tensor.numel():
+            found.append(tensor)
+        return tensor
+
+    map_tensors(note, inputs)
+    return found
+
+
+class Repeats:
+    """Keeps fingerprints of this rank's first examples, and counts them in later batches without waiting for a device."""
+
+    def __init__(self) -> None:
+        self._marks = torch.zeros(0, dtype=torch.int64, device="cpu")
+        self._counts = self._marks.clone()
+        self.told_passes: float | None = None
+        """The completed passes over the data, if the training loop knows them."""
+
+    def add(self, inputs: Any) -> None:
+        """Count a training batch."""
+        if self.told_passes is not None or (prints_BW := _fingerprints(inputs)) is None:
+            return
+        self._marks = self._marks.to(prints_BW.device, non_blocking=True)
+        is_back = (prints_BW.flatten() == self._marks[:, None]).any(1)
+        self._counts = self._counts.to(prints_BW.device, non_blocking=True) + is_back
+        if num_missing := _NUM_MARKED - len(self._marks):
+            new = prints_BW[:num_missing].amax(1)
+            self._marks = torch.cat([self._marks, new])
+            self._counts = torch.cat([self._counts, torch.zeros_like(new)])
+
+    def are_fresh(self, num_ranks: int) -> bool:
+        """Whether batches are known to be mostly new to the student. An example may have come back to any of the ranks."""
+        if self.told_passes is not None:
+            return self.told_passes < 1
+        return int(self._counts.count_nonzero()) * num_ranks < 0.6 * len(self._marks)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Plain data."""
+        return {"marks": self._marks.tolist(), "counts": self._counts.tolist()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Continue from `state`."""
+        self._marks = torch.tensor(state["marks"], dtype=torch.int64, device="cpu")
+        self._counts = torch.tensor(state["counts"], dtype=torch.int64, device="cpu")
+
+
+def _fingerprints(inputs: Any) -> Tensor | None:
+    """Hashes for each row of the largest inputs. None unless these hold tokens or the columns of a table: pictures and the
+    like are usually augmented, so that they come back unrecognised."""
+    tensors = [each for each in tensors_in(inputs) if type(each) is Tensor and each.layout == torch.strided]
+    largest = max(tensors, key=torch.numel, default=None)
+    if largest is None or largest.ndim != 2 or largest.is_complex():
+        return None
+    if largest.is_floating_point():
+        windows = largest.detach().float().view(torch.int32).long()[:, None]
+    else:  # tokens may come with masks and positions
+        alike = [
+            each.long() for each in tensors if (each.shape, each.device) == (largest.shape, largest.device)
+        ]
+        windows = sum(alike[1:], alike[0]).unfold(1, min(_WINDOW_TOKENS, largest.shape[1]), 1)
+    return (windows * windows.new_full(windows.shape[-1:], _MIXER).cumprod(0)).sum(-1)

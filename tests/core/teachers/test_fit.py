@@ -1,0 +1,236 @@
+"""Teachers get the weight that they earn on the site's own labels, and rest if they earn none."""
+
+from __future__ import annotations
+
+import copy
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.teachers.fit import MAX_WEIGHT
+from p2pcodistill.core.teachers.head_logits import HeadLogits
+from p2pcodistill.core.teachers.mixture import MAX_BATCH_LABELS, LabelSample, best_shares
+from p2pcodistill.core.teachers.outputs import Outputs
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.teachers.repeats import Repeats
+from p2pcodistill.core.telemetry.training_events import TeacherGated, TeachersWeighed, WorkerWarned
+from p2pcodistill.simulation.board import MemoryBoard
+
+
+def model(skill: float, bias: float = 0.0) -> nn.Module:
+    """Its outputs are its inputs times `skill`, of which 3 is right. The `bias` is for the first output."""
+    layer = nn.Linear(4, 4)
+    layer.load_state_dict({"weight": skill * torch.eye(4), "bias": torch.tensor([bias, 0, 0, 0])})
+    return layer
+
+
+class Site:
+    """A student that never changes, among teachers that never do."""
+
+    def __init__(
+        self, student: nn.Module, teachers: dict[str, nn.Module], kind: Any = "classes", **options: Any
+    ) -> None:
+        torch.manual_seed(0)
+        self.student = student
+        self.kind = kind
+        self.board = MemoryBoard()
+        self.events: list[Any] = []
+        self.truth = model(3)
+        self.num_passes = 0
+        for name, teacher in teachers.items():
+            self.publish(name, teacher, 1000)
+        config = CodistillationConfig(burn_in_steps=0, weight=options.pop("weight", "fitted"))
+        exchange = self.board.exchange("site", teachers, on_event=self.events.append)
+        options = {
+            "teachers": options.pop("schedule", [dict.fromkeys(teachers, 1.0)]),
+            "forward": self._run,
+        } | options
+        self.codistiller = Codistiller(
+            student, config, exchange=exchange, num_students=0, outputs=kind, **options
+        )
+
+    def _run(self, teacher: nn.Module, inputs: Tensor, state: None) -> tuple[Tensor, None]:
+        self.num_passes += 1
+        return teacher(inputs), None
+
+    def publish(self, name: str, teacher: nn.Module, step: int) -> None:
+        self.board.exchange(name, []).publish(ModelPart.of(teacher).take_snapshot(step))
+
+    def draw(self, size: int) -> tuple[Tensor, Tensor]:
+        inputs = torch.randn(size, 4)
+        right = self.truth(inputs).detach()
+        if self.kind == "classes":
+            return inputs, right.softmax(1).multinomial(1)[:, 0]
+        return inputs, right + torch.randn_like(
+            right
+        ) if self.kind == "numbers" else right.sigmoid().bernoulli()
+
+    def loss(self, inputs: Tensor, targets: Tensor | None) -> Tensor:
+        return self.codistiller.loss(self.student(inputs), inputs, targets)
+
+    def train(self, num_steps: int = 20, *, validates: bool = True, batch: Any = None) -> Site:
+        for _ in range(num_steps):
+            if validates and self.codistiller.num_steps % 10 == 0:
+                with torch.inference_mode():
+                    assert self.loss(*self.draw(1024)) == 0
+            self.loss(*(batch or self.draw(64)))
+            self.codistiller.step()
+        return self
+
+    def all(self, kind: type) -> list[Any]:
+        return [event for event in self.events if isinstance(event, kind)]
+
+    @property
+    def weights(self) -> dict[str, float]:
+        return self.all(TeachersWeighed)[-1].weights
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_shares_are_a_fixed_point_of_em(seed: int) -> None:
+    torch.manual_seed(seed)
+    losses_PM = (torch.rand(500, 2 + seed).double() + 0.2 * torch.rand(2 + seed)) * 10.0 ** (seed - 1)
+    shares_M = best_shares(losses_PM, torch.ones(500).double())
+    prior_M = torch.tensor([0.5] + [0.5 / (1 + seed)] * (1 + seed))
+    again_M = ((shares_M.log() - losses_PM).softmax(1).sum(0) + prior_M) / 501
+    torch.testing.assert_close(again_M, shares_M, rtol=1e-3, atol=0)
+
+
+@pytest.mark.parametrize("validates", [True, False])
+@pytest.mark.parametrize("kind", ["classes", "multi-label", "numbers"])
+def test_an_equal_teacher_gets_one_a_better_one_more_and_a_wrong_one_nothing(
+    kind: str, validates: bool
+) -> None:
+    site = Site(model(2), {"equal": model(2)}, kind).train(validates=validates)
+    assert site.weights == {"equal": 1.0}
+    site = Site(model(1), {"better": model(3), "wrong": model(-3)}, kind).train(50, validates=validates)
+    assert site.weights == {"better": pytest.approx(MAX_WEIGHT, abs=0.05), "wrong": 0.0}
+    assert site.codistiller.teacher_weights == {"better": 1.0}
+    assert site.loss(*site.draw(8)) == site.weights["better"] * site.codistiller.last_distillation_loss
+    assert len(site.all(WorkerWarned)) == (not validates), "it says once what would be better"
+
+
+def test_a_number_is_the_weight_whatever_the_teacher_knows() -> None:
+    site = Site(model(3), {"weak": model(1)}, weight=0.5).train()
+    assert site.loss(*site.draw(8)) == 0.5 * site.codistiller.last_distillation_loss
+    assert not site.all(TeachersWeighed)
+
+
+@pytest.mark.parametrize("validates", [True, False])
+def test_a_resting_teacher_hardly_runs_and_wakes_when_it_has_improved(validates: bool) -> None:
+    site = Site(model(2), {"a": model(0.5)}).train(validates=validates)
+    site.num_passes = 0
+    assert 0 < site.train(200, validates=validates).num_passes <= 20
+    site.publish("a", model(3), 2000)
+    assert site.train(90, validates=validates).weights["a"] > 1
+
+
+def test_batches_that_the_student_may_know_by_heart_do_not_silence_a_teacher() -> None:
+    site = Site(model(9), {"sound": model(2), "wrong": model(-3)})
+    inputs = torch.randn(64, 4)
+    site.train(validates=False, batch=(inputs, inputs.argmax(1)))
+    assert site.weights == {"sound": pytest.approx(1, abs=0.05), "wrong": 0.0}
+    site.codistiller.log(val_loss=0.1)  # so it really is that good
+    assert site.train(70, validates=False, batch=(inputs, inputs.argmax(1))).weights["sound"] == 0
+
+
+@pytest.mark.parametrize(("num_tokens", "are_fresh"), [(2000, False), (500_000, True)])
+def test_text_is_recognised_wherever_it_is_cut(num_tokens: int, are_fresh: bool) -> None:
+    torch.manual_seed(0)
+    windows = torch.randint(50, (num_tokens,)).unfold(0, 64, 1)
+    repeats = Repeats()
+    for _ in range(20):
+        tokens = windows[torch.randint(len(windows), (8,))]
+        repeats.add({"mask": torch.ones_like(tokens), "tokens": tokens})
+    assert repeats.are_fresh(1) == are_fresh
+
+
+def test_a_teacher_of_the_rare_classes_passes_the_gate_and_teaches_mostly_on_their_rows() -> None:
+    site = Site(model(3, bias=8), {"a": model(3, bias=-3)})
+    site.truth = site.student
+    site.train(70)
+    assert site.weights["a"] > 1 and site.codistiller.teacher_weights
+    inputs, targets = site.draw(256)
+    logits = site.student(inputs)
+    (gradient,) = torch.autograd.grad(site.codistiller.loss(logits, inputs, targets), logits)
+    factors = gradient.norm(dim=1) / (logits.softmax(1) - model(3, bias=-3)(inputs).softmax(1)).norm(dim=1)
+    assert factors[targets > 0].median() > 10 * factors[targets == 0].median()
+
+
+def test_a_teacher_that_only_knows_which_classes_are_frequent_at_its_site_rests() -> None:
+    site = Site(model(0, bias=6), {"a": model(0, bias=-3)})
+    site.truth = model(3, bias=6)
+    assert site.train().weights == {"a": 0.0}
+
+
+def test_the_gate_catches_a_version_that_goes_bad_between_two_fits() -> None:
+    site = Site(model(2), {"a": model(3)}).train()
+    site.publish("a", model(-3), 2000)
+    site.train(15, validates=False)
+    assert site.weights["a"] > 1 and site.all(TeacherGated) and not site.codistiller.teacher_weights
+
+
+def test_teachers_that_take_turns_do_not_share_their_weight() -> None:
+    site = Site(model(2), {"a": model(2), "b": model(2)}, schedule=[{"a": 1.0}, {"b": 1.0}]).train()
+    assert site.weights == {"a": 1.0, "b": 1.0}
+
+
+def test_a_long_validation_is_sampled_and_leaves_the_carried_state_alone() -> None:
+    site = Site(model(2), {"a": model(2)}).train(9)
+    site.num_passes = 0
+    with torch.no_grad():
+        for _ in range(400):
+            site.loss(*site.draw(2))
+    assert 16 <= site.num_passes < 100
+    site = Site(
+        model(2), {"a": model(2)}, forward=lambda teacher, inputs, _: (teacher(inputs), inputs)
+    ).train(10)
+    with torch.no_grad():
+        site.loss(*site.draw(3))
+    assert len(site.codistiller.context.teachers.teachers["a"].state) == 64
+
+
+def test_what_cannot_be_fitted_keeps_the_papers_weight_and_is_told() -> None:
+    shifting = Site(
+        model(0), {"a": model(0)}, criterion=lambda own, y: functional.cross_entropy(own[:-1], y[1:])
+    )
+    unlabelled = Site(model(0), {"a": model(0)}).train(40, validates=False, batch=(torch.ones(8, 4), None))
+    for site, why in ((shifting.train(40), "criterion"), (unlabelled, "no targets")):
+        (warning,) = site.all(WorkerWarned)
+        assert why in warning.why and not site.all(TeachersWeighed)
+        assert site.loss(*site.draw(8)) == site.codistiller.last_distillation_loss
+
+
+def test_a_large_batch_is_sampled_where_it_has_labels_also_beside_a_fused_loss() -> None:
+    head = HeadLogits(torch.randn(3, MAX_BATCH_LABELS, 2), torch.randn(5, 2))
+    labels = torch.full((3, MAX_BATCH_LABELS), -100)
+    labels[:, -9:] = torch.randint(5, (3, 9))
+    maps = head.project().transpose(1, 2)
+    for outputs, logits in ((Outputs(), head), (Outputs("classes", 1), maps)):
+        sample = LabelSample(outputs, logits, labels)
+        torch.testing.assert_close(
+            sample.losses(logits)[sample.is_given_P].mean(), functional.cross_entropy(maps, labels)
+        )
+
+
+def test_the_weights_survive_a_restart() -> None:
+    teachers = {"better": model(3), "weak": model(0)}
+    site = Site(model(1), teachers).train()
+    again = Site(model(1), teachers)
+    again.codistiller.load_state_dict(copy.deepcopy(site.codistiller.state_dict()))
+    batch = site.draw(8)
+    assert again.codistiller.teacher_weights == {"better": 1.0} and again.loss(*batch) == site.loss(*batch)
+
+
+def test_a_stored_fit_opens() -> None:
+    site = Site(model(1), {"better": model(3), "weak": model(0)}).train(3)
+    site.codistiller.context.fit.load_state_dict(
+        json.loads(Path(__file__).with_name("stored-fit.json").read_text())
+    )
+    assert site.codistiller.teacher_weights == {"better": 1.0}

@@ -1,0 +1,41 @@
+"""What people are told of fitted weights."""
+
+from __future__ import annotations
+
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.telemetry.state.ending import _unlearnt, tell_teaching
+from p2pcodistill.core.telemetry.state.teachers import TeacherState
+from p2pcodistill.core.telemetry.training_events import TeacherSwapped, TeachersWeighed
+from p2pcodistill.report.terminal.progress import describe
+from p2pcodistill.report.terminal.screen import _weight_lines
+
+
+def taught_with(*weights: float) -> SiteState:
+    state = SiteState(state="training", teachers=("tokyo",))
+    state.learning.update(TeacherSwapped(0, "tokyo", 1, 0))
+    for index, weight in enumerate(weights):
+        state.learning.update(TeachersWeighed(100 * index, {"tokyo": weight}, "validation"))
+    state.learning.step = 100 * len(weights)
+    return state
+
+
+def test_who_taught_and_how_much() -> None:
+    state = taught_with(2.0, 0.0, 1.0)
+    assert tell_teaching("berlin", state) == [
+        "tokyo taught berlin in 200 of 300 steps, with a mean weight of 1.00"
+    ]
+    assert _weight_lines({"run": {"berlin": state}})[0].plain.endswith("tokyo is 1.00 █_▄")
+    assert "with weight 1.00" in describe(state)
+
+
+def test_that_nobody_could_teach_is_told_and_is_no_fault() -> None:
+    state = taught_with(0.0, 0.0)
+    assert "nobody could teach it" in tell_teaching("berlin", state)[0]
+    assert _unlearnt(state, "tokyo") is None
+
+
+def test_a_long_run_keeps_the_shape_of_its_weights_in_bounded_memory() -> None:
+    teacher = TeacherState()
+    for step in range(5000):
+        teacher.weigh(step, float(step < 1000))
+    assert len(teacher.weights) <= 512 and abs(teacher.mean_weight(5000) - 0.2) < 0.02
