@@ -152,14 +152,14 @@ def test_text_is_recognised_wherever_it_is_cut(num_tokens: int, are_fresh: bool)
 
 
 def test_a_teacher_of_the_rare_classes_passes_the_gate_and_teaches_mostly_on_their_rows() -> None:
-    site = Site(model(3, bias=8), {"a": model(3, bias=-3)})
-    site.truth = site.student
+    site = Site(model(0, bias=4), {"a": model(3)})
+    site.truth = model(3, bias=8)
     site.train(70)
     assert site.weights["a"] > 1 and site.codistiller.teacher_weights
     inputs, targets = site.draw(256)
     logits = site.student(inputs)
     (gradient,) = torch.autograd.grad(site.codistiller.loss(logits, inputs, targets), logits)
-    factors = gradient.norm(dim=1) / (logits.softmax(1) - model(3, bias=-3)(inputs).softmax(1)).norm(dim=1)
+    factors = gradient.norm(dim=1) / (logits.softmax(1) - model(3)(inputs).softmax(1)).norm(dim=1)
     assert factors[targets > 0].median() > 10 * factors[targets == 0].median()
 
 
