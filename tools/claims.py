@@ -108,8 +108,15 @@ def _claims(table: Mapping[str, Any], summaries: Mapping[str, Summary]) -> Itera
                 compared,
                 _figure(outcome, unit, num_seeds=len(scenario["seeds"])),
                 _bound(claim, unit),
-                outcome["verdict"],
+                _verdict(outcome, unit),
             ]
+
+
+def _verdict(outcome: Mapping[str, Any], unit: Unit) -> str:
+    """A difference that is smaller than its spread reproduces nothing, even if its mean is within the bound."""
+    verdict: str = outcome["verdict"]
+    is_tie = verdict == "reproduced" and not unit.is_share and abs(outcome["mean"]) <= outcome["half_range"]
+    return "a tie" if is_tie else verdict
 
 
 def _figure(outcome: Mapping[str, Any], unit: Unit, *, num_seeds: int) -> str:

@@ -54,7 +54,14 @@ def test_every_claim_with_a_bound_has_a_row_whatever_its_verdict() -> None:
 
 def test_every_row_is_a_sentence_with_a_figure() -> None:
     cells = [line.split(" | ") for line in claims.PAGE.read_text().splitlines()]
-    verdicts = ("reproduced |", "contradicted |", "not at this scale |", "missed its bound |", "measured |")
+    verdicts = (
+        "reproduced |",
+        "a tie |",
+        "contradicted |",
+        "not at this scale |",
+        "missed its bound |",
+        "measured |",
+    )
     rows = [row for row in cells if row[-1] in verdicts]
     worded = [of for table in claims.tables().values() if "measure" not in table for of in table.items()]
     summaries = claims.stored()
@@ -118,6 +125,9 @@ def test_a_run_replaces_figure_verdict_and_origin_on_the_page(simulations: Simul
     assert "| -0.300 ± 0.200 nats | at most 0 with every seed | reproduced |" in page
     assert "| `unlabelled` | 1.500 | 1.500 | 1.500 | 1.500 |" in page
     assert "| `unlabelled` | written by its run | `aaaaaaa` | 2 cores of " in page
+    noisy = {key: outcome | {"half_range": 0.4} for key, outcome in summary.claims.items()}
+    tied = claims.stored() | {"unlabelled": replace(summary, claims=noisy)}
+    assert "± 0.400 nats | at most 0 with every seed | a tie |" in claims.with_claims(page, tied)
     carried = claims.stored() | {"unlabelled": replace(summary, is_carried_over=True)}
     assert "| `unlabelled` | carried over | `aaaaaaa` |" in claims.with_claims(page, carried)
 
