@@ -136,7 +136,7 @@ def _step_ratios(config: LanguageModelConfig) -> dict[float | str, float]:
     codistillers = {
         share: Codistiller(
             model,
-            CodistillationConfig(burn_in_steps=0, teacher_batch_share=share or 1),
+            CodistillationConfig(burn_in_steps=0, weight=1.0, teacher_batch_share=share or 1),
             exchange=board.exchange("student", ["a"] if share else []),
             teachers=[{"a": 1.0}] if share else [],
             num_students=0,
