@@ -12,6 +12,9 @@ from pathlib import Path
 import pytest
 from integration.conftest import free_ports
 
+from p2pcodistill.cli.commands import main
+from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
+
 STORED = sorted((Path(__file__).parent / "stored").glob("*.tar.xz"))
 
 
@@ -36,7 +39,7 @@ async def test_a_site_of_an_earlier_version_resumes_with_its_teacher(sites, path
     assert await site.wait() == 130, site.log()  # as a shell reports SIGINT
 
 
-async def test_members_of_an_earlier_version_finish_their_global_model(sites):
+async def test_members_of_an_earlier_version_finish_their_global_model_and_go_back(sites):
     made = sites.make("berlin", "tokyo")
     with tarfile.open(Path(__file__).parent / "stored-member" / "3f65695.tar.xz") as archive:
         archive.extractall(sites.folder, filter="data")
@@ -52,3 +55,21 @@ async def test_members_of_an_earlier_version_finish_their_global_model(sites):
         json.loads((site.run_folder / "model" / "global-model.json").read_text()) for site in made
     )
     assert first == second and [member["step"] for member in first["members"].values()] == [100, 100]
+
+    folder = made[0].run_folder
+    earliest, *_, final = CheckpointStore(folder / "checkpoints").listed()
+    exported = sites.folder / "exported"
+    assert main(["checkpoints", str(folder), "--export", final.digest, "--out", str(exported)]) == 0
+    (weights,) = (exported / "model").glob("*.safetensors")
+    assert weights.read_bytes() == (folder / "model" / weights.name).read_bytes()
+    assert final.notes.val_loss == made[0].all("evaluated")[-1]["val_loss"]
+    for site in made:
+        assert main(["continue", str(site.file), "--from", earliest.digest, "--rate-factor", "0.5"]) == 0
+        await site.start("--run-folder", str(site.run_folder))
+    for site in made:
+        assert await site.wait() == 0, site.log()
+    digests = {site.all("global-model-finished")[-1]["digest"] for site in made}
+    assert len(digests) == 1 and first["digest"] not in digests
+    (aside,) = (folder / "training/set-aside").iterdir()
+    assert (aside / "model" / weights.name).read_bytes() == weights.read_bytes()
+    assert (aside / "training/step-00000100").is_dir()

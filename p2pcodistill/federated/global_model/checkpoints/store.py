@@ -234,8 +234,7 @@ class CheckpointStore:
     def add(self, manifest: Manifest, write: Callable[[Path], dict[str, File]]) -> str:
         """Add a checkpoint with the files that `write` flushes into a folder, and return its digest."""
         folder = self.folder / "writing"
-        shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(parents=True)
+        _make_empty(folder)
         try:
             files = dict(sorted(write(folder).items()))
             data = manifest.model_copy(update={"files": files}).model_dump_json().encode()
@@ -244,7 +243,7 @@ class CheckpointStore:
             if self.damaged(digest):
                 self.commit(folder, digest)
         finally:
-            shutil.rmtree(folder, ignore_errors=True)
+            _make_empty(folder)  # it stays, so as not to vanish under a backup that walks the run folder
         return digest
 
     def commit(self, folder: Path, digest: str) -> None:
@@ -267,6 +266,12 @@ class CheckpointStore:
             self.path(digest).rename(self.folder / f"{secrets.token_hex(4)}.removed")
         for folder in self.folder.glob("*.removed"):
             shutil.rmtree(folder, ignore_errors=True)
+
+
+def _make_empty(folder: Path) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    for path in folder.iterdir():
+        path.unlink()
 
 
 def _read(path: Path) -> bytes:
