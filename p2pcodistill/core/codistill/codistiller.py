@@ -31,6 +31,7 @@ from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.exchange import Exchange
 from p2pcodistill.core.codistill.late_weights import LateWeights
 from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.saved_state import pack, unpack
 from p2pcodistill.core.codistill.schedule import PeakRates, Schedule, follower_of
 from p2pcodistill.core.codistill.selection import Predictions, with_added
 from p2pcodistill.core.codistill.setup_checks import SetupChecks
@@ -114,7 +115,7 @@ class CoreCodistiller:
             )
         self._collaboration = collaboration = collaboration or Collaboration()
 
-        self._has_own_strategies = bool(strategies)
+        self._own_strategies = strategies
         self._strategies = strategies = with_added(collaboration.strategies(config, shared), strategies)
         self._teaching = next((each for each in strategies if isinstance(each, Teaching)), Teaching())
         stand_in = next((each.stand_in for each in strategies if each.stand_in is not None), None)
@@ -352,7 +353,7 @@ class CoreCodistiller:
             ConfigError: `logits` is no tensor, or a teacher cannot be run on the batch or compared with the student.
             ValueError: The mask has the wrong shape.
         """
-        needs_logits = self.has_teachers or self._has_own_strategies
+        needs_logits = self.has_teachers or bool(self._own_strategies)
         if logits is None and needs_logits:
             raise ConfigError(
                 "loss got None instead of logits, but this site learns from the predictions of others: let the model "
@@ -699,36 +700,43 @@ class CoreCodistiller:
                 num_tokens=self.num_tokens if self.counts_tokens else None,
             )
 
-    def state_dict(self) -> dict[str, Any]:
-        """This rank's part of a training checkpoint: the steps, the teachers' versions, carried states and ages, which of
-        them are gated, the average, and the states of the strategies.
+    def state_dict(self, *, sharded: bool = False) -> dict[str, Any]:
+        """This rank's part of a training checkpoint, for `torch.save` or `torch.distributed.checkpoint`.
+
+        With the latter, each rank writes the fragments of a global model that it owns. With `torch.save`, rank 0 fetches
+        them all, so it may be the only rank that saves.
+
+        Args:
+            sharded: Rank 0 never fetches them. Every rank then has to save its state, with the model's present weights.
 
         Returns:
             Plain data and tensors, some of which are still in use. The teachers' weights are not included: the node's store
             has them.
         """
         self._check_call("state_dict")
-        return {
+        entries = {
             "run": self._run,
             "num_steps": self._num_steps,
             "num_tokens": self._progress.num_tokens,
             "exchange_s": self.exchange_s,
-            **self._collaboration.state_dict(),
+            **self._collaboration.state_dict(sharded=sharded),
             **self._further_entries(),
             **{each.name: state for each in self._strategies if (state := each.state_dict()) is not None},
         }
+        return pack(entries, self._ranks.rank, [each.name for each in self._own_strategies])
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from `state`. Call it on every rank at the same time; it waits until the checkpoints that the node holds
         are loaded.
 
         Args:
-            state: What `state_dict` returned on this rank.
+            state: What `state_dict` returned on this rank or on rank 0.
 
         Raises:
             GroupError: The ranks' states are from different steps: at the end, some would wait for the others for ever.
             ValueError: A later step has already been published: students accept nothing older than what they have.
         """
+        state = unpack(state)
         published_step = self._collaboration.earliest_resumed_step
         _check_resumed_steps(*self._ranks.min_max(state["num_steps"]), published_step=published_step)
         self.exchange_s = state["exchange_s"]

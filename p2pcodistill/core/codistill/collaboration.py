@@ -85,7 +85,7 @@ class Collaboration:
         """This rank cannot go back to a training checkpoint before this step."""
         return 0
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, *, sharded: bool) -> dict[str, Any]:
         """Entries for the codistiller's state. Rank 0 may be the only one to call this."""
         return {}
 

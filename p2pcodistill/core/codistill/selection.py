@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypeAlias
 
+from p2pcodistill.core.codistill.saved_state import RESERVED_KEYS
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.core.strategies.base import Strategy
@@ -15,20 +16,6 @@ from p2pcodistill.errors import ConfigError
 
 Predictions: TypeAlias = SharedPredictions
 """What `Codistiller` takes as `shared`, and passes on unopened."""
-
-_OWN_KEYS = frozenset(
-    {"run", "num_steps", "exchange_s", "teachers", "counters", "ages", "teacher_batch_share", "gate"}
-    | {
-        "held_out_loss",
-        "noted_held_out_loss",
-        "average",
-        "start",
-        "masked_sums",
-        "num_tokens",
-        "global_model",
-    }
-)
-"""What the codistiller saves beside the states of its strategies."""
 
 
 def teacher_strategies(config: CodistillationConfig, shared: Predictions | None) -> list[Strategy]:
@@ -49,7 +36,7 @@ def with_added(built_in: Sequence[Strategy], added: Sequence[Strategy]) -> list[
     for strategy in added:
         if not isinstance(strategy, Strategy):
             raise ConfigError(f"strategies= takes instances of p2pcodistill.Strategy, not {strategy!r}")
-        if strategy.name in _OWN_KEYS or any(strategy.name == other.name for other in strategies):
+        if strategy.name in RESERVED_KEYS or any(strategy.name == other.name for other in strategies):
             raise ConfigError(
                 f"the name {strategy.name!r} is taken, and states are saved by name: give that strategy another `name`"
             )

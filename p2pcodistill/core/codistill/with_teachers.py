@@ -246,7 +246,7 @@ class WithTeachers(Collaboration):
         self._publisher.publish_at_end(step, is_last=is_last)
         return time.perf_counter() - start_s
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, *, sharded: bool) -> dict[str, Any]:
         """See `Collaboration`."""
         return {
             "teachers": self._bank.state_dict(),

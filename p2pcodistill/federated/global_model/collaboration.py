@@ -54,7 +54,7 @@ from p2pcodistill.federated.global_model.mismatches import (
     direction_sums,
     output_layer_of,
 )
-from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.owners import Owners, Vector
 from p2pcodistill.federated.global_model.pace import Pace
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.shares import class_rarities
@@ -62,7 +62,8 @@ from p2pcodistill.federated.global_model.training.frozen_teacher import FrozenTe
 from p2pcodistill.federated.global_model.training.local_training import LocalTraining as LocalTraining
 from p2pcodistill.federated.global_model.training.local_training import budget_of, counts_of, weight_of
 from p2pcodistill.federated.global_model.training.outer_memory import TRIED_AFTER_UPDATES, lack_of_room
-from p2pcodistill.federated.global_model.training.standing_in import global_model_in
+from p2pcodistill.federated.global_model.training.saving import Saving
+from p2pcodistill.federated.global_model.training.standing_in import await_all_ranks, global_model_in
 from p2pcodistill.federated.global_model.training.start import EarlierLaunch, StartWeights, kept
 from p2pcodistill.federated.global_model.training.weights import Weights, forget_moments
 from p2pcodistill.federated.global_model.work import Interval, Work
@@ -151,6 +152,7 @@ class GlobalModel(Collaboration):
         self._owners = self._make_owners()
         self._weights = Weights(self._part, self._layout, self._owners, context.ranks)
         self._owners.pair(self._weights)
+        self._saving = self._owners.pair(Saving(self._owners, context.ranks))
         self._weights.paired(self._weights.held)
         self._reads_on_all_ranks = self._part.is_sharded or self._owners.is_spread
         self._start = StartWeights.read(context, self._weights, self._owners)
@@ -179,8 +181,8 @@ class GlobalModel(Collaboration):
         needed_bytes = _CHECKPOINT_BYTES * owners.num_weights
         if len(sizes) > 1 and folder is not None and shutil.disk_usage(folder).free < needed_bytes:
             warning = (
-                f"each training checkpoint passes up to {needed_bytes / 1e9:.3g} GB through {folder}, which has less room: "
-                "make room there, or give a job another TMPDIR"
+                f"a training checkpoint that rank 0 saves alone passes up to {needed_bytes / 1e9:.3g} GB through {folder}, "
+                "which has less room: make room there, or give a job another TMPDIR"
             )
             self._context.report(WorkerWarned(warning))
         return owners
@@ -204,6 +206,7 @@ class GlobalModel(Collaboration):
     def read_start(self) -> None:
         """Before the launch, on every rank: the model's present weights are the start, unless one was resumed."""
         assert self._coordinator is None, "nothing has been built on the start yet"
+        self._saving.advance()
         start = StartWeights.read(self._context, self._weights, self._owners)
         if not self._start.is_resumed:
             self._start = replace(start, fitted_to=self._start.fitted_to)
@@ -240,6 +243,7 @@ class GlobalModel(Collaboration):
             raise ConfigError(UNCOUNTED_TOKENS)
         start_s = time.perf_counter()
         self._num_updates += 1
+        self._saving.advance()
         self._has_shown_global_model = False
         self._weights.note_update(self._num_updates)
         if self._num_updates == TRIED_AFTER_UPDATES:
@@ -305,6 +309,7 @@ class GlobalModel(Collaboration):
                 self._sync()
 
     def poll(self) -> None:
+        self._saving.advance()
         self.stop_vote.poll()
         if self._earlier is not None:
             if (start := self._earlier.choose_start(self._start, self._context)) is None:
@@ -358,6 +363,7 @@ class GlobalModel(Collaboration):
         """See `Codistiller.global_weights`."""
         if not self._has_begun:
             return contextlib.nullcontext()
+        await_all_ranks(self._context)
         if self._coordinator is not None:
             self._coordinator.collect()
         self._has_shown_global_model = True
@@ -606,6 +612,7 @@ class GlobalModel(Collaboration):
             self.poll()
             return None
         self.publish_last(step, has_changed=False)
+        self._saving.advance()
         result = None
         if self._coordinator is not None:
             self._coordinator.collect()
@@ -661,6 +668,7 @@ class GlobalModel(Collaboration):
     def close(self) -> None:
         if self._ending is not None and self.stop_requested and (keeper := self._keeper()) is not None:
             keeper.save()  # the stop came while the site waited for the others
+        self._saving.close()
         if self._background is None:
             return
         try:
@@ -672,15 +680,23 @@ class GlobalModel(Collaboration):
 
     # --- restarts ----------------------------------------------------------------------------------------------------
 
-    def state_dict(self) -> dict[str, Any]:
-        if not self._is_rank_zero or not (self.has_start or self._start.fitted_to is not None):
-            return {}
+    def state_dict(self, *, sharded: bool) -> dict[str, Any]:
+        has_state = (
+            self._is_rank_zero
+            and self._earlier is None
+            and (self.has_start or self._start.fitted_to is not None)
+        )
+        described = self._describe(sharded=sharded) if has_state else None
+        return self._saving.save(described, has_ended=self._has_published_last, sharded=sharded)
+
+    def _describe(self, *, sharded: bool) -> dict[str, Any]:
+        """On rank 0: plain data and spread vectors."""
         coordinator = self._coordinator
         owners = self._owners
         if coordinator is not None:
             coordinator.collect()
         state: dict[str, Any] = {
-            "start": vectors.as_tensor(owners.gathered(self._start.weights_N)),
+            "start": self._start.weights_N,
             "samples": self._start.samples.state_dict(),
             "own": self._saved,
             "gone": self._gone,
@@ -696,32 +712,31 @@ class GlobalModel(Collaboration):
             state["gone"] = coordinator.gone
             outer = None if member.outer is None else (owners.make(member.outer.velocity), member.outer.share)
             saved = Saved(member.own, before=member.partitions.before, outer=outer)
-            state["own"] = saved.state_dict(owners) | {"unpublished": self._describe_unpublished(coordinator)}
-        return {"global_model": state}
+            state["own"] = saved.state_dict() | {
+                "unpublished": self._describe_unpublished(coordinator, sharded=sharded)
+            }
+        return state
 
-    def _describe_unpublished(self, coordinator: Coordinator) -> dict[str, Any] | None:
+    def _describe_unpublished(self, coordinator: Coordinator, *, sharded: bool) -> dict[str, Any] | None:
         """The pseudo-gradient since the last exchange, which only the training checkpoint saves from a crash."""
         owners = self._owners
         interval = self._interval._asdict()
         if (unpublished := coordinator.member.unpublished) is not None:
-            return unpublished.interval._asdict() | {
-                "progress": vectors.as_tensor(owners.gathered(unpublished.progress_N))
-            }
+            return unpublished.interval._asdict() | {"progress": unpublished.progress_N}
         if not self._has_unsynced_updates:
             return None
         if coordinator.correction.replaces:  # training has diverged
-            return interval | {"progress": vectors.zeros(owners.num_weights, torch.float32)}
+            return interval | {"progress": owners.make(_zeros, owners)}
         aligned = coordinator.correction.without_progress()
-        if len(self._layout.fragments) > 1:  # these go to the disk part by part
-            is_sharded = self._part.is_sharded
-            whole = (
-                owners.gathered(aligned) if is_sharded else owners.joined(self._weights.whole_less(aligned))
-            )
-            return interval | {"aligned" if is_sharded else "progress": vectors.as_tensor(whole)}
-        aligned.fill(vector_N := vectors.empty(owners.size))
-        if self._part.is_sharded:  # this rank cannot read the weights alone
-            return interval | {"aligned": vector_N}
-        self._weights.read_less(vector_N)
+        if self._part.is_sharded or (
+            sharded and owners.is_spread
+        ):  # the loaded weights will be measured against it
+            return interval | {"aligned": aligned}
+        if len(self._layout.fragments) > 1 and not owners.is_spread:  # to the disk, part by part
+            return interval | {"progress": owners.joined(self._weights.whole_less(aligned))}
+        # Only this rank's weights are sure to be those of the checkpoint.
+        self._weights.deal_own(vector_N := owners.new_vector())
+        owners.each(_subtract, owners, vector_N, aligned)
         return interval | {"progress": vector_N}
 
     def _read_resumed(self) -> tuple[Mapping[str, Tensor], Unpublished | None]:
@@ -736,7 +751,7 @@ class GlobalModel(Collaboration):
         if self._broadcast([is_aligned])[0] if self._reads_on_all_ranks else is_aligned:
             pseudo_gradient_N = weights.paired(vectors.empty(self._owners.size))
             if saved is not None:
-                self._owners.deal_into(pseudo_gradient_N, saved["aligned"])
+                self._owners.each(_copy_into, pseudo_gradient_N, saved["aligned"])
             weights.meet()
             weights.read_less(pseudo_gradient_N)
             weights.meet()
@@ -745,9 +760,7 @@ class GlobalModel(Collaboration):
             return buffers, None
         owners = self._owners
         pseudo_gradient_N = (
-            owners.dealt(saved["progress"])
-            if pseudo_gradient_N is None
-            else owners.set_aside(pseudo_gradient_N)
+            saved["progress"] if pseudo_gradient_N is None else owners.set_aside(pseudo_gradient_N)
         )
         return buffers, Unpublished(
             pseudo_gradient_N, Interval(saved["num_steps"], saved.get("num_tokens", 0)), buffers
@@ -755,11 +768,11 @@ class GlobalModel(Collaboration):
 
     def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
         """The global model replaces the weights of a training checkpoint."""
-        saved = state.get("global_model") if is_same_run else None
-        if saved is not None and self._is_rank_zero and self._coordinator is None:
+        self._saving.advance()
+        if not self._is_launched and (saved := self._saving.load(state if is_same_run else {})) is not None:
             self._start = replace(
                 self._start,
-                weights_N=self._owners.make(kept, self._owners, self._owners.dealt(saved["start"])),
+                weights_N=self._owners.make(kept, self._owners, saved["start"]),
                 fitted_to=saved.get("head_members", []) if saved.get("is_start_pooled") else None,
                 is_resumed=True,
             )
@@ -776,3 +789,19 @@ class GlobalModel(Collaboration):
 @remote
 def _without_result(function: Callable[..., object], *arguments: object) -> None:
     function(*arguments)
+
+
+@remote
+def _zeros(owners: Owners) -> Tensor:
+    return vectors.zeros(owners.size, torch.float32)
+
+
+@remote
+def _subtract(owners: Owners, vector_N: Tensor, other_N: Vector) -> None:
+    for piece in owners.pieces(owners.all_turns):
+        vector_N[piece].sub_(other_N[piece])
+
+
+@remote
+def _copy_into(vector_N: Tensor, values_N: Tensor) -> None:
+    vector_N.copy_(values_N)

@@ -51,7 +51,7 @@ class Owners:
         self.num_weights = sum(sizes)
         self.rank_of, self.turn_of = owners_of(sizes, rpc.world_size), turns_of(sizes)
         """By fragment."""
-        self._whole_places = _places(sizes)
+        self.whole_places = _places(sizes)
         own = [index for index, owner in enumerate(self.rank_of) if owner == rank]
         self.places = dict(zip(own, _places(sizes[index] for index in own), strict=True))
         """Of this rank's fragments, in its vectors."""
@@ -72,7 +72,7 @@ class Owners:
     def num_weights_in(self, turns: Iterable[int]) -> int:
         """How many weights these `turns` have at all ranks together."""
         chosen = {*turns}
-        places = zip(self._whole_places, self.turn_of, strict=True)
+        places = zip(self.whole_places, self.turn_of, strict=True)
         return sum(place.stop - place.start for place, turn in places if turn in chosen)
 
     def rms(self, vector_N: Vector, turns: Iterable[int]) -> float:
@@ -129,7 +129,7 @@ class Owners:
 
     def _cuts(self, place: slice) -> Iterator[tuple[int, slice, slice]]:
         """The batches of a `place` of the whole vector: the fragment of each, and its place in that and in the whole."""
-        for index, fragment in enumerate(self._whole_places):
+        for index, fragment in enumerate(self.whole_places):
             last = min(place.stop, fragment.stop)
             for start in range(max(place.start, fragment.start), last, _BATCH):
                 stop = min(last, start + _BATCH)

@@ -6,7 +6,7 @@ import functools
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, cast
+from typing import Any
 
 from torch import Tensor
 
@@ -14,7 +14,7 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.history import MAX_LINEAGE, History, PastStage
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts, as_tensor
+from p2pcodistill.federated.global_model.vectors import Amounts
 from p2pcodistill.federated.global_model.work import Interval, Work
 
 _COUNTERS = ("step", "num_exchanges", "largest_progress")
@@ -33,32 +33,23 @@ class Unpublished:
 @dataclass(frozen=True, slots=True)
 class Saved:
     """What a training checkpoint holds of a site's contribution. `before` is that of `Partitions`, and `outer` has the
-    velocity and the share of the outer optimizer.
-
-    A checkpoint has whole vectors, so that rank 0 alone can write it, and any number of ranks can go on from it.
-    """
+    velocity and the share of the outer optimizer."""
 
     own: Contribution
     unpublished: Unpublished | None = None
     before: Mapping[str, Amounts | Tensor] = field(default_factory=dict)
     outer: tuple[Tensor, float] | None = None
 
-    def state_dict(self, owners: Owners) -> dict[str, Any]:
-        """Plain data and tensors, without what is `unpublished`. Raises OSError."""
-
-        @functools.cache
-        def whole(vector_N: Amounts | Tensor) -> Tensor:
-            is_scalar = isinstance(vector_N, Tensor) and not vector_N.ndim
-            return cast("Tensor", vector_N) if is_scalar else as_tensor(owners.gathered(vector_N))
-
+    def state_dict(self) -> dict[str, Any]:
+        """Plain data and spread vectors, without what is `unpublished`."""
         metadata, outer = self.own.metadata, self.outer
         return {
-            "amounts": whole(self.own.amounts),
+            "amounts": self.own.amounts,
             **{key: getattr(metadata, key) for key in (*_COUNTERS, "weight")},
             "history": metadata.history.encode().decode(),
-            "before": {name: whole(each) for name, each in self.before.items()},
+            "before": dict(self.before),
             "work": metadata.work.encode().decode(),
-            "outer": None if outer is None else {"velocity": whole(outer[0]), "share": outer[1]},
+            "outer": None if outer is None else {"velocity": outer[0], "share": outer[1]},
         }
 
     @classmethod
@@ -68,8 +59,8 @@ class Saved:
         """The inverse of `state_dict`. What that does not keep is taken from the site's `empty` contribution."""
 
         @functools.cache
-        def dealt(vector_W: Tensor) -> Amounts:
-            return owners.make(Amounts, owners.dealt(vector_W))
+        def amounts_of(vector_N: Tensor) -> Amounts:
+            return owners.make(Amounts, vector_N)
 
         metadata = replace(
             empty.metadata,
@@ -77,12 +68,13 @@ class Saved:
             history=History.decode(state["history"].encode()) if "history" in state else History(),
             work=Work.decode(state["work"].encode()) if "work" in state else Work(),
         )
-        own = replace(empty, metadata=metadata, amounts=dealt(state["amounts"]))
+        own = replace(empty, metadata=metadata, amounts=amounts_of(state["amounts"]))
         before = {
-            name: dealt(each) if each.ndim else each.cpu() for name, each in state.get("before", {}).items()
+            name: amounts_of(each) if each.ndim else each.cpu()
+            for name, each in state.get("before", {}).items()
         }
         outer = state.get("outer")
-        return cls(own, unpublished, before, outer and (owners.dealt(outer["velocity"]), outer["share"]))
+        return cls(own, unpublished, before, outer and (outer["velocity"], outer["share"]))
 
 
 def why_stale(saved: Metadata, published: Metadata | None, stage: int) -> str | None:

@@ -96,10 +96,10 @@ class GuardedGlobalModel(GlobalModel):
         with self._guarded():
             return super().finish(evaluate, step)
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, *, sharded: bool) -> dict[str, Any]:
         """The next launch publishes the progress that a training checkpoint holds."""
         self.verify()
-        return super().state_dict()
+        return super().state_dict(sharded=sharded)
 
     def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
         self._require_charged(state["num_steps"])

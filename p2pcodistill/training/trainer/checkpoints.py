@@ -1,8 +1,9 @@
 """Training checkpoints: everything that a group needs to continue as if it had never stopped.
 
-    training/step-00000250/shared.pt    model, optimizer, ...: what all ranks have in common, written by rank 0
-                           rank-0.pt    random states, data position, carried states: what each rank has of its own
-                           *.sha256     hash of each
+    training/step-00000250/shared.pt       model, optimizer, ...: what all ranks have in common, written by rank 0
+                           optimizer-1.pt  the optimizer's state instead, split among the other ranks if there are any
+                           rank-0.pt       each rank's own: random states, data position, its fragments of a global model
+                           *.sha256        hash of each
     training/step-00000500/...
 
 All ranks write a checkpoint into a folder with another name, which is flushed to disk and renamed when it is complete. The
@@ -37,8 +38,8 @@ MAX_KEPT_FOR_LONG = 10
 """Of those at the kept interval. When there are more, every other one goes."""
 READ_AGAIN_S = 5.0
 _MAX_LISTED_CHECKPOINTS = 16
-_MAX_READ_BYTES = 1 << 30
-"""A larger file of one rank is only mapped: that of rank 0 has the state of a global model for all ranks."""
+_MAX_READ_BYTES = 1 << 26
+"""A larger file of one rank is only mapped: after a change of their number, each rank opens those of all."""
 _PARTIAL = "partial"
 _STEP_FOLDER = re.compile(r"step-(\d{8,18})")
 
@@ -85,7 +86,7 @@ class TrainingCheckpoints:
         self._passed_over: set[int] = set()  # steps whose checkpoint `load` could not read
 
     def save(self, step: int, *, shared: Mapping[str, Any], own: Mapping[str, Any]) -> None:
-        """Write a checkpoint, which is complete when this returns on rank 0. Only rank 0's `shared` is used.
+        """Write a checkpoint, which is complete when this returns on rank 0. `shared` is the same on all ranks.
 
         Raises GroupError, and keeps the earlier checkpoints, if `load` could not read the new one, or if the disk is full.
 
@@ -123,8 +124,18 @@ class TrainingCheckpoints:
                 shutil.rmtree(self._folder / _folder_name(abandoned))
             shutil.rmtree(partial, ignore_errors=True)
             partial.mkdir(parents=True)
-            _write(partial / "shared.pt", {"num_ranks": self._num_ranks, "state": dict(shared)})
         self._barrier()
+        moments = shared.get("optimizer", {}).get("state") if self._num_ranks > 1 else None
+        if self._rank == 0:
+            rest = {**shared, "optimizer": shared["optimizer"] | {"state": {}}} if moments else dict(shared)
+            _write(
+                partial / "shared.pt",
+                {"num_ranks": self._num_ranks, "is_split": bool(moments), "state": rest},
+            )
+        elif moments:
+            _write(
+                partial / f"optimizer-{self._rank}.pt", _split(moments, self._num_ranks - 1)[self._rank - 1]
+            )
         _write(partial / f"rank-{self._rank}.pt", dict(own))
         self._barrier()
         if self._rank == 0:
@@ -208,6 +219,10 @@ class TrainingCheckpoints:
     def _read_now(self, step: int) -> TrainingCheckpoint:
         folder = self._folder / _folder_name(step)
         shared = _read(folder / "shared.pt", maps_file=self._maps_files)
+        for rank in range(1, shared["num_ranks"]) if shared.get("is_split") else ():
+            shared["state"]["optimizer"]["state"] |= _read(
+                folder / f"optimizer-{rank}.pt", maps_file=self._maps_files
+            )
         if shared["num_ranks"] != self._num_ranks:
             earlier = [_read_of_rank(folder, rank) for rank in range(shared["num_ranks"])]
             return TrainingCheckpoint(
@@ -245,6 +260,20 @@ class TrainingCheckpoints:
 
 def _folder_name(step: int) -> str:
     return f"step-{step:08d}"
+
+
+def _split(moments: SavedState, num_parts: int) -> list[SavedState]:
+    """An optimizer's state, by parameter, in parts of about equal size."""
+    sizes = {
+        key: sum(getattr(value, "nbytes", 0) for value in each.values()) for key, each in moments.items()
+    }
+    parts: list[SavedState] = [{} for _ in range(num_parts)]
+    totals = [0] * num_parts
+    for key in sorted(sizes, key=lambda key: (-sizes[key], key)):
+        smallest = totals.index(min(totals))
+        parts[smallest][key] = moments[key]
+        totals[smallest] += sizes[key]
+    return parts
 
 
 def _write(path: Path, state: SavedState) -> None:

@@ -12,6 +12,7 @@ resume is just as complete, but cuDNN may compute different last bits.
 from __future__ import annotations
 
 import time
+from collections import ChainMap
 from collections.abc import Callable
 
 import torch
@@ -543,7 +544,7 @@ class Training:
             "task": self._task.state_dict(),
             "state": self._state,
             "smoothing": self._smoothing.state_dict(),
-            "codistiller": self._codistiller.state_dict(),
+            "codistiller": self._codistiller.state_dict(sharded=True),
             "random": random_states(self._device),
         }
         self._checkpoints.save(self._step, shared=shared, own=own)
@@ -591,7 +592,8 @@ class Training:
         num_earlier = len(checkpoint.earlier_ranks)
         assert self._offers.resume_from_ranks is not None, "the checkpoint would have been refused"
         self._offers.resume_from_ranks([each["task"] for each in checkpoint.earlier_ranks])
-        self._codistiller.load_state_dict(checkpoint.own["codistiller"])
+        fragments = ChainMap(*(each["codistiller"].get("fragments", {}) for each in checkpoint.earlier_ranks))
+        self._codistiller.load_state_dict(checkpoint.own["codistiller"] | {"fragments": fragments})
         self._codistiller.reset_state()
         if self._rank < num_earlier:
             restore_random_states(checkpoint.own["random"], self._device)

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
+from p2pcodistill.core.codistill.saved_state import unpack
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     SnapshotSkipped,
@@ -71,11 +72,11 @@ def test_metrics_of_no_held_out_data_are_refused(exchange: ScriptedExchange) -> 
 def test_the_held_out_loss_of_a_loop_is_known_to_the_gate(exchange: ScriptedExchange) -> None:
     codistiller = joined(linear(0), exchange)
     codistiller.log(loss=0.1)
-    assert codistiller.state_dict()["held_out_loss"] is None
+    assert unpack(codistiller.state_dict())["held_out_loss"] is None
     codistiller.log(val_loss=1.5)
     codistiller.step()
     codistiller.step()  # the ranks agree on it in a round, which ends with the next step
-    assert codistiller.state_dict()["held_out_loss"] == 1.5
+    assert unpack(codistiller.state_dict())["held_out_loss"] == 1.5
     other_unit = Codistiller(
         linear(0),
         EACH_STEP,
@@ -86,7 +87,7 @@ def test_the_held_out_loss_of_a_loop_is_known_to_the_gate(exchange: ScriptedExch
     other_unit.log(val_loss=812.0)
     other_unit.step()
     other_unit.step()
-    assert other_unit.state_dict()["held_out_loss"] is None
+    assert unpack(other_unit.state_dict())["held_out_loss"] is None
 
 
 def test_distillation_begins_after_burn_in_and_with_a_teacher(exchange: ScriptedExchange) -> None:
@@ -399,7 +400,7 @@ def test_without_students_nothing_is_averaged(exchange: ScriptedExchange) -> Non
     ):
         for _ in range(6):
             codistiller.step()
-        assert codistiller.state_dict().get("average") is None
+        assert unpack(codistiller.state_dict()).get("average") is None
 
 
 def test_an_evaluation_has_no_distillation_loss(exchange: ScriptedExchange) -> None:

@@ -23,6 +23,7 @@ from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.codistill.saved_state import unpack
 from p2pcodistill.core.telemetry.training_events import (
     StartTaken,
     TeacherRefused,
@@ -215,17 +216,17 @@ def test_in_another_run_the_teachers_versions_start_again(exchange: ScriptedExch
     for _ in range(4):
         first.step()
     saved = first.state_dict()
-    assert saved["teachers"] and saved["ages"]
+    assert unpack(saved)["teachers"] and unpack(saved)["ages"]
     exchange.offers.clear()
     for run, is_same in (("first", True), ("second", False)):
         resumed = student(run)
         resumed.load_state_dict(saved)
         assert resumed.num_steps == 4
-        assert bool(resumed.state_dict()["ages"]) is is_same
+        assert bool(unpack(resumed.state_dict())["ages"]) is is_same
     del saved["run"]  # as an older release saved it
     resumed = student("first")
     resumed.load_state_dict(saved)
-    assert resumed.state_dict()["ages"]
+    assert unpack(resumed.state_dict())["ages"]
 
 
 def test_a_student_resumes_without_the_teachers_that_the_store_has_lost(exchange: ScriptedExchange) -> None:

@@ -9,6 +9,7 @@ from federated.global_model import hospitals
 from federated.global_model.labs import INTERVAL_STEPS, NAMES, STEP_S, Run, make_model, train
 from torch import Tensor
 
+from p2pcodistill.core.codistill.saved_state import unpack
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -132,7 +133,10 @@ def test_a_killed_site_goes_on_with_its_momentum() -> None:
 
 
 def saved_outer(run: Run, site: str) -> dict:
-    return run.launches[site][-1].codistiller.state_dict()["global_model"]["own"]["outer"]
+    state = unpack(run.launches[site][-1].codistiller.state_dict())
+    outer = state["global_model"]["own"]["outer"]
+    pieces = [each[1 + outer["velocity"]["vector"]] for each in state["fragments"].values()]
+    return outer | {"velocity": torch.cat(pieces)}
 
 
 def test_shares_go_by_the_tokens_of_an_interval() -> None:

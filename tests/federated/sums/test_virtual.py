@@ -5,6 +5,7 @@ import torch
 from torch import nn
 
 import p2pcodistill
+from p2pcodistill.core.codistill.saved_state import unpack
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.transport.shaper import UploadCaps
 from p2pcodistill.errors import ConfigError
@@ -75,4 +76,4 @@ def test_nothing_is_summed_without_consent():
 def test_a_script_without_a_node_gets_its_own_part():
     codistiller = p2pcodistill.join(nn.Linear(1, 1))
     assert codistiller.sum("count", torch.tensor([True, False])).tolist() == [1, 0]
-    assert codistiller.state_dict()["masked_sums"] == {"count": 1}
+    assert unpack(codistiller.state_dict())["masked_sums"] == {"count": 1}

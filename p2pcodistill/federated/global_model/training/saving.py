@@ -1,0 +1,214 @@
+"""The global model's vectors in a training checkpoint. Each rank saves the fragments that it owns.
+
+Rank 0 describes its state as nested dicts, in which `{"vector": k}` stands for the kth vector. The numbers are beside that:
+
+    fragments        {index: (stamp, the fragment's piece of each vector, ...)}, on the owning rank; None before the start
+    other_fragments  on rank 0: the pairs of index and fragment of all other ranks, for scripts that save on rank 0 alone
+
+The cut into fragments does not depend on the ranks, so any number of them can load this. Before 0.4.0, the dicts held whole
+vectors instead.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import threading
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Self
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.errors import GroupError, MachineError
+from p2pcodistill.federated.global_model import vectors
+from p2pcodistill.federated.global_model.correction import WithoutProgress
+from p2pcodistill.federated.global_model.owners import Owners, Vector
+from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector
+
+WAIT_TOLD_S = 60.0
+_logger = logging.getLogger("p2pcodistill")
+
+_Stamp = tuple[int, bool, bool]
+"""Names a state within a launch: the calls of `advance`, whether it is `sharded`, and whether training has ended."""
+
+
+@remote
+class Saving:
+    """One rank's side of this. All ranks create theirs at the same point.
+
+    Rank 0 may save alone, so `save` is no collective. Rank 0 has all owning ranks set their fragments aside, and those
+    that save, too, wait for that.
+    """
+
+    def __init__(self, owners: Owners, ranks: Ranks) -> None:
+        self._owners = owners
+        self._ranks = ranks
+        self._num_advances = 1
+        self._changed = threading.Condition()
+        self._handed: dict[_Stamp, Sequence[Tensor]] = {}
+        self._unfetched: weakref.WeakSet[OtherFragments] = weakref.WeakSet()
+
+    def advance(self) -> None:
+        """On every rank, before the state changes."""
+        with self._changed:
+            self._num_advances += 1
+            self._handed = {
+                stamp: each for stamp, each in self._handed.items() if stamp[0] >= self._num_advances
+            }
+
+    def save(self, described: Mapping[str, Any] | None, *, has_ended: bool, sharded: bool) -> dict[str, Any]:
+        """This rank's entries of the codistiller's state. Rank 0 has `described` its own, unless there is no start yet.
+        Raises OSError."""
+        owners = self._owners
+        stamp = (self._num_advances, sharded, has_ended)
+        state: dict[str, Any] = {}
+        if self._ranks.rank == 0:
+            numbers: dict[Vector, int] = {}
+            numbered = _map_vectors(
+                lambda each: {"vector": numbers.setdefault(each, len(numbers))}, described
+            )
+            may_be_fetched = owners.is_spread and not sharded
+            copies = [owners.make(_copy, owners, vector_N, may_be_fetched) for vector_N in numbers]
+            owners.each(self.hand_over, stamp, copies)
+            state = {"global_model": numbered and numbered | {"stamp": stamp}, "other_fragments": None}
+            if copies and may_be_fetched:
+                state["other_fragments"] = OtherFragments(owners, stamp, copies)
+                self._unfetched.add(state["other_fragments"])
+        if not owners.places:
+            return state | {"fragments": {}}
+        fitting = {stamp, (*stamp[:2], True)}  # rank 0 may have published the last frames alone
+        with self._changed:
+            while not self._changed.wait_for(lambda: fitting & self._handed.keys(), WAIT_TOLD_S):
+                _logger.warning(
+                    "rank %d waits for rank 0 to call codistiller.state_dict, too", self._ranks.rank
+                )
+            stamp = max(fitting & self._handed.keys())
+            return state | {"fragments": _cut(stamp, self._handed[stamp], owners.places)}
+
+    def hand_over(self, stamp: _Stamp, copies: Sequence[Tensor]) -> None:
+        """Rank 0 calls this at each owning rank."""
+        with self._changed:
+            self._handed[stamp] = copies
+            self._changed.notify_all()
+
+    def load(self, state: Mapping[str, Any]) -> Any:
+        """On every rank. Returns to rank 0 what it had described, with spread tensors for vectors; otherwise None.
+        Raises GroupError if fragments are missing."""
+        owners = self._owners
+        saved = state.get("global_model") if self._ranks.rank == 0 else None
+        told = torch.tensor((saved or {}).get("stamp", (0, 0, 0)), device="cpu")
+        self._ranks.broadcast(told)
+        if not told.any():
+            return _map_vectors(functools.cache(owners.dealt), saved)
+        others = state.get("other_fragments") or ()
+        found = [*state.get("fragments", {}).items(), *others]
+        pieces = {int(index): each[1:] for index, each in found if each and [*each[0]] == told.tolist()}
+        has_own = self._ranks.min_max(pieces.keys() >= owners.places.keys())[0]
+        if not (has_own or self._ranks.min_max(saved is not None and len(pieces) == len(owners.rank_of))[1]):
+            raise GroupError(
+                "the codistiller's state lacks fragments of the global model: give each rank the state that it has saved, "
+                "or save and load with torch.distributed.checkpoint, which allows another number of ranks"
+            )
+        loaded = []
+        for number in range(self._ranks.min_max(max(map(len, pieces.values()), default=0))[1]):
+            of_vector = {index: each[number] for index, each in pieces.items()}
+            if has_own:
+                own = [of_vector[index].cpu() for index in owners.places]
+                loaded.append(owners.pair(_joined(owners, own)))
+            elif saved is not None:
+                loaded.append(
+                    owners.dealt(_joined(owners, [of_vector[index].cpu() for index in sorted(of_vector)]))
+                )
+        self._ranks.barrier()
+        return _map_vectors(lambda each: loaded[each["vector"]], saved)
+
+    def close(self) -> None:
+        """A script may still write a state once the other ranks no longer answer."""
+        for each in [*self._unfetched]:
+            with contextlib.suppress(OSError, MachineError):  # writing it says so
+                if not each.was_planned:
+                    iter(each)
+
+
+class OtherFragments:
+    """The fragments of the other ranks, which only come to rank 0 when they are needed.
+
+    `torch.save` writes them as a set, which `weights_only` accepts. `torch.distributed.checkpoint` writes an empty set,
+    because the owning ranks write their own.
+    """
+
+    def __init__(self, owners: Owners, stamp: _Stamp, copies: Sequence[Tensor]) -> None:
+        self._owners = owners
+        self._stamp = stamp
+        self._copies = copies
+        self._skips_next = False
+        self.was_planned = False
+        """Whether `torch.distributed.checkpoint` has taken it."""
+
+    @functools.cached_property
+    def _fetched(self) -> dict[str, Any]:
+        owners = self._owners
+        places = {
+            index: place for index, place in enumerate(owners.whole_places) if index not in owners.places
+        }
+        return _cut(self._stamp, [vectors.as_tensor(owners.gathered(each)) for each in self._copies], places)
+
+    def __iter__(self) -> Iterator[tuple[str, Any]]:
+        return iter(self._fetched.items())
+
+    def __create_write_items__(self, fqn: str, _: object) -> list[Any]:
+        """The hook by which the planner of `torch.distributed.checkpoint` asks an object what to write."""
+        from torch.distributed.checkpoint.metadata import MetadataIndex  # takes a second
+        from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
+
+        self._skips_next = self.was_planned = True
+        return [WriteItem(MetadataIndex(fqn), WriteItemType.BYTE_IO)]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        pairs = [] if self._skips_next else [*self]
+        self._skips_next = False
+        return set, (pairs,)
+
+    def __deepcopy__(self, memo: Any) -> Self:
+        return self  # the copies never change
+
+
+def _map_vectors(function: Callable[[Any], Any], value: Any) -> Any:
+    """`value`, with `function` applied to each vector or to what stands for one. The samples of the start are none."""
+    if isinstance(value, Mapping) and not isinstance(value.get("vector"), int):
+        return {
+            key: each if key == "samples" and "start" in value else _map_vectors(function, each)
+            for key, each in value.items()
+        }
+    is_vector = isinstance(value, Mapping | Amounts | StoredVector | WithoutProgress)
+    return function(value) if is_vector or (isinstance(value, Tensor) and value.ndim) else value
+
+
+def _cut(stamp: _Stamp, copies: Sequence[Tensor], places: Mapping[int, slice]) -> dict[str, Any]:
+    """Each piece gets a storage of its own over the same memory: of a view, `torch.save` would write the whole vector."""
+    return {
+        str(index): (stamp, *(torch.from_numpy(each[place].numpy()) for each in copies)) if copies else None
+        for index, place in places.items()
+    }
+
+
+def _joined(owners: Owners, pieces: Iterable[Tensor]) -> Tensor:
+    """One new tensor of these `pieces`. With many fragments, it lies on the disk."""
+    if not owners.size:
+        return vectors.empty(0)
+    return (
+        vectors.as_tensor(owners.joined(pieces)) if len(owners.rank_of) > 1 else next(iter(pieces)).view(-1)
+    )
+
+
+@remote
+def _copy(owners: Owners, vector_N: Vector, must_stay: bool) -> Tensor:
+    """This rank's part of a vector. Unless it `must_stay` as it is, it may be the memory that training uses."""
+    if isinstance(vector_N, StoredVector) or (isinstance(vector_N, Tensor) and not must_stay):
+        return vectors.as_tensor(vector_N).view(-1)
+    return _joined(owners, (vector_N[place] for place in owners.places.values()))
