@@ -58,6 +58,7 @@ def studies_of(
     *,
     log: list[Part] | None = None,
     min_rows: int = 5,
+    checks_pairs: bool = True,
     declared: Mapping[str, Declared] | None = None,
     **options: Any,
 ) -> dict[str, Study]:
@@ -66,10 +67,12 @@ def studies_of(
     sites = {str(name): columns_of(rows, num_classes) for name, rows in frame.groupby("site")}
     numbers = [name for name in next(iter(sites.values())).numbers if name not in ("y", "time")]
     time, classes = "time" if family == "cox" else None, [*map(str, range(num_classes))]
-    question = Question(family, numbers, "y", classes, time, **{"references": {}, **options})
+    question = Question(
+        family, numbers, "y", classes, time, **{"references": {}, "may_change": ["*"], **options}
+    )
 
     def at(own: Columns) -> Summing[Study]:
-        cohort = yield from describe_cohort(own, [], min_rows, None, declared)
+        cohort = yield from describe_cohort(own, [], min_rows, None, declared, checks_pairs)
         return (yield from study(own, cohort, question))
 
     return dict(zip(sites, together([at(own) for own in sites.values()], log), strict=True))

@@ -32,7 +32,7 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
             "people have; how many rows have gaps, and which codes it uses"
         )
         if is_regression(config.task):
-            yield "the loss, gradient and Hessian of a regression, also under priors on how far sites differ"
+            yield "the loss, gradient and Hessian of a regression, and the cross table of its categories and codes"
             if isinstance(config.task, ReadsTables) and config.task.group_column:
                 yield "for each coefficient, the squared influence of its people, which clustered standard errors need"
     if config.uses_task and config.training.num_steps:
@@ -68,6 +68,18 @@ def among_whom(sums: SumsConfig) -> str:
     return f"among at least {sums.min_members} members, since of two, each {pair}"
 
 
+def what_is_left_open(sums: SumsConfig) -> str:
+    """What `sums.thresholds` means for a regression."""
+    if sums.thresholds == "pairs":
+        return 'With sums.thresholds = "pairs", each pair of a regression\'s terms needs enough people, too.'
+    return (
+        'With sums.thresholds = "terms", a regression\'s cells are its single terms and their exact combinations, so '
+        "members learn small counts of pairs, and may work out the row of somebody who is alone in a pair of terms or with "
+        'a code, such as the only woman with stage IV. Any site can prevent that with sums.thresholds = "pairs", under '
+        "which most models lose a category or a column."
+    )
+
+
 def what_is_defended(config: NodeConfig) -> Iterator[str]:
     """What thresholds defend against, and what only differential privacy can; nothing for a site that adds to no sum."""
     sums = config.sums
@@ -79,6 +91,8 @@ def what_is_defended(config: NodeConfig) -> Iterator[str]:
             f"evaluation: no cell of fewer than {sums.min_rows} people is summed, nor rows again of which only so few have "
             "changed."
         )
+        if is_regression(config.task):
+            yield what_is_left_open(sums)
     else:
         yield f"Nothing is summed over fewer than {sums.min_rows} rows, but no threshold looks into what its own code sums."
     yield (

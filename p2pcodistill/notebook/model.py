@@ -171,8 +171,8 @@ class Model:
         """The coefficients of an exact regression, in the columns' own units.
 
         Returns:
-            A data frame with a row for each term. Those of the global model have standard errors and intervals, and
-            p-values if `task.penalty` is 0.
+            A data frame with a row for each term. Those of the global model come from the fit without a penalty, and have
+            standard errors, intervals and p-values.
 
         Raises:
             ConfigError: The model was trained by steps, or pandas is not installed.

@@ -33,7 +33,7 @@ from p2pcodistill.core.config.strict import override, parse_model
 from p2pcodistill.core.identity import Identity, check_site_name, is_site_name
 from p2pcodistill.core.topology.build import default_members
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.sums.config import SumsConfig, is_of_use
+from p2pcodistill.federated.sums.config import SumsConfig, is_of_use, is_regression
 from p2pcodistill.training.config import TASKS
 from p2pcodistill.training.config.table import TableConfig
 
@@ -160,6 +160,8 @@ def _write_run(options: argparse.Namespace) -> None:
             table.setdefault("sums", {})
     if "sums" in table and "min_members" not in table["sums"]:
         table["sums"] = {"min_members": _MIN_MEMBERS, "allows_pair": True} | table["sums"]
+    if "sums" in table and is_regression(config.task):
+        table["sums"].setdefault("thresholds", "terms")  # `accept` says what that leaves open
     default_members(config.topology)  # which refuses a name that no topology has
     settings, own = split_settings(table, config.task)
     settings = tomllib.loads(tomli_w.dumps(settings))

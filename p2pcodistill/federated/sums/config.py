@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import Field
 
@@ -31,6 +31,12 @@ class SumsConfig(StrictModel):
     min_rows: PositiveInt = 5
     """With fewer rows than this, the site adds nothing to a sum, and only receives the total. In a classifier's head, no
     member sees the total of a class over fewer people of the other members than this."""
+    thresholds: Literal["terms", "pairs"] = "pairs"
+    """What needs `min_rows` people in a regression: each term and each exact combination of terms (`terms`), or each pair
+    of terms, too (`pairs`), which most models fail. The strictest site decides. `p2pcodistill new` writes `terms`."""
+    may_change: tuple[str, ...] = ()
+    """The columns of a regression that the thresholds may merge, recode or leave out, the same at all sites; `["*"]`: any.
+    If another column has too few people, all sites stop before the fit."""
     min_rows_per_feature: Annotated[int, Field(ge=2, le=1000)] = 2
     """For a classifier's head, products of embeddings and gradients are only summed if, for each member, the others have
     this many different rows for each number in an embedding. More makes it harder to tell whether a text is among them."""

@@ -78,6 +78,10 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
         decided.add("training")
     if is_of_use(config.task) and decided.isdisjoint(file):
         tables.setdefault("sums", {})
+    if "sums" in tables and is_regression(
+        config.task
+    ):  # each arm has other rows, and only its predictions count
+        tables["sums"] = {"may_change": ["*"]} | tables["sums"]
     task = config.task.located_in((comparison.file.parent if comparison.file else Path()).absolute())
     if not isinstance(task, ReadsTables) or saved_module(task.name).load is None:
         raise ConfigError(

@@ -67,14 +67,14 @@ class TableConfig(DataSource):
     """With `[sums]`: leave out every row with a gap in a column of the model, as R does; false: fill gaps in. `p2pcodistill
     new` writes true if `penalty` is 0."""
     penalty: NonNegativeFloat | None = None
-    """With `[sums]`: the ridge penalty on standardised columns (scikit-learn's `alpha`, or 1/`C`); none: it is chosen from
-    the data. 0 gives maximum likelihood, with confidence intervals and p-values."""
+    """With `[sums]`: the ridge penalty on standardised columns (scikit-learn's `alpha`, or 1/`C`), for predictions; none: it
+    is chosen from the data. Estimates, intervals and p-values always come from the fit without a penalty."""
     site_intercepts: bool = False
     """With `[sums]`: whether each site has an intercept of its own, so that the coefficients are adjusted for the site."""
     num_buckets: Annotated[int, Field(ge=2, le=MAX_CATEGORIES)] = 4096
     """Categories that are not listed are hashed into this many buckets, so sites need not tell each other theirs."""
     group_column: str | None = None
-    """A column such as the patient's id: rows that agree in it are all held out, or none of them. With `penalty = 0`,
+    """A column such as the patient's id: rows that agree in it are all held out, or none of them. With `[sums]`,
     standard errors allow for these clusters."""
     shard_by: Literal["hash", "label", "mostly-label"] = "hash"
     """How rows are split into shards: at random (`hash`), by label (`label`), or nine tenths by label (`mostly-label`)."""
@@ -155,7 +155,7 @@ class TableConfig(DataSource):
                 "weight_decay": 0.01,
                 "precision": "float32",
             },
-            "codistillation": {"burn_in_steps": 50, "weight": 0.3, "exchange_interval_steps": 25},
+            "codistillation": {"burn_in_steps": 50, "exchange_interval_steps": 25},
             # Where a disease is more frequent, the measurements differ too, and the correction would hide that link.
             "global_model": {"corrects_label_shift": False},
         }

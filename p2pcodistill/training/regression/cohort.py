@@ -181,7 +181,7 @@ class Cohort:
 class _Kind(IntEnum):
     """The first number of a key in the first sum."""
 
-    SETTING, MIN_ROWS, LOT = range(3)
+    SETTING, MIN_ROWS, LOT, PAIRS = range(4)
 
 
 @dataclass(slots=True)
@@ -275,6 +275,7 @@ def describe_cohort(
     min_rows: int,
     secret: bytes | None = None,
     declared: Mapping[str, Declared] | None = None,
+    checks_pairs: bool = True,
 ) -> Summing[Cohort]:
     """The cohort of all sites, of which this one adds the rows `own`, which may be none.
 
@@ -284,7 +285,7 @@ def describe_cohort(
     """
     require_short_names(own)
     thresholds = yield from agree_on_thresholds(
-        len(own) > 0, settings, min_rows, secret or os.urandom(32), "0.4.0"
+        len(own) > 0, settings, min_rows, secret or os.urandom(32), "0.4.0", checks_pairs
     )
     screening = _Screening(own, (yield from find_common_values(own, thresholds, declared or {})), thresholds)
     classes = yield from _screen_all_rows(screening)
@@ -315,7 +316,12 @@ def describe_site(own: Columns, like: Cohort) -> Cohort:
 
 
 def agree_on_thresholds(
-    adds: bool, settings: Sequence[str], min_rows: int, secret: bytes, release: str = "0.3.0"
+    adds: bool,
+    settings: Sequence[str],
+    min_rows: int,
+    secret: bytes,
+    release: str = "0.3.0",
+    checks_pairs: bool = False,
 ) -> Summing[Thresholds]:
     """The first sum, which has nothing of the rows. All sites need the `release` in which the later sums last changed.
     See `describe_cohort` for the other arguments and the errors."""
@@ -324,6 +330,8 @@ def agree_on_thresholds(
     lot: Key = (_Kind.LOT, 0, *hashed(f"lot {secret.hex()}"))
     keys = [lot, (_Kind.MIN_ROWS, min(min_rows, MAX_IN_KEY), 0, 0)]
     keys += [(_Kind.SETTING, 0, *hashed(setting)) for setting in settings]
+    pairs: Key = (_Kind.PAIRS, 0, 0, 0)
+    keys += [pairs] * checks_pairs
     counts = yield from tally("counts", dict.fromkeys(keys if adds else (), 0))
     if counts is None:
         raise DataError(
@@ -341,7 +349,9 @@ def agree_on_thresholds(
         raise ConfigError(f"not all members have {rules}: update the others, and start all again")
     _require_agreement(counts, settings, sum(asked.values()))
     lots = [key for key in counts if key[0] == _Kind.LOT]
-    return Thresholds(max(asked), sum(asked.values()), lots.index(lot) if lot in lots else None, secret)
+    return Thresholds(
+        max(asked), sum(asked.values()), lots.index(lot) if lot in lots else None, secret, pairs in counts
+    )
 
 
 def _judge(
@@ -405,8 +415,8 @@ def _screen_combinations(screening: _Screening) -> Summing[None]:
     sets: list[tuple[str, Array]] = []
     for name, levels in sorted(screening.levels.items(), key=lambda of: -len(of[1])):
         level_N = screening.level_N(name)
-        places = {*range(len(levels))} - {screening.meaning_of(name).gap}
-        sets += [(name, level_N == place) for place in sorted(places) if 1 < len(levels) <= MAX_STEPS]
+        known = {*range(len(levels))} - {screening.meaning_of(name).gap}
+        sets += [(name, level_N == place) for place in sorted(known) if 1 < len(levels) <= MAX_STEPS]
     for name, usual in screening.common.usual.items():
         if len(usual) > 1 and screening.is_told(name):
             sets += [(name, own.numbers[name] == value) for value in usual[1:]]

@@ -10,7 +10,7 @@ Axes of arrays are those of `likelihood`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, Self
 
@@ -23,6 +23,8 @@ from p2pcodistill.training.regression.cohort import GAP, JOINER, OTHER, Cohort, 
 from p2pcodistill.training.regression.summing import Array
 
 OUTCOME = "(Outcome)"
+LEFT_OUT = "is left out"
+_CONSTANT = "it is the same in all rows"
 _MAX_JOINED = 4
 
 
@@ -57,6 +59,21 @@ def shown(category: str) -> str:
     return category or "(Missing)"
 
 
+def recoded(values_N: Array, codes: Sequence[float] | None) -> Array:
+    """Each value as the nearer of two `codes`, if there are any. Gaps stay."""
+    if codes is None:
+        return values_N
+    return np.select([values_N <= sum(codes) / 2, values_N > sum(codes) / 2], sorted(codes), np.nan)
+
+
+class Change(NamedTuple):
+    """`what` becomes of a column, and `why`. It `needs_consent` if the column is lost, or rows get another's name."""
+
+    what: str
+    why: str
+    needs_consent: bool = True
+
+
 class Design(StrictModel):
     """How rows become the terms of a regression."""
 
@@ -67,6 +84,8 @@ class Design(StrictModel):
     label: Scale = Scale(deviation=1.0)
     merged: dict[str, dict[str, str]] = Field(default_factory=dict)
     """For each column with categories that are taken together, the name of each among `categories`."""
+    codes: dict[str, tuple[FiniteFloat, FiniteFloat]] = Field(default_factory=dict)
+    """The columns of numbers in which each value counts as the nearer of these two."""
 
     @model_validator(mode="after")
     def _check_label(self) -> Self:
@@ -103,6 +122,7 @@ class Design(StrictModel):
                 term_N[:] = np.isnan(rows.numbers[term.column]) - term.centre
             elif term.unit:
                 fill, values_N = self.numbers[term.column].fill, rows.numbers[term.column].astype(float)
+                values_N = recoded(values_N, self.codes.get(term.column))
                 values_N[np.isnan(values_N)] = term.centre if fill is None else fill
                 term_N[:] = np.nan_to_num((values_N - term.centre) / term.unit)
         return terms_ND
@@ -151,18 +171,17 @@ class Terms:
     categories: dict[str, list[tuple[str, ...]]]
     causes: dict[str, set[str]] = field(default_factory=dict)
     """For each column that has lost terms, the columns along with which these would have picked out a few people."""
+    codes: dict[str, tuple[float, float]] = field(default_factory=dict)
 
     @classmethod
     def of(cls, cohort: Cohort, numbers: Sequence[str], *, by_class: bool) -> Terms:
-        """All that the `cohort` tells of these `numbers` and of its categories. With `by_class`, only what it tells of each
-        class, since a gradient has these figures."""
+        """All that the `cohort` tells of these `numbers` and of its categories. With `by_class`, only the categories that
+        it tells in each class, since a gradient has these figures."""
         terms = cls({}, {}, {name: {*others} for name, others in cohort.withheld.items()})
         for name in numbers:
             column = cohort.numbers[name]
             if not column.is_thin(cohort.min_rows):
                 terms.numbers[name] = column.count_G[0] < cohort.num_rows and not column.has_few_gaps
-                if by_class and np.isnan(column.sum_G).any():
-                    terms.leave_out(name, [OUTCOME])
         for name, levels in cohort.categories.items():
             terms.categories[name] = [(level,) for level, count_G in levels.items() if count_G[0]]
             if by_class and len(cohort.by_class[name]) < len(terms.categories[name]):
@@ -187,14 +206,14 @@ def design_of(
     label: str,
     references: Mapping[str, str],
     terms: Terms | None = None,
-) -> tuple[Design, list[str]]:
-    """The design with these columns of `numbers` and all categories of `cohort`, and notes on what has no term of its own.
+) -> tuple[Design, dict[str, Change]]:
+    """The design with these columns of `numbers` and all categories of `cohort`, and the columns that it changes.
 
     `label` counts if it is a number. A column that is not in `references` has its most frequent category as the reference.
     By default, the `terms` are all that the cohort tells.
     """
     terms = terms or Terms.of(cohort, numbers, by_class=False)
-    notes: list[str] = []
+    changes: dict[str, Change | None] = {}
     scales = dict.fromkeys(numbers, Scale())
     for name in numbers:
         if name in terms.numbers:
@@ -207,7 +226,7 @@ def design_of(
                 gap_share=float(gap_share) if has_gap_term else 0.0,
                 fill=column.fill if gap_share and not has_gap_term else None,
             )
-        notes += _notes_on_numbers(name, cohort, terms, scales[name])
+        changes[name] = _change_of_numbers(name, cohort, terms, scales[name])
     categories, merged = {}, {}
     for name, groups in terms.categories.items():
         levels, host, ranks = cohort.categories[name], cohort.hosts.get(name), cohort.ranks.get(name, {})
@@ -224,18 +243,26 @@ def design_of(
         categories[name] = tuple((level, counts[level] / cohort.num_rows) for level in ordered)
         if others := {level: title for level, title in joint.items() if level != title}:
             merged[name] = others
-        notes += _notes_on_categories(name, cohort, terms, [title for title in counts if title not in joint])
-        if len(counts) > 1 and name in references and references[name] not in joint:
-            notes.append(
-                f"{name!r} has too few rows with {references[name]!r}, so the reference is {shown(usual)!r}"
+        changes[name] = _change_of_categories(
+            name, cohort, terms, [title for title in counts if title not in joint]
+        )
+        if not changes[name] and name in references and references[name] not in joint:
+            changes[name] = Change(
+                f"has the reference {shown(usual)!r}", f"no row has {references[name]!r}", False
             )
     design = Design.model_validate(
-        {"family": family, "numbers": scales, "categories": categories, "merged": merged}
+        {
+            "family": family,
+            "numbers": scales,
+            "categories": categories,
+            "merged": merged,
+            "codes": terms.codes,
+        }
     )
     if family == "gaussian":
         mean, deviation = (float(each_G[0]) for each_G in cohort.numbers[label].mean_and_deviation())
         design = design.model_copy(update={"label": Scale(mean=mean, deviation=deviation)})
-    return design, notes
+    return design, {name: change for name, change in changes.items() if change}
 
 
 def _members_of(group: Sequence[str], column: str, cohort: Cohort) -> list[str]:
@@ -264,37 +291,31 @@ def _why(name: str, cohort: Cohort, terms: Terms) -> str:
     ]
     if len(causes) > _MAX_JOINED:
         causes[_MAX_JOINED - 1 :] = ["further columns"]
-    along = f"along with {', '.join(causes)}, " if causes else ""
-    return f"{along}it would pick out fewer than {cohort.min_rows} people (sums.min_rows)"
+    along = f" along with {', '.join(causes)}" if causes else ""
+    return f"it picks out fewer than {cohort.min_rows} people{along}"
 
 
-def _notes_on_numbers(name: str, cohort: Cohort, terms: Terms, scale: Scale) -> Iterator[str]:
-    column, min_rows = cohort.numbers[name], cohort.min_rows
-    if column.is_thin(min_rows) and name not in terms.causes:
-        yield f"{name!r} is left out: fewer than {min_rows} people have a value, or another than the usual one"
-        return
+def _change_of_numbers(name: str, cohort: Cohort, terms: Terms, scale: Scale) -> Change | None:
+    column = cohort.numbers[name]
     if name not in terms.numbers:
-        yield f"{name!r} is left out: {_why(name, cohort, terms)}"
-        return
+        return Change(LEFT_OUT, _why(name, cohort, terms))
     if not scale.deviation:
-        yield f"{name!r} has the same value in all rows, and no coefficient"
-    fill = "its mean" if scale.fill is None else f"its usual value, {scale.fill:g}"
-    if column.has_few_gaps:
-        yield f"{name!r} has too few gaps for a term of their own (sums.min_rows), so they count as {fill}"
-    elif name in terms.causes:
-        yield f"{name!r} has no term for its gaps, which count as {fill}: {_why(name, cohort, terms)}"
+        return Change(LEFT_OUT, _CONSTANT, False)
+    done = []
+    if name in terms.codes:
+        done.append(
+            "its rare values counted as the nearer of {:g} and {:g}".format(*sorted(terms.codes[name]))
+        )
+    if column.count_G[0] < cohort.num_rows and not terms.numbers[name]:
+        done.append("its gaps counted as " + ("the mean" if scale.fill is None else f"{scale.fill:g}"))
+    needs_consent = name in terms.codes or scale.fill is not None
+    return Change(f"has {', and '.join(done)}", _why(name, cohort, terms), needs_consent) if done else None
 
 
-def _notes_on_categories(name: str, cohort: Cohort, terms: Terms, joined: Sequence[str]) -> Iterator[str]:
-    rare = f"{name!r}: categories and gaps with fewer than {cohort.min_rows} people (sums.min_rows) are"
-    if name in cohort.hosts:
-        yield f"{rare} counted with {shown(cohort.hosts[name])!r}"
-    elif cohort.categories[name][OTHER][0]:
-        yield f"{rare} taken together as {OTHER}"
-    if len(terms.categories[name]) > 1:
-        if joined:
-            yield f"{name!r} has the joint category {' and '.join(map(repr, joined))}: else, {_why(name, cohort, terms)}"
-    elif name in terms.causes:
-        yield f"{name!r} is left out: {_why(name, cohort, terms)}"
-    else:
-        yield f"{name!r} has fewer than two categories with {cohort.min_rows} people, and no coefficient"
+def _change_of_categories(name: str, cohort: Cohort, terms: Terms, joined: Sequence[str]) -> Change | None:
+    done = [f"the joint category {title!r}" for title in joined]
+    if name in cohort.hosts or cohort.categories[name][OTHER][0]:
+        done.append(f"its rare categories or gaps counted as {shown(cohort.hosts.get(name, OTHER))!r}")
+    if len(terms.categories[name]) < 2:
+        return Change(LEFT_OUT, _why(name, cohort, terms) if done else _CONSTANT, bool(done))
+    return Change(f"has {', and '.join(done)}", _why(name, cohort, terms)) if done else None

@@ -10,6 +10,7 @@ import numpy as np
 from scipy.special import stdtr, stdtrit
 
 from p2pcodistill.training.regression.design import Design, Term, shown
+from p2pcodistill.training.regression.paper_table import CHANGED
 from p2pcodistill.training.regression.study import Study
 from p2pcodistill.training.regression.summing import Array
 
@@ -53,26 +54,30 @@ def plain_coefficients(design: Design, classes: Sequence[str], parameters_P: Arr
     """Those of any `parameters_P`, column by column, without intervals."""
     terms = design.terms
     values_KD = design.coefficients(parameters_P.reshape(-1, len(terms)))
+    lost = [(Term(name, None, 0.0, 0.0), 0.0) for name, of in design.categories.items() if len(of) < 2]
     found: list[Coefficient] = []
     for values_D, outcome in zip(values_KD, classes[1:] if len(values_KD) > 1 else [None], strict=True):
-        for term, value in sorted(zip(terms, values_D.tolist(), strict=True), key=lambda of: of[0].column):
-            levels = design.categories.get(term.column)
+        for term, value in sorted(
+            [*zip(terms, values_D.tolist(), strict=True), *lost], key=lambda of: of[0].column
+        ):
+            levels = design.categories.get(term.column) if term.unit else None
             reference = shown(levels[0][0]) if levels else None
             if levels and term.category == levels[1][0]:
                 first = Term(term.column, levels[0][0], 0.0, 1.0)
                 found.append(Coefficient(first, outcome, reference, value=0.0, note=REFERENCE))
-            note = "" if term.unit else "left out: too few rows differ in it"
+            note = "" if term.unit else "left out"
             found.append(Coefficient(term, outcome, reference, None if note else value, note=note))
     return found
 
 
 def coefficients_of(study: Study) -> list[Coefficient]:
-    """Those of the pooled fit.
-
-    Without a penalty, intervals and p-values are Wald's. With one, intervals are those of the posterior, and there is no
-    test.
-    """
-    design, fit, question = study.design, study.fit, study.question
+    """Those of the pooled fit without a penalty, with Wald's intervals and p-values. A penalty pulls estimates and intervals
+    towards no effect, so that they do not cover the truth."""
+    design, fit, question = study.design, study.unpenalised, study.question
+    plain = plain_coefficients(design, question.classes, (fit or study.fit).parameters_P)
+    if fit is None or study.errors is None:
+        note = f"no estimate: {study.failure}"
+        return [each if each.note else replace(each, value=None, note=note) for each in plain]
     places = {term: place for place, term in enumerate(design.terms)}
     shape = question.num_outputs, len(places)
     errors_KD, freedom = study.errors.errors_P.reshape(shape), study.errors.degrees_of_freedom
@@ -81,25 +86,23 @@ def coefficients_of(study: Study) -> list[Coefficient]:
     quantile = float(stdtrit(freedom, 0.975))
 
     def with_interval(each: Coefficient) -> Coefficient:
-        if each.note == REFERENCE:
+        if (value := each.value) is None or each.note:
             return each
         output = 0 if each.outcome is None else question.classes.index(each.outcome) - 1
         place = places[each.term]
         if place in fit.aliases:
-            return replace(each, value=None, note=f"left out: it {_follows(study, place)}")
+            return replace(each, value=None, note=f"left out: it {_follows(design, fit.aliases[place])}")
         if not each.term.column and question.has_site_intercepts:
             return replace(each, value=None, note="each site has its own")
         if runs_away_KD[output, place]:
             return replace(each, value=None, note=SEPARATED)
-        if (value := each.value) is None:
-            return each
         error = float(errors_KD[output, place])
-        p_value = None if fit.penalty else float(2 * stdtr(freedom, -abs(value) / error))
+        p_value = float(2 * stdtr(freedom, -abs(value) / error))
         return replace(
             each, error=error, low=value - quantile * error, high=value + quantile * error, p_value=p_value
         )
 
-    return [*map(with_interval, plain_coefficients(design, question.classes, fit.parameters_P))]
+    return [*map(with_interval, plain)]
 
 
 def ratio_of(value: float | None) -> float | None:
@@ -107,29 +110,39 @@ def ratio_of(value: float | None) -> float | None:
     return None if value is None else math.inf if value > 709 else math.exp(value)
 
 
+def footnotes_of(study: Study) -> Iterator[str]:
+    """What has to stand beside the estimates wherever they are printed."""
+    if study.failure:
+        yield f"there are no estimates or intervals: {study.failure}. The model predicts; for a paper, fit fewer columns"
+    for name, change in study.changes.items():
+        yield f"{CHANGED} {name!r} {change.what}, since {change.why}"
+
+
 def cautions_of(study: Study) -> Iterator[str]:
     """A sentence for everything that keeps the pooled fit from being read as usual."""
-    yield from study.notes
-    terms = study.design.terms
-    for place in study.fit.aliases:
-        yield f"{terms[place].name!r} is collinear, and left out: it {_follows(study, place)}"
+    yield from footnotes_of(study)
+    if (fit := study.unpenalised) is None or study.errors is None:
+        return
+    design = study.design
+    for place in fit.aliases:
+        yield f"{design.terms[place].name!r} is collinear, and left out: it {_follows(design, fit.aliases[place])}"
     if names := [repr(each.term.name) for each in coefficients_of(study) if each.note == SEPARATED]:
         yield (
             f"the outcomes are separated by {', '.join(dict.fromkeys(names))}, so there is no finite estimate for "
-            "these, and their predictions are extreme: merge rare categories, or remove task.penalty = 0"
+            f"these{'' if study.fit.penalty else ', and their predictions are extreme'}: merge rare categories"
         )
     if 0 < (num_clusters := study.errors.num_clusters) < _MIN_CLUSTERS:
         yield f"with only {num_clusters} clusters, the clustered standard errors tend to be too small"
     assumes_poisson = study.design.family == "poisson" and not num_clusters
-    if assumes_poisson and (dispersion := study.fit.dispersion) > _MAX_DISPERSION:
+    if assumes_poisson and (dispersion := fit.dispersion) > _MAX_DISPERSION:
         yield (
             f"the counts vary {dispersion:.3g} times as much as Poisson's model says (overdispersion): for quasi-Poisson "
             f"intervals, multiply the standard errors by {math.sqrt(dispersion):.3g}"
         )
 
 
-def _follows(study: Study, place: int) -> str:
-    terms = study.design.terms
-    if sources := [terms[other].name for other in study.fit.aliases[place] if terms[other].column]:
+def _follows(design: Design, places: Sequence[int]) -> str:
+    terms = design.terms
+    if sources := [terms[other].name for other in places if terms[other].column]:
         return f"follows from {', '.join(sources)}"
     return "does not vary within any site"

@@ -18,7 +18,7 @@ from matplotlib.textpath import text_to_path
 from matplotlib.ticker import FixedLocator, FuncFormatter, MaxNLocator, NullLocator
 
 from p2pcodistill.training.regression.estimates import RATIOS
-from p2pcodistill.training.regression.printed import MAX_LINES, Line, measure_of
+from p2pcodistill.training.regression.printed import INTERVAL, MAX_LINES, Line, measure_of
 
 _LABEL_CHARS, _MAX_LABEL_LINES = 42, 4
 _LINE, _FURTHER_LINE, _INDENT, _GAP, _PLOT, _AXIS = 0.21, 0.15, 0.16, 0.18, 2.6, 0.55
@@ -37,23 +37,23 @@ _STYLE: dict[Any, Any] = {
 }
 
 
-def draw_forest(lines: Sequence[Line], family: str, caption: str, interval: str, path: Path) -> None:
-    """Write the plot to `path` as PNG, and beside it as SVG. `interval` names what the whiskers are. Raises OSError."""
+def draw_forest(lines: Sequence[Line], family: str, caption: str, path: Path) -> None:
+    """Write the plot to `path` as PNG, and beside it as SVG. Raises OSError."""
     if len(lines) > MAX_LINES:
         caption += f" These are the first {MAX_LINES} of {len(lines)} lines; coefficients.csv has all."
     with matplotlib.rc_context(_STYLE), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing")  # in the SVG, the viewer finds a font for it
-        figure = _figure(lines[:MAX_LINES], family, caption, interval)
+        figure = _figure(lines[:MAX_LINES], family, caption)
         dpi = min(_PRINT_DPI, int(math.sqrt(_MAX_PIXELS / (figure.get_figwidth() * figure.get_figheight()))))
         figure.savefig(path, dpi=dpi)
         figure.savefig(path.with_suffix(".svg"), metadata={"Date": None})
 
 
-def _figure(lines: Sequence[Line], family: str, caption: str, interval: str) -> Figure:
+def _figure(lines: Sequence[Line], family: str, caption: str) -> Figure:
     """Positions are in inches from the top left corner."""
     measure = measure_of(family).capitalize()
     labels = [_wrapped(line.label, _LABEL_CHARS, _MAX_LABEL_LINES) for line in lines]
-    estimates, heading = [line.estimate.replace("-", "−") for line in lines], f"{measure} ({interval})"
+    estimates, heading = [line.estimate.replace("-", "−") for line in lines], f"{measure} ({INTERVAL})"
     has_tests = any(line.p_value for line in lines)
     widths = [_INDENT * line.depth + _width(label) for line, label in zip(lines, labels, strict=True)]
     plot_x = 2 * _GAP + max([*widths, _width(["Variable"], "bold")])
@@ -62,7 +62,7 @@ def _figure(lines: Sequence[Line], family: str, caption: str, interval: str) -> 
     if has_tests:
         right_x += _GAP + _width(["P value"], "bold")
     edges = [*accumulate((_LINE + _FURTHER_LINE * (len(label) - 1) for label in labels), initial=0.4)]
-    notes = _wrapped(caption, int((right_x - _GAP) * 72 / (0.56 * _CAPTION_POINTS)), 10)
+    notes = _wrapped(caption, int((right_x - _GAP) * 72 / (0.56 * _CAPTION_POINTS)), MAX_LINES)
     width, height = right_x + _GAP, edges[-1] + _AXIS + _FURTHER_LINE * len(notes) + 0.1
     figure = Figure(figsize=(width, height))
     page = figure.add_axes((0, 0, 1, 1), xlim=(0, width), ylim=(height, 0))

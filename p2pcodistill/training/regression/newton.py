@@ -126,6 +126,8 @@ def fit_regression(sample: Sample, problem: Problem, name: str = "newton") -> Su
             if problem.has_site_intercepts:
                 point_P[sample.is_intercept_P] = yield from _common_intercepts(name, sample, point_P, problem)
             num_estimated = is_free_P.sum() + problem.has_site_intercepts * problem.num_sites
+            if not penalty and problem.num_rows <= num_estimated:
+                raise DataError("there are too few rows for a fit without a penalty: leave out columns")
             freedom = max(1.0, float(problem.num_rows - num_estimated))
             squares = {"gaussian": 2 * best.at(point_P).value, "poisson": pearson}
             dispersion = max(squares.get(sample.family, freedom) / freedom, 1e-12)

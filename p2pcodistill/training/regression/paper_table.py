@@ -16,11 +16,12 @@ MEAN, COUNT = "mean (SD)", "n (%)"
 """The kinds of rows, with which the cells in the column `figure` end. A count follows its category and a colon."""
 PEOPLE = "people"
 """The name of a row of the kind `n` below that of the rows, if people have several."""
-WITHHELD, MERGED = "*", "†"
-"""The first mark stands in place of a figure, and the second after the kind of a row."""
+WITHHELD, MERGED, CHANGED = "*", "†", "‡"
+"""The first mark stands in place of a figure, the second after the kind of a row, and the third after a column's name."""
 _FOOTNOTES = {
     WITHHELD: "Withheld, because too few people have the figure, or because such a figure would follow from it.",
     MERGED: "Includes rows with a missing value or a rare category, which are too few to be shown separately.",
+    CHANGED: "Changed in the regression, or left out of it, as the caption of the forest plot says.",
 }
 _NUM_SITE_COLUMNS = 2
 _PLAIN_NAMES = {"(Missing)": "Missing", "(Other)": "Other"}
@@ -48,6 +49,7 @@ def _footnotes_of(rows: Rows) -> list[str]:
     is_used = {
         WITHHELD: any(WITHHELD in row[2:] for row in rows),
         MERGED: any(row[1].endswith(MERGED) for row in rows),
+        CHANGED: any(CHANGED in row[0] for row in rows),
     }
     return [f"{mark} {text}" for mark, text in _FOOTNOTES.items() if is_used[mark]]
 

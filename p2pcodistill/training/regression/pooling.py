@@ -51,7 +51,10 @@ class Pooling:
 
     def fit(self, sample: Sample) -> Array:
         """The own parameters_P of a site with these rows."""
-        points, surprises = [self.centre_P], []
+        # With a far outlier, the other sites' slopes can make the loss of counts overflow.
+        flat_P = self.centre_P * sample.is_intercept_P
+        points = [min(flat_P, self.centre_P, key=lambda point_P: sample.expand(point_P).value)]
+        surprises = []
         for intercept, slope in _SPREADS if len(sample) <= _MAX_DOUBTFUL_ROWS else [_WIDE]:
             deviation_PP = intercept**2 * self.intercepts_PP + slope**2 * self.slopes_PP
             prior = Quadratic.around(self.centre_P, np.linalg.inv(self.covariance_PP + deviation_PP))

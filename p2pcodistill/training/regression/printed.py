@@ -12,6 +12,7 @@ from p2pcodistill.training.regression.design import Term
 from p2pcodistill.training.regression.estimates import RATIOS, REFERENCE, Coefficient
 from p2pcodistill.training.regression.labels import Labels
 
+INTERVAL = "95% CI"
 MAX_LINES = 120
 """A plot or a report shows no more."""
 _MAX_LOG_RATIO = 30.0
@@ -36,11 +37,6 @@ class Line:
 def measure_of(family: str) -> str:
     """What the estimates of this family of regressions are."""
     return RATIOS.get(family, "difference")
-
-
-def interval_of(penalty: float) -> str:
-    """What the intervals of a fit with this `penalty` are."""
-    return "95% credible interval" if penalty else "95% CI"
 
 
 def printed_lines(

@@ -1,10 +1,11 @@
-"""Chooses a shared regression's terms so that no term, no two terms, and no term with the outcome pick out a few people.
+"""Chooses a shared regression's terms so that none picks out a few people, alone or in one of the `combinations`.
 
-A Hessian has the sum of each product of two terms, weighted by the rows' predictions. If such a product is 0 in all rows but
-one, a few Newton steps tell that row. So each term stands for the *sets* of rows that it can tell from the others, and the
-overlaps of all sets are held against the `thresholds`. Where an overlap is few, the set with the least to lose gives way: a
-category is taken together with another, gaps lose their term, or a column of numbers is left out. Overlaps with gaps
-come last, since they often go with the others. Once no overlap is few, the same goes for `combinations` of sets.
+Each term stands for the *sets* of rows that it can tell from the others, which are held against the `thresholds`. If a site
+asks for it, so are the overlaps of each two sets and those with the outcome: a Hessian has each product of two terms,
+weighted by the rows' predictions, so if a product is 0 in all rows but one, a few Newton steps tell that row.
+
+Where a cell is few, the set with the least to lose gives way: a category is taken together with another, gaps lose their
+term, rare codes count as usual ones, or a column is left out. Gaps come last, since they often go with the others.
 
 Axes of arrays: N rows, S sets, L categories of a column.
 """
@@ -23,7 +24,7 @@ import numpy as np
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.cohort import GAP, Cohort, Columns
 from p2pcodistill.training.regression.combinations import find_combinations
-from p2pcodistill.training.regression.design import OUTCOME, Terms
+from p2pcodistill.training.regression.design import OUTCOME, Terms, recoded
 from p2pcodistill.training.regression.merging import taken_together
 from p2pcodistill.training.regression.summing import Array, Summing
 from p2pcodistill.training.regression.thresholds import count_overlaps
@@ -68,40 +69,14 @@ def clear_small_cells(
         sets = [*_outcomes_of(own, cohort, family, label), *_sets_of(own, cohort, terms)]
         if not sets:
             return
-        is_outcome_S = np.array([each.kind is _Kind.OUTCOME for each in sets])
-        has_values_S = np.array([each.has_values for each in sets])
-        first, second = np.triu_indices(len(sets))
-        subtracts = ~is_outcome_S[first] | has_values_S[first] | has_values_S[second] | (first == second)
-        is_in_NS = np.array([each.is_in_N for each in sets]).T
-        blocks = [count_overlaps(is_in_NS, own.groups_N)]
-        if stratum_N is not None:  # a term that is the same in all of a site's rows drops out there
-            varies_S = is_outcome_S | ~is_in_NS[stratum_N].all(axis=0)
-            blocks.append(count_overlaps(is_in_NS & stratum_N[:, None] & varies_S, own.groups_N))
-        verdict = yield from cohort.thresholds.judge(
-            f"pairs-{number}",
-            np.concatenate([counts_SS[first, second] for counts_SS in blocks]),
-            subtracts_C=np.tile(subtracts, len(blocks)),
+        is_few_SS, size_S = yield from _few_overlaps(
+            f"pairs-{number}", own, cohort, sets, stratum_N, shows_parts
         )
-        is_few_SS = np.zeros((len(sets), len(sets)), bool)
-        is_few_SS[first, second] = is_few_SS[second, first] = verdict.is_few_C.reshape(len(blocks), -1).any(0)
-        if is_few_SS.diagonal()[is_outcome_S].any():
-            raise DataError(
-                f"fewer than {cohort.min_rows} people (sums.min_rows) have an outcome at the sites where it varies: add "
-                "rows, or remove task.site_intercepts"
-            )
-        is_few_SS[np.ix_(is_outcome_S, is_outcome_S)] = False
-        singles = verdict[np.flatnonzero(first == second)]
-        size_S = singles.size_C + cohort.min_rows
-        is_few_SS |= np.diag(singles.is_few_at_a_site_C & ~is_outcome_S & shows_parts)
-        for is_pooled in (False, True):
-            if is_few_SS.any():
-                break
-            name = f"combinations-{'pooled' if is_pooled else 'own'}-{number}"
-            for places in (
-                yield from _few_combinations(name, own, cohort, sets, stratum_N, is_pooled, shows_parts)
-            ):
-                least = min(places, key=lambda at: (is_outcome_S[at], not sets[at].is_gap, size_S[at]))
-                if not is_outcome_S[least] and not is_few_SS[places].any():
+        if not is_few_SS.any():
+            for places in (yield from _few_combinations(number, own, cohort, sets, stratum_N, shows_parts)):
+                if not is_few_SS[places].any():
+                    of_terms = [at for at in places if sets[at].kind is not _Kind.OUTCOME]
+                    least = min(of_terms, key=lambda at: (not sets[at].is_gap, size_S[at]))
                     is_few_SS[least, least] = True
                     terms.blame(sets[least].column, (sets[at].column for at in places))
         if not is_few_SS.any():
@@ -112,24 +87,59 @@ def clear_small_cells(
         _give_way(terms, cohort, sets, is_few_SS, size_S)
 
 
+def _few_overlaps(
+    name: str, own: Columns, cohort: Cohort, sets: Sequence[_Set], stratum_N: Array | None, shows_parts: bool
+) -> Summing[tuple[Array, Array]]:
+    """Whether each set, or the overlap of two, is_few_SS; and the rough size_S of the sets."""
+    is_outcome_S = np.array([each.kind is _Kind.OUTCOME for each in sets])
+    has_values_S = np.array([each.has_values for each in sets])
+    first, second = (np.triu_indices if cohort.thresholds.checks_pairs else np.diag_indices)(len(sets))
+    subtracts = ~is_outcome_S[first] | has_values_S[first] | has_values_S[second] | (first == second)
+    is_in_NS = np.array([each.is_in_N for each in sets]).T
+    blocks = [count_overlaps(is_in_NS, own.groups_N)]
+    if stratum_N is not None:  # a term that is the same in all of a site's rows drops out there
+        varies_S = is_outcome_S | ~is_in_NS[stratum_N].all(axis=0)
+        blocks.append(count_overlaps(is_in_NS & stratum_N[:, None] & varies_S, own.groups_N))
+    verdict = yield from cohort.thresholds.judge(
+        name,
+        np.concatenate([counts_SS[first, second] for counts_SS in blocks]),
+        subtracts_C=np.tile(subtracts, len(blocks)),
+    )
+    is_few_SS = np.zeros((len(sets), len(sets)), bool)
+    is_few_SS[first, second] = is_few_SS[second, first] = verdict.is_few_C.reshape(len(blocks), -1).any(0)
+    if is_few_SS.diagonal()[is_outcome_S].any():
+        raise DataError(
+            f"fewer than {cohort.min_rows} people (sums.min_rows) have an outcome at the sites where it varies: add "
+            "rows, or remove task.site_intercepts"
+        )
+    is_few_SS[np.ix_(is_outcome_S, is_outcome_S)] = False
+    singles = verdict[np.flatnonzero(first == second)]
+    is_few_SS |= np.diag(singles.is_few_at_a_site_C & ~is_outcome_S & shows_parts)
+    return is_few_SS, singles.size_C + cohort.min_rows
+
+
 def _few_combinations(
-    name: str,
+    number: int,
     own: Columns,
     cohort: Cohort,
     sets: Sequence[_Set],
     stratum_N: Array | None,
-    is_pooled: bool,
     shows_parts: bool,
 ) -> Summing[list[list[int]]]:
     """The places of the `sets` in each combination that is few."""
     places = [place for place, each in enumerate(sets) if each.is_coded]
     coded = [(sets[place].column, sets[place].is_in_N) for place in places]
-    found, people_RG = yield from find_combinations(
-        name, own, coded, cohort.min_rows, is_pooled=is_pooled, stratum_N=stratum_N
-    )
-    verdict = yield from cohort.thresholds.judge(name, people_RG[:, 0])
-    is_few_R = verdict.is_few_at_a_site_C if shows_parts else verdict.is_few_C
-    return [[places[at] for at in each] for each in itertools.compress(found, is_few_R)]
+    for is_pooled in (False, True):
+        name = f"combinations-{'pooled' if is_pooled else 'own'}-{number}"
+        found, people_RG = yield from find_combinations(
+            name, own, coded, cohort.min_rows, is_pooled=is_pooled, stratum_N=stratum_N
+        )
+        verdict = yield from cohort.thresholds.judge(name, people_RG[:, 0])
+        is_few_R = verdict.is_few_at_a_site_C if shows_parts else verdict.is_few_C
+        few = [[places[at] for at in each] for each in itertools.compress(found, is_few_R)]
+        if few := [each for each in few if sets[each[-1]].kind is not _Kind.OUTCOME]:
+            return few
+    return []
 
 
 def _leave_out_copies(own: Columns, cohort: Cohort, terms: Terms) -> Summing[None]:
@@ -158,8 +168,10 @@ def _outcomes_of(own: Columns, cohort: Cohort, family: str, label: str) -> Itera
 
 def _sets_of(own: Columns, cohort: Cohort, terms: Terms) -> Iterator[_Set]:
     for name, has_gap_term in terms.numbers.items():
-        column, values_N = cohort.numbers[name], own.numbers[name]
-        has_N, has_values = ~np.isnan(values_N), not column.has_two_values
+        column = cohort.numbers[name]
+        values_N = recoded(own.numbers[name], terms.codes.get(name))
+        has_N = ~np.isnan(values_N)
+        has_values = not column.has_two_values and name not in terms.codes
         is_filled = not has_gap_term and column.fill is not None
         if has_gap_term:
             yield _Set(name, _Kind.GAPS, ~has_N, is_gap=True)
@@ -197,6 +209,11 @@ def _give_way(terms: Terms, cohort: Cohort, sets: Sequence[_Set], is_few_SS: Arr
         each, gone = sets[index], [index]
         partners = [sets[other].column for other in np.flatnonzero(is_few_SS[index]).tolist()]
         if each.kind is _Kind.VALUES:
+            coded = [at for at in of_column[each.column, each.kind] if sets[at].is_coded]
+            if coded and is_few_SS[coded[0], coded[1]] and each.column not in terms.codes:
+                first, second, *_ = cohort.numbers[each.column].usual  # only a few people have neither
+                terms.codes[each.column] = first, second
+                break
             terms.leave_out(each.column, partners)
             gone = [*of_column[each.column, _Kind.VALUES], *of_column[each.column, _Kind.GAPS]]
         elif each.kind is _Kind.GAPS:

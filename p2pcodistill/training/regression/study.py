@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -10,7 +11,7 @@ import numpy as np
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.cohort import Cohort, Columns
-from p2pcodistill.training.regression.design import Design, Terms, design_of
+from p2pcodistill.training.regression.design import Change, Design, Terms, design_of
 from p2pcodistill.training.regression.likelihood import Sample
 from p2pcodistill.training.regression.newton import Fit, Problem, fit_regression
 from p2pcodistill.training.regression.pooling import Pooling, pool
@@ -20,6 +21,8 @@ from p2pcodistill.training.regression.summing import Array, Summing, add_up
 from p2pcodistill.training.regression.thresholds import ROWS_PER_PARAMETER
 
 MAX_PARAMETERS = 1000
+_NEAR = 3.0
+"""The penalised fit starts from the unpenalised one, and needs fewer sums, if no parameter of that lies farther out."""
 LONE_PRECISION = 0.01
 """Keeps an intercept finite if a class has no rows."""
 
@@ -39,6 +42,8 @@ class Question:
     has_site_intercepts: bool = False
     is_shared: bool = True
     """Whether other sites see the model. If not, it may have more parameters than rows, and a class without any."""
+    may_change: Sequence[str] = ()
+    """The columns that the thresholds may change; `*` stands for all."""
 
     @property
     def num_outputs(self) -> int:
@@ -55,25 +60,26 @@ class Question:
 
 @dataclass(frozen=True, slots=True)
 class Study:
-    """The pooled `fit` and its `errors`, which are the same at all sites, and this site's `pooling`. `notes` name what has
-    no term, and what the errors disregard."""
+    """The pooled `fit` to predict with, and this site's `pooling`. A paper prints the `unpenalised` fit and its `errors`.
+    If there is none, `failure` says why."""
 
     question: Question
     design: Design
-    problem: Problem
+    changes: dict[str, Change]
     fit: Fit
-    errors: Errors
     pooling: Pooling
-    notes: list[str]
+    unpenalised: Fit | None
+    errors: Errors | None
+    failure: str
 
 
 def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
     """Answer `question` for the `cohort`, to which this site has added the rows `own`.
 
-    Raises DataError if the cohort has too few rows for the model, and like `fit_regression`.
+    Raises DataError if the cohort has too few rows for the model as it was asked for, and like `fit_regression`.
     """
     _require_outcomes(cohort, question)
-    design, notes = yield from _choose_design(own, cohort, question)
+    design, changes = yield from _choose_design(own, cohort, question)
     is_used_P = np.tile([term.unit > 0 for term in design.terms], question.num_outputs).astype(bool)
     start_KD = np.zeros((question.num_outputs, len(design.terms)))
     mean = 0.0 if question.family != "poisson" else cohort.numbers[question.label].mean_and_deviation()[0][0]
@@ -90,22 +96,26 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
         intercept_precision=0.0 if cohort.count_G.all() else LONE_PRECISION,
     )
     sample = question.sample(design, own)
-    fit = yield from fit_regression(sample, problem)
-    to_own_units_PP = np.kron(np.eye(question.num_outputs), design.to_own_units())
-    has_clusters = cohort.num_people < cohort.num_rows
-    if has_clusters and not fit.penalty:
-        errors = yield from clustered_errors(sample, own.groups_N, problem, fit, to_own_units_PP)
+    unpenalised, errors, failure = None, None, ""
+    try:
+        fit = unpenalised = yield from fit_regression(sample, replace(problem, penalty=0.0))
+    except DataError as error:
+        if question.penalty == 0:
+            raise
+        failure = str(error).partition(":")[0]
     else:
+        to_own_units_PP = np.kron(np.eye(question.num_outputs), design.to_own_units())
         errors = independent_errors(fit, to_own_units_PP)
-    if has_clusters and fit.penalty:
-        notes.append(
-            "the intervals take the rows of one task.group_column to be independent, so they may be too narrow: with "
-            "task.penalty = 0, standard errors allow for these clusters"
-        )
+        if cohort.num_people < cohort.num_rows:
+            errors = yield from clustered_errors(sample, own.groups_N, problem, fit, to_own_units_PP)
+    if question.penalty != 0:
+        is_near = unpenalised and np.abs(unpenalised.parameters_P - problem.start_P).max() < _NEAR
+        start_P = fit.parameters_P if is_near else problem.start_P
+        fit = yield from fit_regression(sample, replace(problem, start_P=start_P), "ridge")
     # Processors round differently, and all sites have to save the same bits.
     count, total_P = yield from add_up("parameters", 1, fit.parameters_P, is_last=True)
     fit = replace(fit, parameters_P=total_P / count) if count else fit
-    return Study(question, design, problem, fit, errors, pool(sample, problem, fit), notes)
+    return Study(question, design, changes, fit, pool(sample, problem, fit), unpenalised, errors, failure)
 
 
 def null_intercepts(family: str, class_counts: Array, mean: float, exposure: float) -> Array | float:
@@ -116,17 +126,34 @@ def null_intercepts(family: str, class_counts: Array, mean: float, exposure: flo
     return math.log(max(mean, 1e-3) / (exposure if exposure > 0 else 1.0)) if family == "poisson" else 0.0
 
 
-def _choose_design(own: Columns, cohort: Cohort, question: Question) -> Summing[tuple[Design, list[str]]]:
+def _choose_design(
+    own: Columns, cohort: Cohort, question: Question
+) -> Summing[tuple[Design, dict[str, Change]]]:
     """See `design_of`. A model that is shared only has terms that pick out enough people."""
     family, label = question.family, question.label
-    by_class = question.is_shared and family in ("binomial", "multinomial")
-    terms = Terms.of(cohort, question.numbers, by_class=by_class)
-    design, notes = design_of(cohort, family, question.numbers, label, question.references, terms)
+    checks_pairs = question.is_shared and cohort.thresholds.checks_pairs
+    terms = Terms.of(
+        cohort, question.numbers, by_class=checks_pairs and family in ("binomial", "multinomial")
+    )
+    design, changes = design_of(cohort, family, question.numbers, label, question.references, terms)
     if question.is_shared and _num_parameters(design, cohort, question) <= MAX_PARAMETERS:
         yield from clear_small_cells(own, cohort, terms, family, label, _stratum_of(own, question))
-        design, notes = design_of(cohort, family, question.numbers, label, question.references, terms)
-    _require_size(design, cohort, question, notes)
-    return design, notes
+        design, changes = design_of(cohort, family, question.numbers, label, question.references, terms)
+    refused = [
+        name for name, each in changes.items() if each.needs_consent and name not in question.may_change
+    ]
+    if refused and "*" not in question.may_change:
+        columns = json.dumps(sorted([*question.may_change, *refused]), ensure_ascii=False)
+        has_pairs = checks_pairs and (terms.causes.keys() - cohort.withheld.keys() or terms.codes)
+        relax = 'try thresholds = "terms" or a lower min_rows' if has_pairs else "lower min_rows"
+        raise DataError(
+            f"nothing is fitted, since sums.min_rows would change the model. To allow that, all sites add may_change = "
+            f"{columns} to [sums]; to keep the model, they {relax} there. People are also counted without each site in "
+            "turn. The changes: "
+            + "; ".join(f"{name!r} {changes[name].what}, since {changes[name].why}" for name in refused)
+        )
+    _require_size(design, cohort, question)
+    return design, changes
 
 
 def _stratum_of(own: Columns, question: Question) -> Array | None:
@@ -162,11 +189,10 @@ def _require_outcomes(cohort: Cohort, question: Question) -> None:
         )
 
 
-def _require_size(design: Design, cohort: Cohort, question: Question, notes: Sequence[str]) -> None:
+def _require_size(design: Design, cohort: Cohort, question: Question) -> None:
     if not any(term.column and term.unit for term in design.terms):
         raise DataError(
             f"no column differs in at least {cohort.min_rows} rows (sums.min_rows): add columns or rows"
-            + (f". {notes[-1]}" if notes else "")
         )
     num_parameters, num_people = _num_parameters(design, cohort, question), cohort.num_people
     has_few_rows = question.is_shared and num_parameters * ROWS_PER_PARAMETER > num_people

@@ -54,6 +54,8 @@ class Thresholds:
     num_sites: int = 1
     place: int | None = 0
     secret: bytes = field(default=b"", repr=False)
+    checks_pairs: bool = True
+    """Whether any site asks that pairs of a regression's terms have enough people, too."""
 
     def judge(self, name: str, counts_C: Array, *, subtracts_C: Array | bool = True) -> Summing[Verdict]:
         """The verdict on cells in which this site has `counts_C` people. Each test of a series needs its own `name`.

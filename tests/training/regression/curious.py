@@ -57,7 +57,7 @@ def followed(totals: Totals, own: pd.DataFrame) -> tuple[list[Array], list[Array
     """What the other sites' rows add up to: the moments of `SECRETS` by class, and the terms' products in Newton's first
     step, in the columns' units, with 1 and `SECRETS` first. The member runs the series again without rows."""
     rows, designs = columns_of(own, 2), list[Design]()
-    question = Question("binomial", [*rows.numbers], "y", ["0", "1"], None, {})
+    question = Question("binomial", [*rows.numbers], "y", ["0", "1"], None, {}, may_change=["*"])
     nothing, sample_of = rows.take(slice(0)), Question.sample
     moments, products = [], []
 

@@ -130,9 +130,9 @@ def test_what_few_rows_have_is_never_summed() -> None:
     differing = {one.name for one, another in zip(*logs, strict=True) if (one.values != another.values).any()}
     assert all(name.endswith(("-padded", "-terms")) for name in differing)  # which are under pads
     assert [*cohort.categories["ward"]] == ["east", "north", "süd 🏥", OTHER]
-    design, notes = design_of(cohort, "binomial", ["dose", "rare"], "y", {})
+    design, changes = design_of(cohort, "binomial", ["dose", "rare"], "y", {})
     assert [term.name for term in design.terms if term.unit] == ["(Intercept)", "ward=east", "ward=süd 🏥"]
-    assert [note.partition(" ")[0] for note in notes] == ["'dose'", "'rare'", "'ward':"]
+    assert [*changes] == ["dose", "rare", "ward"]
 
 
 def test_the_strictest_site_sets_the_threshold() -> None:

@@ -25,7 +25,7 @@ def boxes(num_sites: int = 3, size: int = 150) -> pd.DataFrame:
 def largest_leverage(frame: pd.DataFrame, family: str = "binomial", **options: object) -> float:
     """Of any person, in the fitted terms and the outcome, once any site is subtracted. If a combination picks out k people,
     one of them has at least 1 / k."""
-    design = studies_of(frame, family, **options)["0"].design
+    design = studies_of(frame, family, checks_pairs=False, **options)["0"].design
     assert design.numbers["age"].deviation and design.numbers["sex"].deviation
     largest = 0.0
     for site in {*frame["site"]}:

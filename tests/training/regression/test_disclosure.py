@@ -45,7 +45,7 @@ def test_a_curious_member_recovers_no_row(seed: int) -> None:
     def attack(min_rows: int) -> list[int]:
         log = list[Part]()
         with contextlib.suppress(DataError):
-            studies_of(frame, "binomial", min_rows=min_rows, log=log)
+            studies_of(frame, "binomial", min_rows=min_rows, checks_pairs=seed < 12, log=log)
         assert any(part.name == "newton-0" for part in log)
         return recovered([{part.name: part.values for part in log}], frame)
 
@@ -66,7 +66,7 @@ def test_no_cell_of_the_fitted_terms_is_few(seed: int) -> None:
     cells = [one & other & of for one, other in itertools.combinations(sets, 2) for of in others]
     cells += [one & (rows.class_N == index) for one in sets for index in (0, 1)]
     assert not [cell.sum() for cell in cells if 0 < cell.sum() < 5]
-    assert found.notes and found.design.numbers["age"].deviation
+    assert found.changes and found.design.numbers["age"].deviation
 
 
 @pytest.mark.parametrize("num_sites", [1, 2, 3, 5])
@@ -104,7 +104,7 @@ def test_the_visits_of_one_patient_count_once() -> None:
     frame.loc[290:, "ward"] = "prison"
     assert "ward=prison" in [term.name for term in study_of(frame).design.terms]
     found = study_of(frame.assign(person=np.minimum(frame.index, 290)))
-    assert "prison" not in found.design.model_dump_json() and "'ward'" in found.notes[0]
+    assert "prison" not in found.design.model_dump_json() and "ward" in found.changes
 
 
 def test_the_model_has_no_count_that_table_one_withholds() -> None:
@@ -136,7 +136,7 @@ def test_rows_without_a_bearing_on_the_slopes_hide_nobody(options: dict[str, obj
 def test_a_column_that_copies_another_but_for_one_row_is_left_out() -> None:
     frame = plain_table().assign(later=lambda f: f["age"] + (f.index == 250))
     found = study_of(frame)
-    assert not found.design.numbers["later"].deviation and "'age'" in found.notes[0]
+    assert not found.design.numbers["later"].deviation and "'age'" in found.changes["later"].why
 
 
 def test_a_stored_design_with_joint_categories_and_a_fill_gives_the_same_terms() -> None:
@@ -147,3 +147,12 @@ def test_a_stored_design_with_joint_categories_and_a_fill_gives_the_same_terms()
     )
     rows = columns_of(pd.DataFrame({"site": 0, "dose": [np.nan, 1, 3], "ward": ["east", "new", "north"]}))
     assert design.matrix(rows).tolist() == [[2, 0.75], [0, 0.75], [1, -0.25]]
+
+
+def test_a_stored_design_with_codes_gives_the_same_terms() -> None:
+    design = Design.model_validate_json(
+        '{"family": "cox", "numbers": {"ecog": {"mean": 0.5, "deviation": 0.5}}, "categories": {}, '
+        '"codes": {"ecog": [1.0, 0.0]}}'
+    )
+    rows = columns_of(pd.DataFrame({"site": 0, "ecog": [0, 1, 3, np.nan]}))
+    assert design.matrix(rows).ravel().tolist() == [-1, 1, 1, 0]

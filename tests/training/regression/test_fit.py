@@ -90,7 +90,7 @@ def first(studies: dict[str, Study]) -> Study:
 @pytest.mark.parametrize("family", ["gaussian", "binomial", "multinomial", "poisson", "cox"])
 def test_maximum_likelihood_is_that_of_the_pooled_rows(family: str) -> None:
     frame, log = patients(family), list[Part]()
-    studies = studies_of(frame, family, penalty=0.0, log=log, **REFERENCES)
+    studies = studies_of(frame, family, log=log, **REFERENCES)
     terms = terms_of(frame).assign(**({} if family == "cox" else {"(Intercept)": 1.0}))
 
     assert_like(first(studies), pooled(frame, family, terms), [*terms], [*terms])
@@ -141,7 +141,7 @@ def test_the_penalty_is_that_of_scikit_learn(family: str) -> None:
         classifier = LogisticRegression(C=1 / 30, solver="newton-cg", tol=1e-12)
         expected = classifier.fit(terms, frame["y"]).predict_proba(terms)
     assert means == pytest.approx(expected, rel=1e-6)
-    assert {each.p_value for each in coefficients_of(found)} == {None}
+    assert coefficients_of(found) == coefficients_of(first(studies_of(frame, family, penalty=0.0)))
 
 
 @pytest.mark.parametrize("family", ["gaussian", "binomial"])
@@ -185,7 +185,10 @@ def test_complete_separation_needs_a_penalty() -> None:
     frame = patients("binomial").assign(y=lambda f: (f["age"] > 62).astype(int))
     with pytest.raises(DataError, match="separate the outcomes completely"):
         studies_of(frame, "binomial", penalty=0.0)
-    assert np.abs(first(studies_of(frame, "binomial")).fit.parameters_P).max() < 100
+    found = first(studies_of(frame, "binomial"))
+    assert np.abs(found.fit.parameters_P).max() < 100
+    assert {each.value for each in coefficients_of(found) if each.note != REFERENCE} == {None}
+    assert [*cautions_of(found)] == [Naming("no estimates", "separate")]
 
 
 def test_counts_with_a_far_outlier_converge_and_are_called_overdispersed() -> None:

@@ -28,11 +28,12 @@ from p2pcodistill.training.regression.estimates import (
     RATIOS,
     Coefficient,
     coefficients_of,
+    footnotes_of,
     plain_coefficients,
     ratio_of,
 )
 from p2pcodistill.training.regression.likelihood import means_of
-from p2pcodistill.training.regression.printed import Line, interval_of
+from p2pcodistill.training.regression.printed import Line
 from p2pcodistill.training.regression.study import Study
 from p2pcodistill.training.regression.summing import Array
 from p2pcodistill.training.tasks.model_folder import read_json
@@ -74,11 +75,11 @@ def summary_of(study: Study, cohort: Cohort, config: TableConfig, gaps: str) -> 
         phrase += ", with an intercept for each"
     if config.exposure_column:
         phrase += f"; offset log({config.exposure_column})"
-    phrase += f"; ridge penalty {fit.penalty:g}" if fit.penalty else "; maximum likelihood"
-    if config.penalty is None:
-        phrase += ", chosen from the data"
-    if num_clusters := study.errors.num_clusters:
+    phrase += "; maximum likelihood" if study.unpenalised else ""
+    if num_clusters := study.errors and study.errors.num_clusters:
         phrase += f", with robust standard errors for {num_clusters:,} clusters"
+    if fit.penalty:
+        phrase += f"; ridge penalty {fit.penalty:g} for predictions only"
     return f"{phrase}; {gaps}"
 
 
@@ -92,9 +93,15 @@ def save_regression(
     names = [*design.numbers, LABEL] if LABEL in cohort.numbers else [*design.numbers]
     moments_3M = moments_of(cohort, names)
     described = _Described(version=_VERSION, design=design, summary=summary, cautions=tuple(cautions))
-    _write(described, study.fit.parameters_P, moments_3M, coefficients, folder)
-    caption = f"{summary[0].upper()}{summary[1:]}."
-    draw_forest(lines, design.family, caption, interval_of(study.fit.penalty), folder / FOREST_FILE)
+    more: dict[str, list[Any]] = {}
+    if study.changes:
+        more["change"] = [study.changes.get(each.term.column, [""])[0] for each in coefficients]
+    if study.fit.penalty:
+        penalised = plain_coefficients(design, study.question.classes, study.fit.parameters_P)
+        more["penalised_coefficient"] = [each.value for each in penalised]
+    _write(described, study.fit.parameters_P, moments_3M, coefficients, folder, **more)
+    caption = " ".join(f"{each[0].upper()}{each[1:]}." for each in (summary, *footnotes_of(study)))
+    draw_forest(lines, design.family, caption, folder / FOREST_FILE)
 
 
 def _write(
@@ -103,12 +110,17 @@ def _write(
     moments_3M: Array,
     coefficients: Sequence[Coefficient],
     folder: Path,
+    **more_columns: list[Any],
 ) -> None:
     tensors = {"parameters": parameters_P.reshape(-1, len(described.design.terms)), "moments": moments_3M}
     save_file({name: np.ascontiguousarray(each) for name, each in tensors.items()}, folder / WEIGHTS_FILE)
-    (folder / REGRESSION_FILE).write_text(described.model_dump_json(indent=2) + "\n", encoding="utf-8")
+    unused = None if described.design.codes else {"design": {"codes"}}  # so that 0.3.0 opens the model
+    text = described.model_dump_json(indent=2, exclude=unused)
+    (folder / REGRESSION_FILE).write_text(text + "\n", encoding="utf-8")
     rows = [dict(_cells_of(each, described.design.family)) for each in coefficients]
-    write_table(folder / COEFFICIENTS_FILE, [{name: [row[name] for row in rows] for name in rows[0]}])
+    write_table(
+        folder / COEFFICIENTS_FILE, [{name: [row[name] for row in rows] for name in rows[0]} | more_columns]
+    )
 
 
 def moments_of(cohort: Cohort, names: Sequence[str]) -> Array:

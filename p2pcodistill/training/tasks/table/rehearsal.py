@@ -51,11 +51,7 @@ def _describe_model(rows: ExactRows) -> Iterator[str]:
     if task.site_intercepts:
         outcome += ", with an intercept for each site"
     yield f"fits a {MODEL_NAMES[task.chosen_family]} of {outcome}, exactly and from sums"
-    if task.penalty is None:
-        yield "with a ridge penalty that is chosen from the data, and without p-values; task.penalty = 0 gives those"
-    elif task.penalty:
-        yield f"with the ridge penalty {task.penalty:g}, and without p-values"
-    elif task.group_column:
+    if task.group_column:
         yield f"by maximum likelihood, with standard errors that are clustered by {task.group_column!r}"
     else:
         yield "by maximum likelihood, with standard errors for independent rows"

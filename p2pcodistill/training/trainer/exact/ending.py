@@ -19,7 +19,7 @@ from p2pcodistill.training.regression.estimates import cautions_of, coefficients
 from p2pcodistill.training.regression.labels import Labels
 from p2pcodistill.training.regression.likelihood import Sample
 from p2pcodistill.training.regression.paper_table import TABLE_ONE_FILE, TABLE_ONE_PAGE
-from p2pcodistill.training.regression.printed import MAX_LINES, interval_of, measure_of, printed_lines
+from p2pcodistill.training.regression.printed import INTERVAL, MAX_LINES, measure_of, printed_lines
 from p2pcodistill.training.regression.study import Study
 from p2pcodistill.training.tasks.table.exact_model import (
     COEFFICIENTS_FILE,
@@ -93,7 +93,7 @@ class ExactEnding:
         return RegressionFitted(
             self._summary,
             measure_of(self._study.design.family),
-            interval_of(self._study.fit.penalty),
+            INTERVAL,
             [line.depth for line in lines],
             [line.label for line in lines],
             [line.estimate for line in lines],

@@ -4,7 +4,8 @@ describes the pooled cohort and fits its regression exactly. Only sums leave the
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.assembly.config import GroupSpec
@@ -16,13 +17,19 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.events import GlobalModelJoined
-from p2pcodistill.federated.sums.config import is_exact
+from p2pcodistill.federated.sums.config import SumsConfig, is_exact
 from p2pcodistill.federated.sums.events import RowsLacking
 from p2pcodistill.federated.sums.summing import Steps
+from p2pcodistill.training.config.table_format import simplified
 from p2pcodistill.training.data.writing import write_table
 from p2pcodistill.training.regression.cohort import Cohort, Columns, describe_cohort, describe_site
 from p2pcodistill.training.regression.labels import Labels
-from p2pcodistill.training.regression.paper_table import TABLE_ONE_FILE, TABLE_ONE_PAGE, write_table_one_page
+from p2pcodistill.training.regression.paper_table import (
+    CHANGED,
+    TABLE_ONE_FILE,
+    TABLE_ONE_PAGE,
+    write_table_one_page,
+)
 from p2pcodistill.training.regression.study import Study, study
 from p2pcodistill.training.regression.summing import Summing
 from p2pcodistill.training.regression.table_one import table_one, without
@@ -56,6 +63,8 @@ class ExactFit:
         )
         self._rows = task.exact_rows()
         self._declared = declared_of(self._rows)
+        self._sums = self._spec.sums or SumsConfig(min_rows=1)
+        self._may_change = sorted({*map(simplified, self._sums.may_change)})
         self._started_s = clock()
         self._num_sums = 0
         """Those of a fit, which count as its steps."""
@@ -71,12 +80,15 @@ class ExactFit:
             if (exact := (yield from series.decline(self._describe))) and not self._has_made_steps:
                 raise _mixed_privacy(spec.site, ", ".join(exact))
             return False
-        question = rows.question(is_shared=len(self._members) > 1)
+        question = replace(rows.question(is_shared=len(self._members) > 1), may_change=self._may_change)
 
         def work(own: Columns, secret: bytes) -> Summing[tuple[Cohort, Review, Study]]:
             cohort, reviewed = yield from self._describe(own, secret)
             self._tell_of(cohort, has_added=len(own) > 0)
-            return cohort, reviewed, (yield from study(own, cohort, question))
+            found = yield from study(own, cohort, question)
+            if found.changes:
+                self._tell_of(cohort, has_added=len(own) > 0, changed=found.changes)
+            return cohort, reviewed, found
 
         self._report_start("fits the regression exactly, from sums")
         try:
@@ -126,10 +138,12 @@ class ExactFit:
         return Series(sums, self._spec, self._members, self._rows, purpose, heeds_privacy=heeds_privacy)
 
     def _describe(self, own: Columns, secret: bytes) -> Summing[tuple[Cohort, Review]]:
-        min_rows = self._spec.sums.min_rows if self._spec.sums else 1
+        min_rows = self._sums.min_rows
         if len(self._members) == 1:  # nothing is disclosed, so the smallest site has a model, too
             min_rows = max(1, min(min_rows, own.num_people // 4))
-        cohort = yield from describe_cohort(own, self._rows.settings, min_rows, secret, self._declared)
+        settings = [*self._rows.settings, f"sums.may_change = {self._may_change}"]
+        checks_pairs = self._sums.thresholds == "pairs"
+        cohort = yield from describe_cohort(own, settings, min_rows, secret, self._declared, checks_pairs)
         return cohort, (yield from review(own, self._rows, cohort))
 
     def _report_start(self, what: str) -> None:
@@ -168,19 +182,22 @@ class ExactFit:
             )
             self._training.report(WorkerWarned(lacking.in_words + (advice if lacking.members else "")))
 
-    def _tell_of(self, cohort: Cohort, *, has_added: bool) -> None:
-        """Write Table 1, and warn of columns that seem to mean something else at the other sites."""
+    def _tell_of(self, cohort: Cohort, *, has_added: bool, changed: Iterable[str] = ()) -> None:
+        """Write Table 1, and warn of columns that seem to mean something else at the other sites. After the fit, only
+        write it again with marks on the columns that have `changed`."""
         if not self._training.is_rank_zero:
             return
         rows, config = self._rows, self._rows.config
         own = describe_site(rows.rows, cohort)
         rest = without(cohort, own) if has_added else cohort
-        self._labels = labels_of(rows, cohort)
+        labels = labels_of(rows, cohort)
+        marked = {name: labels.columns.get(name, name) + CHANGED for name in changed}
+        self._labels = replace(labels, columns={**labels.columns, **marked})
         table = table_one(cohort, rows.rows, rest, config.label_column, config.classes, self._labels)
         folder, cells = self._spec.model_path.parent, zip(*table[1:], strict=True)
         write_table(folder / TABLE_ONE_FILE, [dict(zip(table[0], cells, strict=True))])
         write_table_one_page(table, folder / TABLE_ONE_PAGE)
-        for warning in doubts_of(own, rest, rows).values():
+        for warning in () if changed else doubts_of(own, rest, rows).values():
             self._training.report(WorkerWarned(warning))
 
 

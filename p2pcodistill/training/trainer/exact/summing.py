@@ -29,13 +29,15 @@ from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.errors import DataError, UserError
 from p2pcodistill.federated.sums.added_rows import AddedRows
 from p2pcodistill.federated.sums.asking import FOR_ALL, UNTIL_ENOUGH, UNTIL_OVERDUE
+from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.summing import Steps, SumResult, Sums, attendance_of
 from p2pcodistill.training.regression.cohort import Columns
 from p2pcodistill.training.regression.summing import Part, SumAnewError, Summing, alone
 from p2pcodistill.training.tasks.table.changes import PURPOSE, differs_in_few, refusal_of_changes, views_of
 
 JOURNAL_FILE = "attempts.json"
-"""In the training folder: for each generation, a digest of the rows that the site has added, or how it has ended."""
+"""In the training folder: for each generation, a digest of the rows that the site has added and its thresholds, or how
+it has ended."""
 _MARK = "mark"
 """The key of a random number there, which the site adds to each sum, to know its own parts from those of a lost folder.
 A site that refuses adds it with a minus."""
@@ -107,21 +109,27 @@ class Series:
             sorted(members),
             heeds_privacy,
         )
-        self._rows, self._digest, self._num_people = rows.rows, rows.digest, rows.rows.num_people
+        self._rows = rows.rows
+        self._num_people = rows.rows.num_people
+        rules = spec.sums or SumsConfig(min_rows=1)
+        self._digest = (
+            f'{rows.digest} min_rows = {rules.min_rows}, thresholds = "{rules.thresholds}", '
+            f"may_change = {sorted(rules.may_change)}"
+        )
         self._path = spec.training_folder / JOURNAL_FILE
         self._journal = _read(self._path)
         self._mark = int(self._journal.setdefault(_MARK, str(1 + secrets.randbits(32))))
         self._secret = self._journal.setdefault(_SECRET, secrets.token_hex(32))
         self._members: tuple[str, ...] | None = None
-        self._min_rows = spec.sums.min_rows if spec.sums else 1
+        self._min_rows = rules.min_rows
         self._added, self._views = AddedRows(spec.training_folder, kind), views_of(self._rows)
         self._refuses = differs_in_few(self._rows, self._added.changes(self._views), self._min_rows)
 
     def run(self, work: Work[_Result], *, is_repeated: bool = False) -> Steps[Summed[_Result]]:
         """Do `work`. With `is_repeated`, each start sums anew, and takes no totals that were made without it.
 
-        Raises what `work` raises; DataError if the site's rows have changed since the sums were made, or if a few rows of
-        any member have since earlier ones; PrivateMembersError.
+        Raises what `work` raises; DataError if the site's rows or thresholds have changed since the sums were made, or if a
+        few rows of any member have since earlier ones; PrivateMembersError.
         """
         if len(self._roster) == 1:
             return Summed(alone(work(self._rows, b"")), (self._site,), True, 0, present=(self._site,))
@@ -136,7 +144,7 @@ class Series:
                 summed = None
             except UserError:
                 if is_stale and self._has_added:
-                    raise self._changed() from None
+                    raise self._changed(str(entry)) from None
                 if entry == _FAILED:
                     continue
                 # All that have added know of this failure, and will meet in the next generation once it is corrected.
@@ -146,7 +154,7 @@ class Series:
                 self._record(key, _OVER)
             if summed is not None:
                 if is_stale and summed.has_added:
-                    raise self._changed()
+                    raise self._changed(str(entry))
                 return summed
         raise AssertionError("generations do not run out")
 
@@ -238,9 +246,15 @@ class Series:
             name, values, num_rows=num_people, among=among, number=generation, patience=patience
         )
 
-    def _changed(self) -> DataError:
+    def _changed(self, entry: str) -> DataError:
         if self._refuses:
             return self._refusal([self._site])
+        digest, _, rules = entry.partition(" ")
+        if rules and self._digest.startswith(digest):
+            return DataError(
+                f"[sums] has changed since these sums were made with {rules}: to sum anew, see `p2pcodistill continue "
+                "--help`; or else restore these keys"
+            )
         return DataError(
             "this site's rows have changed since it added them to these sums: to sum anew, see `p2pcodistill "
             "continue --help`; or else restore the rows"

@@ -67,7 +67,7 @@ class Sites:
         task: dict[str, Any],
         faults: Sequence[dict[str, Any]] = (),
         on_failure: Any = None,
-        **sums: int,
+        **sums: Any,
     ) -> None:
         self.folder, self.frame, self._task, self._names = folder, frame, task, sorted({*frame["site"]})
         self.tables: dict[str, Any] = {
@@ -99,7 +99,7 @@ class Sites:
         return ExactStudent(spec, join, self._names, lambda: self.copies.now_s)
 
 
-def fit(*arguments: Any, **sums: int) -> dict[str, list[Any]]:
+def fit(*arguments: Any, **sums: Any) -> dict[str, list[Any]]:
     """The events of such `Sites`, when they have finished."""
     sites = Sites(*arguments, **sums)
     sites.copies.run()

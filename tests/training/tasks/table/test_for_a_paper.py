@@ -275,7 +275,7 @@ def test_a_site_without_a_complete_case_is_told_the_column(tmp_path: Path) -> No
 def test_the_result_says_how_many_rows_had_gaps(ages: Any, wards: Any, told: str, tmp_path: Path) -> None:
     frame = patients(SIZES)
     frame.loc[ages, "age"], frame.loc[wards, "ward"] = np.nan, None
-    fit(tmp_path, frame, LOGISTIC)
+    fit(tmp_path, frame, LOGISTIC, may_change=("*",))
     assert told in described(tmp_path / "tokyo/model")["summary"]
 
 
@@ -328,7 +328,7 @@ def visits_of_patients() -> pd.DataFrame:
     )
 
 
-CLUSTERED = {"features": ["age", "dose"], "group_column": "id", "penalty": 0}
+CLUSTERED = {"features": ["age", "dose"], "group_column": "id"}
 
 
 @pytest.mark.parametrize(
@@ -385,11 +385,6 @@ def test_the_sandwich_of_cox_is_that_of_each_patients_influence(tmp_path: Path) 
 
     found = pd.read_csv(tmp_path / "lima/model/coefficients.csv")["std_error"]
     assert found.tolist() == pytest.approx(expected, rel=1e-4)
-
-
-def test_intervals_that_disregard_the_clusters_say_so(tmp_path: Path) -> None:
-    fit(tmp_path, visits_of_patients(), CLUSTERED | {"label_column": "died", "classes": [0, 1], "penalty": 1})
-    assert any("task.group_column" in caution for caution in described(tmp_path / "lima/model")["cautions"])
 
 
 def test_joint_categories_keep_the_declared_order_and_truths_are_words() -> None:
