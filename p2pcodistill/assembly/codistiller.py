@@ -23,6 +23,7 @@ from p2pcodistill.core.teachers.bank import Forward
 from p2pcodistill.core.teachers.criterion import Criterion
 from p2pcodistill.core.teachers.outputs import OutputKind
 from p2pcodistill.core.teachers.part import ModelPart, Published
+from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
@@ -57,6 +58,7 @@ class Codistiller(CoreCodistiller):
         shared: The predictions on shared examples, if these travel in place of weights.
         teacher_models: As for `join`.
         make_teacher: As for `join`.
+        write: As for `join`.
         strategies: Called after those that `config` and `shared` select.
         sleep: None if nothing here may wait, as in virtual time: the caller has to `poll` while the student `is_held`.
         collaboration: How the site works with the others; by default, it learns from `teachers`.
@@ -86,6 +88,7 @@ class Codistiller(CoreCodistiller):
         shared: Predictions | None = None,
         teacher_models: Mapping[str, nn.Module | ModelPart] = MappingProxyType({}),
         make_teacher: Callable[[], nn.Module] | None = None,
+        write: Write | None = None,
         strategies: Sequence[Strategy] = (),
         sleep: Callable[[float], None] | None = time.sleep,
         collaboration: Collaboration | None = None,
@@ -112,6 +115,7 @@ class Codistiller(CoreCodistiller):
             shared=shared,
             teacher_models=teacher_models,
             make_teacher=make_teacher,
+            write=write,
             strategies=strategies,
             sleep=sleep,
             collaboration=collaboration,

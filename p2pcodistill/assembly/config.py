@@ -70,6 +70,10 @@ class NodeConfig(CoreConfig):
     def _check_global_model(self) -> Self:
         if self.global_model is None:
             return self
+        if self.codistillation.written_text_weight:
+            raise ConfigError(
+                "codistillation.written_text_weight needs teachers, and [global_model] has none: remove one"
+            )
         if len(self.peers) >= MAX_MEMBERS:
             raise ConfigError(
                 f"a global model can have at most {MAX_MEMBERS} members, since each holds the contributions of all: for "

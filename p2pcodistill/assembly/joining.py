@@ -32,6 +32,7 @@ from p2pcodistill.core.teachers.bank import Forward
 from p2pcodistill.core.teachers.criterion import Criterion
 from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
 from p2pcodistill.core.teachers.part import ModelPart, Published
+from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.training_events import RowsCounted
 from p2pcodistill.federated.global_model.collaboration import GlobalModel, LocalTraining
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -63,6 +64,7 @@ def join(
     shared: Shared | None = None,
     teacher_models: Mapping[str, nn.Module] = MappingProxyType({}),
     make_teacher: Callable[[], nn.Module] | None = None,
+    write: Write | None = None,
     classes: Sequence[str] | None = None,
     vocabulary: Mapping[str, int] | None = None,
     strategies: Sequence[Strategy] = (),
@@ -106,6 +108,8 @@ def join(
             also gets these models.
         make_teacher: Builds and parallelises an untrained model like this one, for models that cannot be copied, such as
             those with tensor parallelism.
+        write: `write(teacher, num_rows, num_tokens)` samples token ids of that shape, for
+            `codistillation.written_text_weight`. Models of transformers need none.
         classes: The names of the classes. Weights are only taken from sites that were given the same.
         vocabulary: A tokenizer's `get_vocab()`. Weights are only taken from sites that were given the same.
         strategies: Ways of learning of your own (see `Strategy`), besides those that the site's file selects.
@@ -152,6 +156,7 @@ def join(
         shared=shared,
         teacher_models=teacher_models,
         make_teacher=make_teacher,
+        write=write,
         classes=classes,
         vocabulary=vocabulary,
         num_steps=num_steps,

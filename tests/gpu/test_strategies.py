@@ -57,6 +57,9 @@ WAYS = {
     "distillation": distilling(),
     "averaging": Way("Averaging", {"codistillation": AVERAGING}, event="WeightsAveraged"),
     "shared examples": Way("SharedDistillation", options=lambda: shared_examples("cpu", has_labels=False)),
+    "written text": Way(
+        "WrittenText", {"codistillation": {"written_text_weight": 0.1}}, event="TeacherWrites"
+    ),
     "a global model": Way(
         "FrozenTeacher",
         {"global_model": {}},
@@ -123,11 +126,18 @@ class Script:
         sites.launch(name, **way.tables)
         torch.manual_seed(0)
         self.model, options = Network("cuda:0", second_device), way.options()
+        self.reads_tokens = way.strategy == "WrittenText"
+        if self.reads_tokens:
+            self.model.body = nn.Embedding(4, 16).to("cuda:0")
         self.optimizer = torch.optim.Adam(self.model.parameters(), lr=0.02)
         self.outputs, self.is_one_hot = options.get("outputs", "classes"), way.is_one_hot
         self.codistiller = p2pcodistill.join(self.model, optimizer=self.optimizer, **options)
 
     def measure(self):
+        if self.reads_tokens:
+            logits = self.model(tokens := torch.randint(4, (8, 4), device="cuda:0"))
+            targets = tokens.to(logits.device)
+            return F.cross_entropy(logits.flatten(0, 1), targets.flatten()), (logits, tokens, targets)
         inputs = torch.randn(32, 8, device="cuda:0")
         logits = self.model(inputs)
         targets = inputs[:, :4].to(logits.device)

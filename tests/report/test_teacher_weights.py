@@ -5,8 +5,8 @@ from __future__ import annotations
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.ending import _unlearnt, tell_teaching
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
-from p2pcodistill.core.telemetry.training_events import TeacherSwapped, TeachersWeighed
-from p2pcodistill.report.terminal.progress import describe
+from p2pcodistill.core.telemetry.training_events import TeacherSwapped, TeachersWeighed, TeacherWrites
+from p2pcodistill.report.terminal.progress import _others_in_words, describe
 from p2pcodistill.report.terminal.screen import _weight_lines
 
 
@@ -32,6 +32,13 @@ def test_that_nobody_could_teach_is_told_and_is_no_fault() -> None:
     state = taught_with(0.0, 0.0)
     assert "nobody could teach it" in tell_teaching("berlin", state)[0]
     assert _unlearnt(state, "tokyo") is None
+
+
+def test_a_resting_teacher_that_writes_has_taught() -> None:
+    state = taught_with(0.0, 0.0)
+    state.learning.update(TeacherWrites(0, "tokyo"))
+    assert "text that the model of tokyo wrote" in tell_teaching("berlin", state)[0]
+    assert "only writing" in _others_in_words(state)[0]
 
 
 def test_a_long_run_keeps_the_shape_of_its_weights_in_bounded_memory() -> None:

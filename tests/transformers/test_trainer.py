@@ -473,6 +473,34 @@ def test_logits_are_compared_although_trl_does_not_compute_any(site: Site, tmp_p
     assert site.meaning == (None, trainer.processing_class.get_vocab())
 
 
+@pytest.mark.parametrize("make", [llama, lora], ids=["in TRL", "with adapters"])
+def test_a_teacher_writes_although_it_does_not_run_on_the_batches(
+    site: Site, tmp_path: Path, make: Any
+) -> None:
+    from datasets import Dataset
+    from trl import SFTConfig, SFTTrainer
+
+    site.config = KL.model_copy(update={"weight": 0.0, "written_text_weight": 100.0})
+    site.teach(varied(make, seed=1))
+    student = varied(make, seed=2)
+    rows = texts(second_half)
+    before = divergence(site.teacher, student, rows, shifts=True)
+    keys = DEFAULTS | {"max_steps": 20, "learning_rate": 0.1, "bf16": False}
+    if make is llama:
+        tokenizer = AutoTokenizer.from_pretrained("EleutherAI/pythia-14m")
+        trainer = SFTTrainer(
+            student,
+            SFTConfig(str(tmp_path), **keys),
+            train_dataset=Dataset.from_list(rows),
+            processing_class=tokenizer,
+        )
+    else:
+        trainer = Trainer(student, arguments(tmp_path, **keys), train_dataset=rows)
+    integration.codistil(trainer)
+    trainer.train()
+    assert divergence(site.teacher, student, rows, shifts=True) < 0.5 * before
+
+
 def test_sites_are_told_apart_by_the_names_of_their_classes(site: Site, tmp_path: Path) -> None:
     model = bert(BertForSequenceClassification)
     model.config.id2label = {2: "bad", 0: "good", 1: "fair"}

@@ -52,6 +52,7 @@ from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.core.teachers.staleness import Limits
+from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, GroupError
@@ -66,7 +67,7 @@ class CoreCodistiller:
     Args:
         model, config, exchange, teachers, num_students, forward, criterion, outputs, class_axis: As for `Codistiller`.
         clock, process_group, snapshots_on_device, run, published, shared, teacher_models: As for `Codistiller`.
-        make_teacher, strategies, sleep, collaboration, progress, optimizer: As for `Codistiller`.
+        make_teacher, write, strategies, sleep, collaboration, progress, optimizer: As for `Codistiller`.
     """
 
     def __init__(
@@ -89,6 +90,7 @@ class CoreCodistiller:
         shared: Predictions | None = None,
         teacher_models: Mapping[str, nn.Module | ModelPart] = MappingProxyType({}),
         make_teacher: Callable[[], nn.Module] | None = None,
+        write: Write | None = None,
         strategies: Sequence[Strategy] = (),
         sleep: Callable[[float], None] | None = time.sleep,
         collaboration: Collaboration | None = None,
@@ -161,6 +163,7 @@ class CoreCodistiller:
             clock=clock,
             report=self.report,
             forward=forward or forward_stateless,
+            write=write,
             exchange=exchange,
         )
         self.context = collaboration.setup(alone, strategies)
@@ -301,7 +304,9 @@ class CoreCodistiller:
     @property
     def num_running_teachers(self) -> int:
         """How many teachers' forward passes the next update computes; hardly any during burn-in. The same on every rank."""
-        return len(self._teaching.running(self._num_steps))
+        return sum(
+            len(each.running(self._num_steps)) for each in self._strategies if isinstance(each, Teaching)
+        )
 
     @property
     def num_tokens(self) -> int:

@@ -12,6 +12,7 @@ from p2pcodistill.core.strategies.base import Strategy
 from p2pcodistill.core.strategies.distillation import Distillation
 from p2pcodistill.core.strategies.shared_examples import SharedPredictions
 from p2pcodistill.core.strategies.shared_examples.strategy import SharedDistillation
+from p2pcodistill.core.strategies.written_text import WrittenText
 from p2pcodistill.errors import ConfigError
 
 Predictions: TypeAlias = SharedPredictions
@@ -25,7 +26,12 @@ def teacher_strategies(config: CodistillationConfig, shared: Predictions | None)
     distillation = (
         Distillation(fits_weights=config.weight == "fitted") if shared is None else SharedDistillation(shared)
     )
-    return [distillation, Averaging()] if config.averaging_share > 0 else [distillation]
+    strategies: list[Strategy] = [distillation]
+    if config.written_text_weight > 0:
+        strategies.append(WrittenText())
+    if config.averaging_share > 0:
+        strategies.append(Averaging())
+    return strategies
 
 
 def with_added(built_in: Sequence[Strategy], added: Sequence[Strategy]) -> list[Strategy]:

@@ -31,6 +31,8 @@ class CodistillationConfig(StrictModel):
     weight: NonNegativeFloat | Literal["fitted"] = "fitted"
     """Factor by which the distillation loss is multiplied; the paper uses 1. `fitted`: each teacher gets the weight that it
     earns on this site's validation data. With 0 and an `averaging_share`, sites only average."""
+    written_text_weight: NonNegativeFloat = 0.0
+    """For language models: also distil, with this weight, on text that the teachers write at this site."""
     averaging_share: Annotated[float, Field(ge=0, le=1)] = 0.0
     """Also learn from weights: move by this share of the way towards the mean of the teachers' when newer ones arrive. Only
     for sites that start from the same weights, as in fine-tuning; 0: learn from predictions alone."""
@@ -85,6 +87,7 @@ class CodistillationConfig(StrictModel):
     def require_no_weights(self) -> None:
         """Raise ConfigError for settings that do not suit an exchange of predictions on shared examples."""
         needing_weights = {
+            "written_text_weight": self.written_text_weight > 0,
             "averaging_share": self.averaging_share > 0,
             "published_average_decay": self.published_average_decay > 0,
             'start = "teacher"': self.start == "teacher",

@@ -31,6 +31,7 @@ from p2pcodistill.core.teachers.fit import TeacherFit
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.staleness import Limits
+from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.event import Event
 
 if TYPE_CHECKING:
@@ -119,6 +120,8 @@ class Context:
     """The connection to the node, if a strategy has replaced the exchange with teachers; otherwise None."""
     fit: TeacherFit | None = None
     """For training loops: what fits the teachers' weights. None if they are fixed, and in what strategies are given."""
+    write: Write | None = None
+    """The script's own sampler of text."""
 
     def trusted_teachers(self) -> dict[str, nn.Module]:
         """The loaded teachers with the student's definition that are not gated, expired or revoked.

@@ -176,6 +176,15 @@ class TeachersWeighed(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class TeacherWrites(Event):
+    """After `step` updates, the student has begun to distil on text that `teacher` writes."""
+
+    name: ClassVar[str] = "teacher-writes"
+    step: int
+    teacher: str
+
+
+@dataclass(frozen=True, slots=True)
 class TeacherExpired(Event):
     """This version of `teacher` is over a limit on staleness or age, and does not teach until a newer one comes."""
 

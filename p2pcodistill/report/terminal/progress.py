@@ -74,6 +74,9 @@ def _others_in_words(progress: SiteState) -> list[str]:
         name: f" with weight {of.weight:.2f}" for name, of in progress.learning.teachers.items() if of.weight
     }
     how |= dict.fromkeys(progress.resting_teachers, " and not teaching")
+    for name, teacher in progress.learning.teachers.items():
+        if teacher.has_written and teacher.resting and not (teacher.expired or teacher.is_ruined):
+            how[name] = " and only writing text"
     return [
         f"{teacher} {steps} steps stale{how.get(teacher, '')}"
         for teacher, steps in progress.staleness_steps.items()

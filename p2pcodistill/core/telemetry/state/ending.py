@@ -41,6 +41,8 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
     learning = state.learning
     told = []
     for name, teacher in learning.teachers.items():
+        if _has_written(state, name):
+            told.append(f"{site} has learnt from text that the model of {name} wrote")
         if _is_of_no_help(state, name):
             told.append(
                 f"{site} had next to nothing to learn from the predictions of {name}: they did not help on its data"
@@ -51,13 +53,21 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
                 f"steps, with a mean weight of {teacher.mean_weight(learning.step):.2f}"
             )
     names = state.teachers
-    if names and all(_is_of_no_help(state, name) and not _has_given_weights(state, name) for name in names):
+    if names and all(
+        _is_of_no_help(state, name) and not (_has_given_weights(state, name) or _has_written(state, name))
+        for name in names
+    ):
         told = [
             f"{site} has trained as if alone, because nobody could teach it: the predictions of {', '.join(names)} did not "
             "help on its data. If you expected them to, compare the sites' classes and vocabularies; to learn from them "
             "anyway, set codistillation.weight"
         ]
     return [*map(printable, told)]
+
+
+def _has_written(state: CoreState, name: str) -> bool:
+    teacher = state.learning.teachers.get(name, TeacherState())
+    return teacher.has_written and not teacher.is_ruined
 
 
 def _is_of_no_help(state: CoreState, name: str) -> bool:
@@ -155,7 +165,7 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
     teacher = state.learning.teachers.get(name, TeacherState())
     if state.only_evaluates and teacher.in_use is not None and state.num_published:
         return None  # it has no burn-in, and its steps are no updates
-    if _has_given_weights(state, name) or _is_of_no_help(state, name):
+    if _has_given_weights(state, name) or _has_written(state, name) or _is_of_no_help(state, name):
         return None
     num_taught = state.learning.num_taught_steps(teacher)
     num_usable = state.learning.num_usable_steps(teacher)

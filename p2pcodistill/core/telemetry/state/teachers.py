@@ -20,6 +20,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherRefused,
     TeacherSwapped,
     TeachersWeighed,
+    TeacherWrites,
     TrainingEnded,
     TrainingStarted,
     WeightsAveraged,
@@ -49,6 +50,8 @@ class TeacherState:
     """Whether that is only because the student is far ahead of it."""
     is_ruined: bool = False
     """Whether it is because its predictions are not finite."""
+    has_written: bool = False
+    """Whether the student has distilled on text that it wrote."""
     expired: str | None = None
     """Which limit on staleness or age its version exceeds."""
     num_refused: int = 0
@@ -174,6 +177,8 @@ class TeacherTracker:
                 if not event.weights:
                     for teacher in self.teachers.values():
                         teacher.weights.clear()
+            case TeacherWrites():
+                self.of(event.teacher).has_written = True
             case TeacherExpired():
                 self.of(event.teacher).expired = event.why
                 self._note(self.of(event.teacher), event.step)

@@ -18,10 +18,12 @@ from p2pcodistill.training.config import LanguageModelConfig
 
 _INITIAL_STD = 0.02
 _MLP_FACTOR = 4
+Cache = list[Tensor]
+"""The keys and values of one block for the tokens so far; empty before the first."""
 
 
 class TransformerModel(nn.Module):
-    """Called as `model(tokens_BT, state)`, like a recurrent model, but the state is always None."""
+    """Called as `model(tokens_BT, state)`, like a recurrent model, but the state is None unless it writes text."""
 
     def __init__(self, config: LanguageModelConfig, num_tokens: int) -> None:
         super().__init__()
@@ -45,14 +47,21 @@ class TransformerModel(nn.Module):
             adds = name.endswith(("attention.output.weight", "shrink.weight"))
             nn.init.normal_(parameter, std=_INITIAL_STD / math.sqrt(2 * num_layers) if adds else _INITIAL_STD)
 
-    def forward(self, tokens_BT: Tensor, state: None = None) -> tuple[Tensor, None]:
-        """Return (logits_BTV, None) for at most a window of tokens. Each is predicted from those before it in the window."""
-        positions_T = torch.arange(tokens_BT.shape[1], device=tokens_BT.device)
+    def empty_writing_state(self) -> list[Cache]:
+        """The state with which `core.teachers.writing` passes one token after another."""
+        return [[] for _ in self.blocks]
+
+    def forward(
+        self, tokens_BT: Tensor, state: list[Cache] | None = None
+    ) -> tuple[Tensor, list[Cache] | None]:
+        """Return (logits_BTV, state) for at most a window of tokens. Each is predicted from those before it."""
+        start = state[0][0].shape[2] if state and state[0] else 0
+        positions_T = torch.arange(start, start + tokens_BT.shape[1], device=tokens_BT.device)
         features_BTH = self.embedding(tokens_BT) + self.positions(positions_T)
-        for block in self.blocks:
-            features_BTH = block(features_BTH)
+        for index, block in enumerate(self.blocks):
+            features_BTH = block(features_BTH, state[index] if state else None)
         logits_BTV: Tensor = self.readout(self.norm(features_BTH))
-        return logits_BTV, None
+        return logits_BTV, state
 
 
 class _Block(nn.Module):
@@ -64,8 +73,8 @@ class _Block(nn.Module):
         self.grow = nn.Linear(width, _MLP_FACTOR * width)
         self.shrink = nn.Linear(_MLP_FACTOR * width, width)
 
-    def forward(self, features_BTH: Tensor) -> Tensor:
-        features_BTH = features_BTH + self.attention(self.norm_attention(features_BTH))
+    def forward(self, features_BTH: Tensor, cache: Cache | None) -> Tensor:
+        features_BTH = features_BTH + self.attention(self.norm_attention(features_BTH), cache)
         hidden = functional.gelu(self.grow(self.norm_mlp(features_BTH)))
         added_BTH: Tensor = self.shrink(hidden)
         return features_BTH + added_BTH
@@ -78,13 +87,20 @@ class _CausalAttention(nn.Module):
         self.query_key_value = nn.Linear(width, 3 * width)
         self.output = nn.Linear(width, width)
 
-    def forward(self, features_BTH: Tensor) -> Tensor:
+    def forward(self, features_BTH: Tensor, cache: Cache | None) -> Tensor:
         batch_size, num_tokens, width = features_BTH.shape
         query_BNTD, key_BNTD, value_BNTD = (
             part.view(batch_size, num_tokens, self._num_heads, -1).transpose(1, 2)
             for part in self.query_key_value(features_BTH).chunk(3, -1)
         )
-        mixed_BNTD = functional.scaled_dot_product_attention(query_BNTD, key_BNTD, value_BNTD, is_causal=True)
+        if cache:
+            key_BNTD = torch.cat([cache[0], key_BNTD], 2)
+            value_BNTD = torch.cat([cache[1], value_BNTD], 2)
+        mixed_BNTD = functional.scaled_dot_product_attention(
+            query_BNTD, key_BNTD, value_BNTD, is_causal=not cache
+        )
+        if cache is not None:
+            cache[:] = [key_BNTD, value_BNTD]
         mixed_BTH = mixed_BNTD.transpose(1, 2).reshape(batch_size, num_tokens, width)
         output_BTH: Tensor = self.output(mixed_BTH)
         return output_BTH
