@@ -261,7 +261,7 @@ class FrameSender:
                 self._begin_series(series)
                 return
         if (limit_bytes := self._budget.num_bytes) is not None:
-            self._encoder.limit(limit_bytes)
+            self._encoder.limit(limit_bytes if snapshot.fits_links else None)
         path = self._outbox / f"step-{snapshot.step:08d}.frame"
         try:
             with self._machine.create(path) as file, self._stream.beside_training(snapshot.tensors):

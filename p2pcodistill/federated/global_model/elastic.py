@@ -7,7 +7,7 @@ frames, and goes on from there. The run ends at all sites when the tokens of all
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from p2pcodistill.core.checkpoint.fragments import turns_between
@@ -20,6 +20,7 @@ from p2pcodistill.federated.global_model.history import MAX_COUNT
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.pace import Pace, Reason, Waiting
 from p2pcodistill.federated.global_model.rounds import Rounds
+from p2pcodistill.federated.global_model.series import is_copy
 from p2pcodistill.federated.global_model.states import State
 from p2pcodistill.federated.global_model.work import Interval, Work
 
@@ -27,6 +28,10 @@ SILENCE_S = 60.0
 """At the start and at the end, a member is awaited until it has been silent for this long, or for three rounds if these
 take longer."""
 _SILENT_ROUNDS = _NUM_TIMED_ROUNDS = 3
+_UNNAMED_SILENCE_S = 10.0
+"""However short the rounds are, a member may pause this long without being named."""
+_REST_INTERVALS = (4, 16, 64)
+"""A site on a slow link tries one interval after each of these rests. The last one repeats."""
 
 
 class BudgetPace(Pace):
@@ -50,6 +55,11 @@ class BudgetPace(Pace):
         self._first_versions: dict[str, Version] | None = None
         self._has_company = False  # whether a member has announced anything since this launch began
         self._has_told_of_stretch = False
+        self._joined_round = 0
+        self._num_rests = 0  # in a row
+        self._copy_steps: dict[
+            str, int
+        ] = {}  # of the last frame with which each member has renewed its chain
 
     # --- what arrives ------------------------------------------------------------------------------------------------
 
@@ -59,10 +69,19 @@ class BudgetPace(Pace):
         )
         newest = {name: version for name, version in self._member.arrivals.newest.items() if name in heeded}
         rounds = {name: self._round_of(name, version.step) for name, version in newest.items()}
-        self._rounds.hear(rounds, self.interval.num_steps)
+        self._rounds.hear(rounds, self.interval.num_steps, self._renewing(newest))
         if self._first_versions is None:
             self._first_versions = newest
         self._has_company |= newest != self._first_versions
+
+    def _renewing(self, newest: Mapping[str, Version]) -> set[str]:
+        """The members whose new chains have yet to arrive, and this site while it writes its own."""
+        member = self._member
+        for name, version in newest.items():
+            if is_copy(member.origin.layout, version.step) and member.arrivals.is_newer_coming(name):
+                self._copy_steps[name] = version.step
+        is_copying = member.series is not None and member.series.is_copying
+        return {*self._copy_steps, *([member.roster.site] if is_copying else [])}
 
     def _round_of(self, name: str, frame_step: int) -> int:
         metadata = self._member.vetting.told.get(name)
@@ -72,10 +91,14 @@ class BudgetPace(Pace):
     def on_frame(self, offer: Offer) -> None:
         name = offer.teacher
         self._heard_s[name] = self._member.clock()
+        if offer.step >= self._copy_steps.get(name, 0):
+            self._copy_steps.pop(name, None)
         if name in self._member.others and name not in self._member.vetting.refused:
-            told_s = self._member.others[name].work.lateness_ms / 1000
-            told_steps = round(told_s / self._step_s) if self._step_s else 0
-            self._rounds.take(name, self._round_of(name, offer.step), self.interval.num_steps, told_steps)
+            work = self._member.others[name].work
+            told_steps = round(work.lateness_ms / 1000 / self._step_s) if self._step_s else 0
+            self._rounds.take(
+                name, self._round_of(name, offer.step), self.interval.num_steps, told_steps, work.slow
+            )
 
     @property
     def _step_s(self) -> float:
@@ -93,14 +116,27 @@ class BudgetPace(Pace):
     def is_present(self, name: str) -> bool:
         return name in self._member.trusted and self._rounds.is_present(name)
 
+    def trouble_of(self, name: str) -> str | None:
+        rounds = self._rounds
+        if name == self._member.roster.site:
+            return (
+                "slow-link" if self._member.state is State.SITTING_OUT or rounds.is_voted_slow(name) else None
+            )
+        if name in rounds.slow and rounds.is_voted_slow(name):
+            return "slow-link"
+        is_silent = rounds.announced.get(name, 0) < rounds.own - _SILENT_ROUNDS * self._num_turns
+        silent_s = self._member.clock() - self._heard_s.get(name, self._launched_s)
+        return "silent" if is_silent and silent_s > _UNNAMED_SILENCE_S else None
+
     def worth_awaiting(self, members: Iterable[str]) -> list[str]:
-        """Nor are those worth it that have yet to finish, and have fallen silent."""
+        """Nor are those worth it that have yet to finish, and have fallen silent without sitting out."""
         since_s = self._member.clock() - max(SILENCE_S, _SILENT_ROUNDS * self._num_turns * self._round_s)
         finished = {name for name, metadata in self._member.others.items() if metadata.is_final}
         return [
             name
             for name in super().worth_awaiting(members)
             if name in finished
+            or name in self._rounds.slow
             or self._member.arrivals.is_newer_coming(name)
             or self._heard_s.get(name, self._launched_s) > since_s
         ]
@@ -124,6 +160,29 @@ class BudgetPace(Pace):
     @property
     def is_far_behind(self) -> bool:
         return self._rounds.is_far_behind
+
+    def sits_out(self) -> bool:
+        """The site notices a slow download by itself, and hears of a slow upload from the others."""
+        member = self._member
+        rounds = self._rounds
+        is_resting = member.state is State.SITTING_OUT
+        if is_resting:
+            num_intervals = _REST_INTERVALS[: self._num_rests][-1]
+            is_trial = rounds.newest >= rounds.own + num_intervals * self._num_turns
+        else:
+            is_trial = rounds.own < self._joined_round + self._num_turns
+        is_voted = rounds.is_voted_slow(member.roster.site) and not is_trial
+        if not (is_voted or rounds.has_backlog(was_late=not is_resting)) or self.progress(Interval()) >= 1:
+            return False
+        return member.clock() - max(self._heard_s.values()) < max(SILENCE_S, member.config.wait_s)
+
+    def on_sitting_out(self) -> None:
+        member = self._member
+        has_kept_up = self._rounds.own > self._joined_round + _REST_INTERVALS[1] * self._num_turns
+        self._num_rests = 1 if has_kept_up else self._num_rests + 1
+        if not self._rounds.is_voted_slow(member.roster.site):  # or the others would take it for offline
+            member.tell(work=replace(member.own.metadata.work, slow=(member.roster.site,)))
+            member.publish(is_exact=False)
 
     def must_pause(self) -> bool:
         return False
@@ -150,6 +209,7 @@ class BudgetPace(Pace):
         if self._member.outer is not None:
             self._member.owners.each(self._member.outer.skip, num_missed / self._num_turns)
         rounds.join(rounds.newest)
+        self._joined_round = rounds.own
         self._needed_rounds.clear()
         self._exchanged_s = self._member.clock()
         self._report_progress()
@@ -182,7 +242,9 @@ class BudgetPace(Pace):
         is_spent = is_final and self.progress(interval) >= 1
         # A site only looks between steps. Without the step that this may add, a slow site would seem to have a slow link.
         lateness_s = max(0, self._rounds.lateness_steps - 1) * self._step_s
-        work = replace(self._member.own.metadata.work, lateness_ms=round(1000 * lateness_s))
+        work = replace(
+            self._member.own.metadata.work, lateness_ms=round(1000 * lateness_s), slow=(*self._rounds.slow,)
+        )
         return replace(work, spent_tokens=self._budget_tokens) if is_spent else work
 
     def end_exchange(self, turns: frozenset[int]) -> None:
@@ -195,12 +257,20 @@ class BudgetPace(Pace):
             self._has_told_of_stretch = True
             num_steps = self._rounds.interval_steps * self._num_turns
             warning = (
-                f"frames arrive so late that this site exchanges every {num_steps} steps instead of every "
-                f"{self._interval_steps}, which costs some loss: a faster link or larger batches would help"
+                f"frames to or from {self._rounds.slowest} arrive so late that this site exchanges every {num_steps} steps "
+                f"instead of every {self._interval_steps}, which costs some loss: a faster link or larger batches would help"
             )
             self._member.report(WorkerWarned(warning))
         self._rounds.exchange(interval.num_steps, {*self._member.roster.others} - {*self._member.absent})
         self.interval = Interval()
+
+    @property
+    def fits_links(self) -> bool:
+        """Not for the sake of a member that can sit out instead: all would learn from coarse frames."""
+        rounds = self._rounds
+        return len(self._member.trusted) < 2 or (
+            rounds.interval_steps > rounds.usual_steps and not rounds.slow
+        )
 
     @property
     def least_number(self) -> int:

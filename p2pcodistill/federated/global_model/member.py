@@ -132,10 +132,10 @@ class Member:
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
         self.arrivals.before_copy = self.partitions.free_memory
         self.outer = owners.make(OuterOptimizer, config, origin.held) if config.has_outer_optimizer else None
-        self._series: SeriesEncoder | None = None
+        self.series: SeriesEncoder | None = None
         if len(origin.layout.fragments) > 1:
             spread = origin.layout, origin.held, owners
-            self._series = SeriesEncoder(*spread, tells_importance=self._uses_importance)
+            self.series = SeriesEncoder(*spread, tells_importance=self._uses_importance)
             exchange.follow_with(functools.partial(SeriesFollower, *spread))
         self._open_turns: frozenset[int] = frozenset()  # those with steps that have not been contributed
         self._highest_exponents: dict[int, float] = {}  # of the turns whose importance this launch has told
@@ -200,7 +200,6 @@ class Member:
         Raises BeginAgainError if this site's training cannot go on from where it is.
         """
         inbox = self._exchange.inbox()
-        self.stop_requested |= inbox.stop_requested
         if inbox.has_recovered:
             raise BeginAgainError("this site has fetched its contribution from the other members")
         self._stored = inbox.offers.get(self.roster.site)
@@ -293,7 +292,7 @@ class Member:
             if published is not None and self._may_continue_chain(published.metadata):
                 self._exchange.continue_chain(self.roster.site)
             # Amounts that only a training checkpoint holds travel as their lost frame would have.
-            self._publish(is_exact=published is None or own.amounts is published.amounts)
+            self.publish(is_exact=published is None or own.amounts is published.amounts)
         elif own.metadata.history.heard is None and origin.num_spent:
             raise ConfigError(
                 f"an earlier release has spent this site's privacy budget, and did not record whether it trained on "
@@ -314,7 +313,7 @@ class Member:
     def _may_continue_chain(self, published: Metadata) -> bool:
         """Whether all members can read the chain that leads to the `published` version. A member that has joined since then
         may run a release that lacks the faster `_frames_version`."""
-        if self._series is not None or not is_large(self.origin.layout.num_weights):
+        if self.series is not None or not is_large(self.origin.layout.num_weights):
             return True
         return all(self.roster.alias(name) in (published.history.heard or {}) for name in self.trusted)
 
@@ -407,14 +406,30 @@ class Member:
     # --- waiting -----------------------------------------------------------------------------------------------------
 
     def falls_behind(self) -> bool:
-        """Join anew if the run has gone on without this site. Returns whether it has; the open interval is then void."""
-        return self.pace.is_far_behind and not self.stop_requested and self.fire(Trigger.LEFT_BEHIND)
+        """Stop training if this site cannot keep up with the run. Returns whether it has; the open interval is then void."""
+        if self.stop_requested or self.state is not State.TRAINING:
+            return False
+        if not self.pace.sits_out():
+            return self.pace.is_far_behind and self.fire(Trigger.LEFT_BEHIND)
+        self.fire(Trigger.LINK_TOO_SLOW)
+        self.pace.on_sitting_out()
+        self._report_troubles()
+        return True
 
     def must_wait(self, interval: Interval) -> bool:
-        """Whether the update after this `interval` has to wait for other members."""
+        """Whether the update after this `interval` has to wait for other members.
+
+        Raises ConfigError if a run with an outer optimizer cannot end with a model at this site.
+        """
         self.pace.interval = interval
         if self.stop_requested:
             return False
+        if self.outer is not None and (
+            why := self.vetting.why_hopeless(self.own.metadata, self.trusted, self.clock())
+        ):
+            raise ConfigError(f"this site stops, since it cannot end with a global model. {why}")
+        if self.state is State.SITTING_OUT and not self.pace.sits_out():
+            self.fire(Trigger.WAIT_OVER)
         if self.state is State.JOINING and self.pace.try_join():
             self.fire(Trigger.WAIT_OVER)
         return self.state not in (State.TRAINING, State.DIVERGED) or self.pace.must_pause()
@@ -494,7 +509,7 @@ class Member:
             self.partitions.end()
         self.tell(is_final=is_final, work=work)
         self.news |= turns | self.known.put(self.roster.site, self.own)
-        self._publish(is_exact=not added)
+        self.publish(is_exact=not added)
         self.pace.end_exchange(turns)
         self._report_troubles()
 
@@ -533,7 +548,7 @@ class Member:
         lengths = {turn: owners.rms(pseudo_gradient_N, [turn]) for turn in sorted(turns)}
         size = vetted = lengths[min(turns)] if len(turns) == 1 else owners.rms(pseudo_gradient_N, turns)
         limit = math.inf  # the first steps before a stop say nothing about an interval
-        if metadata.step >= metadata.interval_steps:
+        if metadata.step - self.origin.empty.metadata.step >= metadata.interval_steps:
             limit = progress_limit(metadata, self.others.values(), start_rms=self._start_rms)
         factor = 1.0
         unvetted_limit = MAX_UNVETTED_RATIO * self._start_rms
@@ -630,7 +645,7 @@ class Member:
         this site ends with."""
         if digest is not None:
             self.tell(digest=digest, history=replace(self.own.metadata.history, recipe=recipe))
-        self._publish(is_exact=True)
+        self.publish(is_exact=True)
 
     def take_sent(self) -> bool:
         """Once the node has stored this site's last frame: replace its contribution by what that decodes to, which is what
@@ -641,19 +656,22 @@ class Member:
 
     def take_encoded(self) -> bool:
         """The same once that frame has been encoded, whether the node has it or not."""
-        amounts = None if self._series is None else self._series.sent(self.last_number)
+        amounts = None if self.series is None else self.series.sent(self.last_number)
         if (reference := self._exchange.last_sent()) is not None and reference.step == self.last_number:
             amounts = self.origin.layout.from_reference(reference).amounts
         if amounts is None:
             return False
         self.own = replace(self.own, amounts=amounts)
         self.known.put(self.roster.site, self.own)
-        if self._series is None:
+        if self.series is None:
             amounts.copy_parts()  # into the memory of those that they replace
         return True
 
-    def _publish(self, *, is_exact: bool) -> None:
+    def publish(self, *, is_exact: bool) -> None:
+        """Send the contribution as it is. Unless it `is_exact`, later frames make up for the coding error."""
         metadata = replace(self.own.metadata, serial=self.own.metadata.serial + 1)
+        if metadata.work.budget_tokens and metadata.work.slow is None:
+            metadata = replace(metadata, work=replace(metadata.work, slow=()))
         self.own = own = replace(self.own, metadata=metadata.with_history(frames_version=RAW_CODES_VERSION))
         self.last_number = number = max(self.last_number + 1, self.pace.least_number)
         start, version = self._told_start, self._frames_version
@@ -662,14 +680,16 @@ class Member:
             () if self.outer is None else self.owners.each(self.outer.tolerances, is_last=metadata.is_final)
         ):
             tolerances |= of_rank
-        if self._series is None:
+        if self.series is None:
             snapshot = self.origin.layout.to_snapshot(
                 own, step=number, start=start, is_exact=is_exact, tolerances=tolerances
             )
-            self._exchange.publish(replace(snapshot, format_version=version))
+            self._exchange.publish(replace(snapshot, format_version=version, fits_links=self.pace.fits_links))
         else:
             self._exchange.publish_series(
-                Publication(self._series, number, own, start, is_exact, tolerances, version)
+                Publication(
+                    self.series, number, own, start, is_exact, tolerances, version, self.pace.fits_links
+                )
             )
         self.fire(Trigger.PUBLISHED)
 

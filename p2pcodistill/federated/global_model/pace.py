@@ -113,6 +113,9 @@ class Pace:
         self._answered.add(name)
         self.waiting.hear(name, self._member.clock(), is_behind=name in self._behind())
 
+    def on_sitting_out(self) -> None:
+        """The site begins to rest."""
+
     def on_caught_up(self) -> None:
         """The last exchange has contributed steps that an earlier launch had made."""
 
@@ -243,6 +246,15 @@ class Pace:
     def is_far_behind(self) -> bool:
         """Whether the run has gone on without this site."""
         return False
+
+    def sits_out(self) -> bool:
+        """Whether the site has to rest, because its link cannot keep up."""
+        return False
+
+    @property
+    def fits_links(self) -> bool:
+        """Whether the site's frames are made as coarse as its slowest links need."""
+        return True
 
     @property
     def least_number(self) -> int:

@@ -64,6 +64,11 @@ def steps_per_version(layout: Layout) -> int:
     return stride_of(len(layout.fragments))
 
 
+def is_copy(layout: Layout, frame_step: int) -> bool:
+    """Whether a frame belongs to the copy with which a chain of series begins anew."""
+    return frame_step % steps_per_version(layout) > len(layout.fragments)
+
+
 # --- sending ---------------------------------------------------------------------------------------------------------
 
 
@@ -76,6 +81,7 @@ class Publication(Series):
     is_exact: bool
     tolerances: Mapping[str, float]
     format_version: int
+    fits_links: bool
 
 
 class SeriesEncoder(ChainEncoder[Publication]):
@@ -92,6 +98,8 @@ class SeriesEncoder(ChainEncoder[Publication]):
         self._encoders: tuple[_FragmentEncoders, FrameEncoder] | None = None
         self._sent_number: int | None = None
         self._is_resuming = False
+        self.is_copying = False
+        """Whether new versions have to wait for a `copy`."""
 
     def sent(self, number: int) -> Amounts | None:
         """What the receivers of the version with this `number` hold; None unless that is the last one encoded."""
@@ -117,7 +125,11 @@ class SeriesEncoder(ChainEncoder[Publication]):
     def copy(self) -> Iterator[Encoded]:
         """See `ChainEncoder`."""
         assert self._encoders is not None
-        return self.chain.copy(self._encoders[0].copy, self._encoders[1])
+        self.is_copying = True
+        try:
+            yield from self.chain.copy(self._encoders[0].copy, self._encoders[1])
+        finally:
+            self.is_copying = False
 
     def frames(
         self, series: Publication, config: FramesConfig, limit_bytes: int | None, *, begins_chain: bool
@@ -137,7 +149,7 @@ class SeriesEncoder(ChainEncoder[Publication]):
             set().union(*owners.each(fragments.changed, amounts, importance_N, is_exact=series.is_exact))
         )
         # The link's budget is for the fragments of one turn.
-        bytes_per_weight = (limit_bytes or math.inf) * owners.num_turns / owners.num_weights
+        bytes_per_weight = series.fits_links * (limit_bytes or 0) * owners.num_turns / owners.num_weights
         options = series.is_exact, series.tolerances, series.format_version, bytes_per_weight
         first_step = series.number * chain.stride
         yield from chain.fragments(
@@ -203,8 +215,7 @@ class _FragmentEncoders:
             told = {name: tolerances[name] for name in weights if name in tolerances}
             exact = frozenset(tensors.keys() - weights.keys())
             snapshot = replace(snapshot, buffers=exact, tolerances=told or tolerances_of(weights))
-        if bytes_per_weight < math.inf:
-            self._encoders[index].limit(math.ceil(bytes_per_weight * (place.stop - place.start)))
+        self._encoders[index].limit(math.ceil(bytes_per_weight * (place.stop - place.start)) or None)
         return into_bytes(functools.partial(self._encoders[index].encode, snapshot))
 
     def copy(self, index: int, step: int) -> Encoded:

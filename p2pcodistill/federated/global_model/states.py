@@ -17,6 +17,8 @@ class State(Enum):
     TRAINING = auto()
     DIVERGED = auto()
     """It has dropped an interval, and the ranks have yet to reset their optimizers."""
+    SITTING_OUT = auto()
+    """It does not train, because its link cannot keep up with the run."""
 
 
 class Trigger(Enum):
@@ -26,6 +28,7 @@ class Trigger(Enum):
     PUBLISHED = auto()
     WAIT_OVER = auto()
     LEFT_BEHIND = auto()
+    LINK_TOO_SLOW = auto()
     INTERVAL_DROPPED = auto()
     OPTIMIZERS_RESET = auto()
 
@@ -37,5 +40,7 @@ TRANSITIONS = {
     (State.JOINING, Trigger.INTERVAL_DROPPED): State.DIVERGED,  # a stop has cut the wait short
     (State.TRAINING, Trigger.LEFT_BEHIND): State.JOINING,
     (State.TRAINING, Trigger.INTERVAL_DROPPED): State.DIVERGED,
+    (State.TRAINING, Trigger.LINK_TOO_SLOW): State.SITTING_OUT,
+    (State.SITTING_OUT, Trigger.WAIT_OVER): State.JOINING,
     (State.DIVERGED, Trigger.OPTIMIZERS_RESET): State.TRAINING,
 }

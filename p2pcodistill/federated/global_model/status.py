@@ -177,7 +177,7 @@ def event_in_words(event: Event, site: str) -> str | None:
         case RolledBack():
             start = f"the checkpoint {event.checkpoint}" if event.checkpoint else "the initial weights"
             rate = "" if event.rate_factor == 1 else f", with {event.rate_factor:g} times its learning rate"
-            return f"has gone back to {start}{rate}"
+            return f"trains on from {start}, to which the run has been rolled back{rate}"
         case SetbackFound(checkpoint, float(best_loss), float(loss)):
             return (
                 f"has measured a validation loss of {loss:.3f}, far above the global model's best of {best_loss:.3f}. To "

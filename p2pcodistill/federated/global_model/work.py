@@ -10,6 +10,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from p2pcodistill.core.checkpoint.fragments import MAX_TURNS
 from p2pcodistill.errors import MalformedError
+from p2pcodistill.federated.global_model.config import MAX_MEMBERS
 
 MAX_TOKENS = 1 << 60
 
@@ -66,6 +67,8 @@ class Work:
     last_speeds: _Speeds = ()
     usual_speeds: _Speeds = ()
     """How fast its weights move in each turn; see `guards.spikes`."""
+    slow: Annotated[tuple[str, ...], Field(max_length=MAX_MEMBERS)] | None = None
+    """With a budget: the members whose links it finds too slow, maybe itself. None: its release never sits out."""
 
     def after(self, interval: Interval) -> Work:
         """This work, and one more `interval`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -136,6 +136,7 @@ def train(
     faults: Sequence[Mapping[str, Any]] = (),
     interval_steps: int = INTERVAL_STEPS,
     num_steps: int = NUM_STEPS,
+    on_failure: Callable[[str, Exception], None] | None = None,
     **table: Any,
 ) -> Run:
     run, disks = Run(), {name: dict[str, Any]() for name in names}
@@ -155,6 +156,7 @@ def train(
         shapes=shapes or (late_links(names, STEP_S * late_steps) if topology == "full" else None),
         faults=[FaultConfig(**fault) for fault in faults],
         on_event=lambda time_s, name, event: run.events.append((time_s, name, event)),
+        on_failure=on_failure,
         forget=lambda name: disks[name].clear(),
     )
     copies.run()

@@ -10,7 +10,6 @@ from federated.global_model.labs import (
     BATCH_ROWS,
     BUDGET,
     INTERVAL_STEPS,
-    NAMES,
     NUM_STEPS,
     STEP_S,
     Run,
@@ -25,6 +24,7 @@ from p2pcodistill.federated.global_model.events import (
     GlobalModelFinished,
     MembersAwaited,
     MembersGivenUp,
+    TroublesChanged,
 )
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.rounds import Rounds
@@ -53,7 +53,7 @@ def waiting_share(run: Run, site: str) -> float:
 def test_equal_sites_spend_the_budget_in_equal_parts(calm: Run) -> None:
     progresses = calm.launches["a"][0].progresses
 
-    assert calm.differ() == []
+    assert calm.differ() == calm.of(TroublesChanged, "a") == []
     assert [calm.num_updates(name) for name in "abc"] == [NUM_STEPS] * 3
     assert progresses == sorted(progresses)
     assert progresses[NUM_STEPS // 2] == pytest.approx(0.5, abs=0.01)
@@ -102,13 +102,16 @@ def test_progress_from_a_training_checkpoint_does_not_make_a_site_take_its_link_
     assert run.of(WorkerWarned, "c") == []
 
 
-def test_a_member_whose_start_is_refused_is_not_said_to_have_been_silent(
+def test_a_member_whose_start_is_refused_stops_and_is_not_said_to_have_been_silent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     seeds, make_model = iter([0, 0, 1]), labs.make_model
     monkeypatch.setattr(labs, "make_model", lambda: make_model(next(seeds)))
-    run = with_budget(num_tokens=BUDGET // 10)
+    failures: dict[str, Exception] = {}
+    run = with_budget(num_tokens=BUDGET // 10, on_failure=failures.__setitem__)
 
+    assert [*failures] == ["c"] and "other weights" in str(failures["c"])
+    assert run.num_updates("c") == 0
     assert run.of(TeacherRefused, "a")
     assert run.of(MembersGivenUp, "a") == []
 
@@ -140,6 +143,7 @@ def test_the_others_spend_the_budget_of_a_site_that_never_comes_back(calm: Run) 
     assert (finished.confirmed, finished.unfinished) == (["b"], ["c"])
     assert sum(finished.steps.values()) * BATCH_ROWS == pytest.approx(BUDGET, rel=0.03)
     assert {event.reason for event in run.of(MembersAwaited, "a")} == {"end"}
+    assert [event.troubles for event in run.of(TroublesChanged, "a")] == [{"c": "silent"}]
     assert run.duration_s < 100
     assert run.loss() < 1.05 * calm.loss()
 
@@ -174,15 +178,15 @@ def test_on_a_link_that_is_too_slow_the_interval_grows_and_the_site_says_so(calm
 
 
 @pytest.mark.parametrize("direction", [1, -1], ids=["upload", "download"])
-def test_if_one_site_has_one_slow_direction_all_sites_lengthen_the_interval(direction: int) -> None:
+def test_if_one_direction_between_two_sites_is_slow_both_lengthen_the_interval(direction: int) -> None:
     one_way = (LinkShape(bandwidth_mbit=0.008), LinkShape())[::direction]
-    run = with_budget(shapes={("a", "b"): one_way, ("a", "c"): one_way}, num_tokens=2 * BUDGET)
+    run = with_budget(names="ab", shapes={("a", "b"): one_way})
 
     assert run.differ() == []
-    assert sum(map(run.num_updates, NAMES)) * BATCH_ROWS == pytest.approx(2 * BUDGET, rel=0.03)
-    for name in NAMES:
+    assert sum(map(run.num_updates, "ab")) * BATCH_ROWS == pytest.approx(BUDGET, rel=0.05)
+    for name in "ab":
         (before_s, _), (last_s, _) = run.timed(BudgetSpent, name)[-4:-2]
-        assert last_s - before_s > 3 * INTERVAL_STEPS * STEP_S
+        assert last_s - before_s > 2 * INTERVAL_STEPS * STEP_S
         assert len(run.of(WorkerWarned, name)) == 1
 
 

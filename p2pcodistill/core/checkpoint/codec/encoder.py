@@ -126,8 +126,8 @@ class FrameEncoder:
             0.0 if self._reference is None else self._num_delta_bytes / max(1, self._reference.num_fp16_bytes)
         )
 
-    def limit(self, num_bytes: int) -> None:
-        """Keep later delta frames to about this size where possible, even if their quality suffers.
+    def limit(self, num_bytes: int | None) -> None:
+        """Keep later delta frames to about this size where possible, even if their quality suffers. None lifts the limit.
 
         The limit is applied to an estimate, in which exact tensors count uncompressed, and the footer not at all.
         """

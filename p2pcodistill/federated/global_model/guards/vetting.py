@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from p2pcodistill.core.distributed.calls import remote
@@ -209,6 +209,19 @@ class Vetting:
                 if num_lacking(heard, held.history, held.num_exchanges) > self._max_lacking:
                     found.setdefault(name_of(alias), []).append(witness)
         return found
+
+    def why_hopeless(self, own: Metadata, trusted: Collection[str], now_s: float) -> str | None:
+        """Which lasting refusal keeps this site from ending with a model, if any: that of a contribution on which others
+        have trained, or of so many that no majority is left. A member that has trained less does not count for the latter,
+        since it is the one to stop and be mended."""
+        lasting = sorted((self.refused.keys() & trusted) - {*self.worth_awaiting(self.refused, now_s)})
+        if not lasting:
+            return None
+        told = {name: self.told.get(name, Metadata()) for name in lasting}
+        place = own.history.rollback, own.num_exchanges
+        rivals = [name for name, of in told.items() if (of.history.rollback, of.num_exchanges) >= place]
+        fatal = rivals if 2 * len(rivals) > len(trusted) else sorted(self.lost().keys() & lasting)
+        return f"It refuses the contribution of {fatal[0]}: {self.refused[fatal[0]]}" if fatal else None
 
     def worth_awaiting(self, members: Iterable[str], now_s: float) -> list[str]:
         """These `members`, without those whose models have been refused for a while."""
