@@ -43,7 +43,12 @@ TINY = {
         "report_interval_steps": 5,
         "precision": "float32",
     },
-    "codistillation": {"burn_in_steps": 5, "exchange_interval_steps": 5, "agreement_interval_steps": 2},
+    "codistillation": {
+        "weight": 1.0,
+        "burn_in_steps": 5,
+        "exchange_interval_steps": 5,
+        "agreement_interval_steps": 2,
+    },
     "group": {"restart_delay_s": 0.1},
 }
 

@@ -37,13 +37,23 @@ SHORT: dict[str, Any] = merged(
         "arms": [{"name": "codistilled", "kind": "codistilled"}],
         "task": {"embedding_size": 8, "hidden_size": 16, "window_tokens": 16},
         "data": {"max_bytes_per_site": 40_000, "max_held_out_bytes": 1024},
-        "codistillation": {"burn_in_steps": 5, "exchange_interval_steps": 10, "agreement_interval_steps": 5},
+        "codistillation": {
+            "weight": 1.0,
+            "burn_in_steps": 5,
+            "exchange_interval_steps": 10,
+            "agreement_interval_steps": 5,
+        },
         "training": {"evaluation_interval_steps": 50, "checkpoint_interval_steps": 20},
     },
 )
 VIRTUAL: dict[str, Any] = {
     "virtual": {"step_time_s": 2.0, "teacher_time_ratio": 0.0},
-    "codistillation": {"burn_in_steps": 2, "exchange_interval_steps": 5, "agreement_interval_steps": 2},
+    "codistillation": {
+        "weight": 1.0,
+        "burn_in_steps": 2,
+        "exchange_interval_steps": 5,
+        "agreement_interval_steps": 2,
+    },
     "training": {"evaluation_interval_steps": 25, "report_interval_steps": 2},
     "task": {"window_tokens": 8},
 }

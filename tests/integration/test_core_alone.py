@@ -85,7 +85,7 @@ def test_a_pair_codistils_with_the_core_alone(tmp_path: Path) -> None:
             "listen": addresses[name],
             "peers": [peer],
             "group": {"script": "train.py", "script_arguments": [name], "device": "cpu", "max_restarts": 0},
-            "codistillation": {"burn_in_steps": 100, "exchange_interval_steps": 100},
+            "codistillation": {"weight": 1.0, "burn_in_steps": 100, "exchange_interval_steps": 100},
         }
         (tmp_path / f"{name}.toml").write_text(tomli_w.dumps(table))
     command = [sys.executable, "-c", ONLY_THE_CORE + NODE]

@@ -11,7 +11,7 @@ from p2pcodistill.report.terminal.screen import _weight_lines
 
 
 def taught_with(*weights: float) -> SiteState:
-    state = SiteState(state="training", teachers=("tokyo",))
+    state = SiteState(neighbours=("tokyo",), teachers=("tokyo",))
     state.learning.update(TeacherSwapped(0, "tokyo", 1, 0))
     for index, weight in enumerate(weights):
         state.learning.update(TeachersWeighed(100 * index, {"tokyo": weight}, "validation"))

@@ -116,7 +116,7 @@ def write(tmp_path: Path) -> Callable[..., Path]:
             "data": {"max_bytes_per_site": 8000, "max_held_out_bytes": 300},
             "task": {"embedding_size": 8, "hidden_size": 16, "num_layers": 1, "window_tokens": 8},
             "training": training | changes.pop("training", {}),
-            "codistillation": {"burn_in_steps": 4, "exchange_interval_steps": 4}
+            "codistillation": {"weight": 1.0, "burn_in_steps": 4, "exchange_interval_steps": 4}
             | {"agreement_interval_steps": 1},
         }
         path = tmp_path / "arms.toml"

@@ -28,7 +28,7 @@ from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 from p2pcodistill.training.trainer.loop import Join
 
 NUM_STEPS = 120
-CODISTILLATION = CodistillationConfig(burn_in_steps=20, exchange_interval_steps=20)
+CODISTILLATION = CodistillationConfig(burn_in_steps=20, exchange_interval_steps=20, weight=1.0)
 TRUTH = torch.randn(12, 3, generator=torch.Generator().manual_seed(1))
 
 

@@ -278,6 +278,7 @@ def test_a_joined_script_may_follow_a_schedule_and_bring_a_criterion(
         update={
             "loss": "squared-error",
             "burn_in_steps": 0,
+            "weight": 1.0,
             "gate_margin": 0.5,
             "exchange_interval_steps": 1_000_000,
         }
