@@ -34,8 +34,10 @@ if TYPE_CHECKING:
 
 MAX_WEIGHT = 2.0
 """Of all teachers together. With SGD, the distillation loss acts like a higher learning rate."""
-MIN_WEIGHT = 0.05
-"""A teacher with less is not worth its forward pass."""
+MAX_AVERAGING_WEIGHT = 0.3
+"""Of teachers whose weights are averaged in, too. They resemble the student, so that the labels hardly tell them apart."""
+MIN_SHARE = 0.05
+"""A teacher whose share of the mixture is less, divided by the number of teachers, is not worth its forward pass."""
 INTERVAL_STEPS = 20
 """The least number of steps from a fit to the next measurement."""
 MAX_REST_STEPS = 200
@@ -283,6 +285,9 @@ class TeacherFit:
             self._gate.outputs.kind == "numbers"
         ):  # the log loss of normal errors that are as large as the best model's
             unit = 2 * max(float(min(own_P.mean(), best_P.mean())), 1 / MAX_LOGIT**2)
+        most = 1.0 if has_repeats else MAX_WEIGHT
+        if self._context.config.averaging_share:
+            most = MAX_AVERAGING_WEIGHT
         schedule = self._context.schedule
         turn = step // self._context.config.exchange_interval_steps % len(schedule)
         fitted: dict[str, float] = {}
@@ -293,13 +298,10 @@ class TeacherFit:
                     torch.stack([own_P, *(theirs[name] for name in names)], 1) / unit, counts_P
                 )
                 self._context.ranks.broadcast(shares_M)  # processors may round differently
-                odds = shares_M[1:] / max(
-                    shares_M[0], shares_M[1:].sum() / (1.0 if has_repeats else MAX_WEIGHT)
-                )
+                shares_M[1:] *= shares_M[1:] >= MIN_SHARE / len(names)
+                odds = shares_M[1:] / max(shares_M[0], shares_M[1:].sum() / most)
                 fitted = dict(zip(names, odds.tolist(), strict=True)) | fitted
-        self.weights |= {
-            name: round(weight, 3) if weight >= MIN_WEIGHT else 0.0 for name, weight in fitted.items()
-        }
+        self.weights |= {name: round(weight, 3) for name, weight in fitted.items()}
         self._gate.accepted_losses = {}
         if not has_repeats and (self._gate.criterion is None or self.is_served):
             # Validation data may have other shares of the classes than the batches that the gate sees.

@@ -176,6 +176,11 @@ def test_the_gate_catches_a_version_that_goes_bad_between_two_fits() -> None:
     assert site.weights["a"] > 1 and site.all(TeacherGated) and not site.codistiller.teacher_weights
 
 
+def test_many_equal_teachers_share_the_papers_weight() -> None:
+    site = Site(model(2), {str(index): model(2) for index in range(25)}).train()
+    assert sum(site.weights.values()) == pytest.approx(1)
+
+
 def test_teachers_that_take_turns_do_not_share_their_weight() -> None:
     site = Site(model(2), {"a": model(2), "b": model(2)}, schedule=[{"a": 1.0}, {"b": 1.0}]).train()
     assert site.weights == {"a": 1.0, "b": 1.0}
