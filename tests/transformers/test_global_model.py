@@ -121,6 +121,25 @@ def test_trainers_end_with_one_model_and_the_same_script_takes_a_late_member_in(
     assert metadata.has_importance and metadata.num_steps == 10
 
 
+def test_a_trainer_starts_from_a_checkpoint_that_was_made_without_the_run(
+    members: Members, tmp_path: Path
+) -> None:
+    rows = [row | {"labels": 0} for row in texts(len, 8)]
+    before = Trainer(
+        classifier(),
+        arguments(tmp_path, max_steps=2, learning_rate=0.1, save_strategy="steps"),
+        train_dataset=rows,
+    )
+    before.train()
+    members.start("berlin", own_model_share=0)
+    trainer = make_trainer(tmp_path / "berlin", BERLIN, max_steps=3)
+    trainer.train(
+        resume_from_checkpoint=str(tmp_path / "checkpoint-2")
+    )  # whose learning rate has decayed to 0
+    assert not are_equal(before.model.state_dict(), classifier().state_dict())
+    assert are_equal(trainer.model.state_dict(), before.model.state_dict())
+
+
 def test_a_late_site_with_trl_and_autocast_learns_from_the_model_as_it_found_it(
     members: Members, tmp_path: Path
 ) -> None:
@@ -356,6 +375,23 @@ def test_lightning_ends_with_the_global_model_in_the_module_and_its_last_checkpo
         (20, 10, 10, True),
         (8, 4, 4, True),
     ]
+
+
+def test_lightning_starts_from_what_the_module_loads_when_fitting_begins(
+    members: Members, tmp_path: Path
+) -> None:
+    class Loading(Adaptive):
+        def on_fit_start(self) -> None:
+            for weight in self.parameters():
+                weight.data.fill_(5.0)
+
+    members.start("berlin", own_model_share=0)
+    callbacks = [lightning_integration.Codistillation()]
+    trainer = lightning.Trainer(
+        max_steps=1, callbacks=callbacks, accelerator="cpu", logger=False, default_root_dir=tmp_path
+    )
+    trainer.fit(model := Loading(), DataLoader(INPUTS, batch_size=4), DataLoader(INPUTS, batch_size=24))
+    assert all((weight > 4).all() for weight in model.parameters())
 
 
 def fit_skewed(folder: Path, label: int, module: lightning.LightningModule, **options: Any) -> None:
