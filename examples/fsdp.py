@@ -46,7 +46,7 @@ def complete_checkpoints():
 
 def save(checkpoint):
     dcp.save(sharded_state(), checkpoint_id=checkpoint)
-    if dist.get_rank() == 0:  # the codistiller's state is small, and not sharded
+    if dist.get_rank() == 0:  # with a large global model, put the codistiller into sharded_state instead
         torch.save(codistiller.state_dict(), checkpoint / "codistiller.new")
         (checkpoint / "codistiller.new").replace(checkpoint / "codistiller.pt")
         for old in complete_checkpoints()[:-2]:

@@ -443,7 +443,7 @@ class CoreCodistiller:
         elif has_changed:
             why = (
                 "the weights have changed after codistiller.wait or updates had taken them as the start, and before the "
-                "first update: load weights before that call"
+                "first update: load weights before that call, or before a trainer's on_train_begin or on_train_start"
             )
             if self._ranks.min_max(late.were_replaced)[1]:
                 raise ConfigError(why)

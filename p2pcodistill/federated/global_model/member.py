@@ -327,8 +327,8 @@ class Member:
                 if any(map(self.arrivals.is_decoding, self.roster.others)):
                     return False
                 raise ConfigError(
-                    "this site has contributed to the global model before, from other initial weights: build the model as "
-                    "in the first launch and load checkpoints only after p2pcodistill.join, or save and load "
+                    "this site has contributed to the global model before, from other initial weights: give the model "
+                    "those before p2pcodistill.join and load checkpoints only after it, or save and load "
                     "codistiller.state_dict() with them, or start a new run"
                 )
         step = self.own.metadata.step + (self.unpublished.interval.num_steps if self.unpublished else 0)
