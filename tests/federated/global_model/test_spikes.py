@@ -16,7 +16,7 @@ from p2pcodistill.federated.global_model.events import (
     GlobalModelFinished,
     TroublesChanged,
 )
-from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED
+from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, _has_fallen
 from p2pcodistill.federated.global_model.status import GlobalModelStatus, shortfalls_of, state_in_words
 from p2pcodistill.federated.global_model.work import Work
 from p2pcodistill.simulation.board import MemoryBoard
@@ -94,6 +94,12 @@ def test_garbage_is_dropped_although_it_moves_the_weights_no_farther() -> None:
     whys = [event.why for event in pair.a.events if isinstance(event, ContributionLeftOut)]
     assert whys and all("unlearn" in why for why in whys)
     assert not pair.a.metadata.work.num_outliers
+
+
+def test_a_cosine_that_drifts_or_has_no_history_is_no_sign_of_garbage() -> None:
+    assert _has_fallen(-0.2, [0.3] * 6)
+    assert not _has_fallen(-0.2, [0.3] * 3)
+    assert not _has_fallen(-0.2, [0.3, 0.3, 0.3, 0.3, 0.1, -0.05])
 
 
 def test_a_lasting_fault_does_not_become_the_norm_even_after_a_restart() -> None:

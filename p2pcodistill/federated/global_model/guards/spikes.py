@@ -37,6 +37,7 @@ _STEPS_EXPONENT = 0.75
 """A speed is a length (rms) over this power of its steps: noise adds up with 0.5, and a steady drift with 1."""
 _MIN_COSINE_FALL = 0.25
 _MAX_DEVIATIONS = 6
+_MIN_COSINES = 5
 _MIN_WATCHED_SHARE = 0.01
 _MIN_WATCHED_WEIGHTS = 2048
 """The cosines of smaller matrices are mostly noise."""
@@ -154,11 +155,12 @@ def _is_common(speed: float, index: int, others: Sequence[Work], *, with_outlier
 
 
 def _has_fallen(cosine: float, recent: Sequence[float]) -> bool:
-    if len(recent) < 2:
+    """Whether it has at once. In sound training, it can drift as far, above all in the first intervals."""
+    if len(recent) < _MIN_COSINES:
         return False
     usual = statistics.median_low(recent)
     deviation = statistics.median(abs(each - usual) for each in recent)
-    return cosine < min(0.0, usual - max(_MIN_COSINE_FALL, _MAX_DEVIATIONS * deviation))
+    return cosine < min(0.0, min(usual, recent[-1]) - max(_MIN_COSINE_FALL, _MAX_DEVIATIONS * deviation))
 
 
 def _rounded(speed: float) -> float:
