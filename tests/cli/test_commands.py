@@ -198,7 +198,7 @@ def test_a_check_starts_nothing_and_tells_what_sites_have_to_agree_on(folder, ca
             f"public identities still to be filled in: {peer}",
             told[6],
         ]
-        assert told[1].startswith("data: ")
+        assert told[1].startswith("data: ") and "'All happy families" in told[1]
         assert re.fullmatch(r"trains \d{3},\d{3} parameters on (the CPU|1 GPU)", told[3])
         assert told[6] == Naming(peer, "tunnel", "no address")
         common.append(last)

@@ -165,7 +165,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         yield f"loading {pretrained_of(config.task) or 'the model'} and the data, which takes a while ..."
     data, training = ([], "") if is_own else _check_workers(config, plan, is_running=is_running)
     columns = ColumnOverview([], []) if is_own else overview_of(plan.task)
-    example = [] if is_own else example_of(plan.task)
+    summary = data[:1] + ([] if is_own else example_of(plan.task))
     if is_own:
         yield f"{config.name} can start: its settings and key are in order."
     elif columns.doubts:
@@ -176,7 +176,9 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         yield f"{config.name} can start: its settings and key are in order. Its data will only be read then."
     if is_running:
         yield "its node is running now: stop it first, or restart it for changes to take effect"
-    yield from (*data, *example, *columns.lines, *columns.warnings)
+    if summary:
+        yield "; ".join(summary)
+    yield from (*data[1:], *columns.lines, *columns.warnings)
     if config.consortium is not None:
         membership = MembershipState(config, base_folder)
         names = ", ".join(member.name for member in membership.listed.members)

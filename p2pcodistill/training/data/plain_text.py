@@ -31,6 +31,8 @@ _FRAME = re.compile(
     r'\s*\{\s*(?:"[^"\n]*"\s*:\s*\{\s*"[^"\n\d]*\d[^"\n]*"\s*:|"[^"\n\d]*\d[^"\n]*"\s*:\s*\{\s*"|"columns"\s*:\s*\['
     r'|"[^"\n]*"\s*:\s*\[(?:[^\[\]{},]*,){10})'
 )
+# An object that begins a line, whatever stands above it, such as a comment or a damaged row.
+_LATER_ROW = re.compile(r'\S\r?\n\{"')
 _TEXT_RATIO = 3
 """By how much packing shrinks text."""
 _DOCUMENTATION_NAME = re.compile(
@@ -65,7 +67,7 @@ def why_not_text(path: Path) -> str | None:
         return NotText.NOT_UTF8
     if not text.strip():
         return "empty"
-    if is_table(path) and (suffix_of(path) != ".json" or _WRAPPED.match(text)):
+    if is_table(path) and (suffix_of(path) != ".json" or _WRAPPED.match(text) or _LATER_ROW.search(text)):
         return NotText.TABLE
     return (
         NotText.TABLE

@@ -41,7 +41,7 @@ class CheckModule:
     describe_data: _ReadsData[str] | None = None
     """One line on the data, for `--check`."""
     show_example: Callable[[Any], str | None] | None = None
-    """A further line, which quotes the data. It is only printed, and never logged."""
+    """A quotation from the data, for that line. It is only printed, and never logged."""
     describe_columns: Callable[[Any], ColumnOverview] | None = None
     """What a task that learns from the columns of a table makes of each."""
 

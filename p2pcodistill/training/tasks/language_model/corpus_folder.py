@@ -107,8 +107,9 @@ def _start_of(file: Path, num_bytes: int) -> bytes:
 
 def _refuse_unread_formats(files: Sequence[Path]) -> None:
     for tool, pattern in _UNREAD_FORMATS.items():
-        for file in files:
-            if pattern.fullmatch(file.name) and any(file.parent.glob("*index.json")):
+        shards = {file.parent: file for file in files if pattern.fullmatch(file.name)}
+        for folder, file in shards.items():
+            if any(folder.glob("*index.json")):
                 raise DataError(
                     f"{file} is a shard of {tool}, which cannot be read: write its text or token ids as Parquet, or "
                     "keep your data loader in a script of your own"

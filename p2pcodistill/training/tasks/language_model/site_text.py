@@ -277,7 +277,8 @@ def _warn_of_splits(paths: Sequence[Path]) -> None:
     for path in filter(Path.is_dir, paths):
         words = {file: words_in(file, path) for file in list_corpus(path)[0]}
         apart = {file: "named for validation or tests" for file in words if words[file] & HELD_OUT_WORDS}
-        if apart and any("train" in words[file] for file in words.keys() - apart):
+        rest = words.keys() - apart
+        if apart and rest and all("train" in words[file] or is_documentation(file) for file in rest):
             _logger.warning(
                 "all splits in %s are trained on, also %s: to keep them apart, list only the training files in task.data",
                 escaped(str(path)),

@@ -68,6 +68,11 @@ def test_what_lies_beside_text_is_left_out_by_name(tmp_path: Path, beside: dict[
     assert example_of(task)[0].endswith(repr(TEXTS[0]))
 
 
+def test_a_shard_with_a_damaged_first_line_is_no_plain_text(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=r"a\.json"):
+        documents_in(fill(tmp_path, {"a.json": LINES[12:]}))
+
+
 def test_a_validation_split_is_not_trained_on_in_silence(tmp_path: Path) -> None:
     task = LanguageModelConfig(
         data=(fill(tmp_path, {"c4-train.json.gz": LINES, "c4-validation.json.gz": LINES}),)
