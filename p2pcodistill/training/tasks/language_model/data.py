@@ -66,7 +66,7 @@ class LanguageData:
         self._vocabulary = vocabulary
         self._rank, self._num_ranks = rank, num_ranks
         self.streams: Streams
-        self._earlier_streams: Streams | None = None
+        self._in_memory: tuple[Tensor, Streams] | None = None  # the text, and streams over all of it
         self.num_windows: int | None = None
         """How many windows the text to train on has; None if it is streamed, and its length unknown."""
         self.description_lines: tuple[str, ...] = ()
@@ -98,11 +98,11 @@ class LanguageData:
             tokens = as_tensor(vocabulary.encode_documents(text.train_documents))
             self.streams = self._cut(tokens, config.data, training.batch_size, training.seed)
             self.num_windows = len(tokens) // config.window_tokens
+            self._in_memory = tokens, self.streams
             # Other members of a global model may hold the same text. Students gain from reading it in orders of their own.
             has_company = spec.global_model is not None and spec.place.num_members > 1
             is_divisible = config.sees_windows or self.num_windows >= MIN_WINDOWS_FOR_STATE
             if has_company and is_divisible and config.data and not config.shards:
-                self._earlier_streams = self.streams
                 self.streams = self._divide(TokensInMemory(tokens), takes_shards=False)
         if isinstance(held_out, TokenCorpus):
             self.held_out = torch.from_numpy(held_out.read(0, len(held_out)))
@@ -131,9 +131,11 @@ class LanguageData:
         self.streams.resume_from_ranks(states)
 
     def _keep_order_of(self, state: dict[str, Any]) -> None:
-        """A run that 0.2.0 has begun goes on in its order."""
-        if self._earlier_streams is not None and "epoch" in state:
-            self.streams = self._earlier_streams
+        """A site goes on in the order that it has begun, even if the other members have all come or gone since."""
+        if self._in_memory is not None:
+            tokens, self.streams = self._in_memory
+            if "epoch" not in state:
+                self.streams = self._divide(TokensInMemory(tokens), takes_shards=False)
 
     def _unpacked_folder(self) -> Path:
         """Where the ids of Parquet files are kept: in the run folder, or in a temporary one if a check has none yet."""

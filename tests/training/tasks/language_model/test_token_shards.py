@@ -269,3 +269,6 @@ def test_members_of_a_global_model_divide_the_same_text_and_a_run_of_0_2_0_keeps
     for task in (earlier, members[0]):
         task.load_state_dict({"epoch": 1, "window": 3})
     assert torch.equal(members[0].next_batch()[0], earlier.next_batch()[0])
+    left_alone = task_of(global_model=GlobalModelConfig())
+    left_alone.load_state_dict(members[1].state_dict())
+    assert torch.equal(left_alone.next_batch()[0], members[1].next_batch()[0])
