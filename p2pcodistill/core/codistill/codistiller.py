@@ -58,7 +58,10 @@ from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, GroupError
 
 POLL_S = 0.01
-"""How often a site that waits for other members looks for their contributions."""
+"""How often a site that waits for other members looks for their contributions, at first."""
+_POLL_GROWTH = 1.05
+"""A wait then ends a twentieth late at most, and leaves the interpreter to the threads that it waits for."""
+_MAX_POLL_S = 0.1
 
 
 class CoreCodistiller:
@@ -520,8 +523,10 @@ class CoreCodistiller:
         """On every rank: return when the site is no longer held. Before the first update, this is optional: it gives the
         model the others' contributions, which `step` otherwise does at the cost of that update."""
         self.poll()
+        pause_s = POLL_S
         while self.is_held and self._sleep is not None:
-            self._sleep(POLL_S)
+            self._sleep(pause_s)
+            pause_s = min(_POLL_GROWTH * pause_s, _MAX_POLL_S)
             self.poll()
 
     def skip_published_steps(self) -> int:

@@ -451,7 +451,11 @@ class Member:
     @property
     def wants_importance(self) -> bool:
         """Whether the next exchange tells the others this site's importance anew. It changes slowly, and costs bytes."""
-        is_due = self.own.metadata.num_exchanges // self.owners.num_turns % IMPORTANCE_INTERVALS == 0
+        own = self.own.metadata
+        num_intervals = own.num_exchanges // self.owners.num_turns
+        if self.owners.num_turns > 1 and own.num_exchanges and not own.work.budget_tokens:
+            num_intervals = own.step // own.interval_steps  # one exchange may sync several turns
+        is_due = num_intervals % IMPORTANCE_INTERVALS == 0
         is_incomplete = 0 < len(self._highest_exponents) < self.owners.num_turns
         return self._uses_importance and (is_due or is_incomplete)
 

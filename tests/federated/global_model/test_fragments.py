@@ -5,10 +5,11 @@ import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
-from federated.global_model import hospitals, labs, test_histories
+from federated.global_model import hospitals, labs, language_sites, test_histories
 from federated.global_model.consortia import Consortium
 from federated.global_model.hospitals import INTERVAL_STEPS, Site
 from federated.global_model.test_large import updated, weights_of
@@ -26,6 +27,7 @@ from p2pcodistill.core.series import base as series
 from p2pcodistill.core.telemetry.node_events import FrameFetched, FramePublished, VersionAnnounced
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped
 from p2pcodistill.federated.global_model.contribution_sum import digest_of
+from p2pcodistill.federated.global_model.training.weights import Weights
 from p2pcodistill.simulation.virtual.node import VirtualNode
 
 TWO = ("a", "b")
@@ -207,3 +209,19 @@ def test_another_model_is_refused_with_the_tensor_that_differs() -> None:
     updated(members.launch("a"), 1)
     (refused,) = [event for event in members.events if isinstance(event, TeacherRefused)]
     assert refused.teacher == "b" and "'1.bias'" in refused.why
+
+
+def test_importance_is_read_in_every_third_interval_even_if_turns_share_an_exchange() -> None:
+    with (
+        in_fragments(100),
+        mock.patch.object(language_sites, "INTERVAL_STEPS", 1),
+        mock.patch.object(
+            Weights, "read_exponents", autospec=True, side_effect=Weights.read_exponents
+        ) as read,
+    ):
+        berlin, _ = language_sites.trained_together(
+            language_sites.Script(1), language_sites.Script(2), num_steps=3
+        )
+        assert read.call_count == 2
+        berlin.update()
+        assert read.call_count == 3

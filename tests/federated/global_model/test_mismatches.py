@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks.as_if_large import in_fragments
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.work import FirstUpdates, Work
 from p2pcodistill.simulation.board import MemoryBoard
@@ -82,6 +83,13 @@ def test_sites_that_merely_differ_hear_nothing(tokyo: Script, table: dict[str, A
 def test_like_sites_with_other_batches_hear_nothing(both: dict[str, Any]) -> None:
     sites = trained_together(Script(1, **both), Script(2, **both), num_steps=INTERVAL_STEPS + 1)
     assert [site.warnings for site in sites] == [[], []]
+
+
+@in_fragments(100)
+@pytest.mark.parametrize("seed", [1, 2])
+def test_equal_batches_are_also_noticed_in_fragments(seed: int) -> None:
+    for site in trained_together(Script(1), Script(seed), **OUTER):
+        assert ["data_seed" in warning for warning in site.warnings] == [True] * (seed == 1)
 
 
 def test_token_ids_are_not_doubted_if_the_vocabulary_is_known_or_the_model_is_trained() -> None:
