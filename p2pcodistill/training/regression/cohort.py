@@ -420,6 +420,7 @@ def _screen_combinations(screening: _Screening) -> Summing[None]:
     for name, usual in screening.common.usual.items():
         if len(usual) > 1 and screening.is_told(name):
             sets += [(name, own.numbers[name] == value) for value in usual[1:]]
+    sets.sort(key=lambda each: each[0] == each[0].lower())  # only the label and the time have capitals
     for number in itertools.count():
         title = f"combinations-{number}"
         sets = [each for each in sets[:_MAX_COMBINED] if each[0] not in screening.withheld]

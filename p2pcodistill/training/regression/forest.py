@@ -40,7 +40,9 @@ _STYLE: dict[Any, Any] = {
 def draw_forest(lines: Sequence[Line], family: str, caption: str, path: Path) -> None:
     """Write the plot to `path` as PNG, and beside it as SVG. Raises OSError."""
     if len(lines) > MAX_LINES:
-        caption += f" These are the first {MAX_LINES} of {len(lines)} lines; coefficients.csv has all."
+        caption = (
+            f"These are the first {MAX_LINES} of {len(lines)} lines; coefficients.csv has all.\n{caption}"
+        )
     with matplotlib.rc_context(_STYLE), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing")  # in the SVG, the viewer finds a font for it
         figure = _figure(lines[:MAX_LINES], family, caption)
@@ -62,7 +64,8 @@ def _figure(lines: Sequence[Line], family: str, caption: str) -> Figure:
     if has_tests:
         right_x += _GAP + _width(["P value"], "bold")
     edges = [*accumulate((_LINE + _FURTHER_LINE * (len(label) - 1) for label in labels), initial=0.4)]
-    notes = _wrapped(caption, int((right_x - _GAP) * 72 / (0.56 * _CAPTION_POINTS)), MAX_LINES)
+    num_chars = int((right_x - _GAP) * 72 / (0.56 * _CAPTION_POINTS))
+    notes = [line for note in caption.split("\n")[:MAX_LINES] for line in _wrapped(note, num_chars, 10)]
     width, height = right_x + _GAP, edges[-1] + _AXIS + _FURTHER_LINE * len(notes) + 0.1
     figure = Figure(figsize=(width, height))
     page = figure.add_axes((0, 0, 1, 1), xlim=(0, width), ylim=(height, 0))
@@ -116,7 +119,7 @@ def _scale(axes: Axes, ends: Sequence[tuple[float, float, float]], *, is_ratio: 
 def _ratio_ticks(low: float, high: float) -> list[float]:
     """Round ratios between `low` and `high`, with 1 among them, whose labels have room."""
     decades = math.log10(high / low)
-    if decades < 0.6:
+    if decades < 0.45:
         ticks = [float(tick) for tick in MaxNLocator(5, steps=[1, 2, 5, 10]).tick_values(low, high)]
     else:
         multiples = (1, 1.5, 2, 3, 5, 7) if decades < 0.9 else (1, 2, 5) if decades < 2.4 else (1,)

@@ -1,5 +1,5 @@
-"""Exact regressions that 0.2.0 has stored go on. `stored-fits.tar.xz` has the rows of three sites, and their run folders
-after a finished fit, and after a kill in Newton's second step, whose total only lima had by then."""
+"""Exact regressions that earlier releases have stored go on. `stored-fits.tar.xz` has the rows of three sites, and their run
+folders: of 0.3.0 after a fit; of 0.2.0 after one, and after a kill in Newton's second step, whose total only lima had."""
 
 from __future__ import annotations
 
@@ -10,22 +10,27 @@ import pandas as pd
 import pytest
 from training.tasks.table.test_exact import LOGISTIC, Sites, assert_pooled
 
-from p2pcodistill.federated.sums.store import FolderSumStore, Kept
+from p2pcodistill.federated.own_model.recommendation import digest_in
+from p2pcodistill.federated.sums.store import FirstSums, FolderSumStore, Kept
+from p2pcodistill.training.trainer.exact.home import read_other_sites
 
 NAMES = ("berlin", "lima", "tokyo")
 
 
-@pytest.mark.parametrize("state", ["half-way", "finished"])
+@pytest.mark.parametrize("state", ["half-way", "finished", "0.3.0"])
 def test_a_stored_fit_opens_and_its_members_fit_anew_under_the_thresholds(state: str, tmp_path: Path) -> None:
     with tarfile.open(Path(__file__).with_name("stored-fits.tar.xz")) as archive:
         archive.extractall(tmp_path, filter="data")
     folder, frame = tmp_path / state, pd.read_csv(tmp_path / "patients.csv")
-    if state == "finished":
+    if state == "0.3.0":
+        assert read_other_sites(folder / "lima/training", digest_in(folder / "lima/model"))
+    if state != "half-way":
         assert_pooled(folder, NAMES, frame)
     sites = Sites(folder, frame, LOGISTIC)
     for name, site in sites.copies.network.sites.items():
         for held in FolderSumStore(folder / name / "store/sums").values():
-            site._sum_store[(held.total if isinstance(held, Kept) else held.entry).sum] = held
+            if not isinstance(held, FirstSums):  # which only says whom to wait for
+                site._sum_store[(held.total if isinstance(held, Kept) else held.entry).sum] = held
         assert len(site._sum_store) > 3
     sites.copies.run()
 

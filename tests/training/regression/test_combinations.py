@@ -8,7 +8,8 @@ import pytest
 from lockstep import columns_of, studies_of
 from training.regression.test_cohort import table_at
 
-from p2pcodistill.training.regression.summing import Part
+from p2pcodistill.training.regression.cohort import describe_cohort
+from p2pcodistill.training.regression.summing import Part, alone
 
 BOXES = ["box0", "box1", "box2", "box3"]
 
@@ -123,3 +124,9 @@ def test_with_intercepts_at_few_sites_no_site_has_a_term_of_one_person(num_sites
     assert studies_of(frame, "binomial")["0"].design.numbers["sex"].deviation
     design = studies_of(frame, "binomial", has_site_intercepts=True)["0"].design
     assert bool(design.numbers["sex"].deviation) == is_kept
+
+
+def test_a_column_gives_way_to_a_label_that_it_nearly_equals() -> None:
+    frame = boxes()
+    frame["(Label)"] = (frame["sex"] + (frame.index == 449)) % 2
+    assert [*alone(describe_cohort(columns_of(frame), [], 5)).withheld] == ["sex"]

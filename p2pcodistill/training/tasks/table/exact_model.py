@@ -100,7 +100,7 @@ def save_regression(
         penalised = plain_coefficients(design, study.question.classes, study.fit.parameters_P)
         more["penalised_coefficient"] = [each.value for each in penalised]
     _write(described, study.fit.parameters_P, moments_3M, coefficients, folder, **more)
-    caption = " ".join(f"{each[0].upper()}{each[1:]}." for each in (summary, *footnotes_of(study)))
+    caption = "\n".join(f"{each[0].upper()}{each[1:]}." for each in (summary, *footnotes_of(study)))
     draw_forest(lines, design.family, caption, folder / FOREST_FILE)
 
 
