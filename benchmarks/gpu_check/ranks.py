@@ -114,9 +114,9 @@ def _replicate(model: Any, job: Job) -> nn.Module:
     return DistributedDataParallel(model)
 
 
-def _shard(model: Any, job: Job) -> nn.Module:
+def _shard(model: Any, job: Job, mesh: Any = None) -> nn.Module:
     policy = MixedPrecisionPolicy(torch.bfloat16 if job.is_gpu else None, torch.float32)
-    mesh = init_device_mesh(job.device.type, (dist.get_world_size(),))
+    mesh = mesh or init_device_mesh(job.device.type, (dist.get_world_size(),))
     for module in (*model.blocks, model):
         fully_shard(module, mesh=mesh, mp_policy=policy)
     return model  # type: ignore[no-any-return]
@@ -127,11 +127,20 @@ def _compile_and_shard(model: Any, job: Job) -> nn.Module:
     return _shard(torch.compile(model, backend="inductor" if job.is_gpu else "eager"), job)
 
 
-def _split(model: Any, job: Job) -> nn.Module:
-    mesh = init_device_mesh(job.device.type, (dist.get_world_size(),))
+def _split(model: Any, job: Job, mesh: Any = None) -> nn.Module:
+    mesh = mesh or init_device_mesh(job.device.type, (dist.get_world_size(),))
     for block in model.blocks:
         parallelize_module(block, mesh, {"up": ColwiseParallel(), "down": RowwiseParallel()})
     return model  # type: ignore[no-any-return]
+
+
+def _split_and_shard(model: Any, job: Job) -> nn.Module:
+    """A 2-D mesh. With two ranks, its first axis has a length of one."""
+    width = 2 - dist.get_world_size() % 2
+    mesh = init_device_mesh(
+        job.device.type, (dist.get_world_size() // width, width), mesh_dim_names=("data", "tensor")
+    )
+    return _shard(_split(model, job, mesh["tensor"]), job, mesh["data"])
 
 
 WAYS: dict[str, Callable[[Any, Job], nn.Module]] = {
@@ -139,6 +148,7 @@ WAYS: dict[str, Callable[[Any, Job], nn.Module]] = {
     "FSDP2": _shard,
     "FSDP2 with torch.compile": _compile_and_shard,
     "tensor parallelism": _split,
+    "FSDP2 with tensor parallelism": _split_and_shard,
 }
 
 
@@ -153,8 +163,8 @@ class _Site:
         self.model = WAYS[way](self.inner, job)
         self.optimizer = (optimizer_type or torch.optim.SGD)(self.model.parameters(), lr=rate)
         self._options: dict[str, Any] = {"forward": self._teach, "outputs": "classes"}
-        if WAYS[way] is _split:
-            self._options["make_teacher"] = lambda: _split(Model(job), job)
+        if WAYS[way] in (_split, _split_and_shard):
+            self._options["make_teacher"] = lambda: WAYS[way](Model(job), job)
         self.events: list[Event] = []
         self.has_distilled = False
         self.codistiller: Codistiller
@@ -179,11 +189,11 @@ class _Site:
         )
         return self
 
-    def join_global_model(self, board: MemoryBoard, name: str) -> _Site:
+    def join_global_model(self, board: MemoryBoard, name: str, outer_optimizer: Any = "none") -> _Site:
         """As one of the `_SITES`, which do not wait for each other."""
         (other,) = {*_SITES} - {name}
         exchange = board.exchange(name, _SITES, on_event=self.events.append)
-        table = GlobalModelConfig(wait_s=0.0)
+        table = GlobalModelConfig(wait_s=0.0, outer_optimizer=outer_optimizer)
         return self.join(
             exchange,
             other,
@@ -205,7 +215,7 @@ class _Site:
             self.optimizer.zero_grad()
             loss.backward()
             self.optimizer.step()
-            self.codistiller.step()
+            self.codistiller.step(num_tokens=len(tokens))
         return self
 
     def weights(self) -> Tensor:
@@ -308,12 +318,12 @@ def teachers_on_ranks(job: Job) -> Iterator[Finding]:
 # --- the global model ----------------------------------------------------------------------------------------------------
 
 
-def _members(job: Job, way: str, **options: Any) -> tuple[Tensor, list[str]]:
+def _members(job: Job, way: str, outer_optimizer: str = "none", **options: Any) -> tuple[Tensor, list[str]]:
     """Tokyo trains and leaves. Berlin trains, with a restart. Tokyo returns. Returns the model, and what went wrong."""
     board, faults = MemoryBoard(), []
 
     def member(name: str, earlier: _Site | None = None) -> _Site:
-        site = _Site(job, way, **options).join_global_model(board, name)
+        site = _Site(job, way, **options).join_global_model(board, name, outer_optimizer)
         if earlier is not None:
             site.codistiller.load_state_dict(torch.load(saved.pop(name), weights_only=True))
             with torch.no_grad():
@@ -354,7 +364,7 @@ def _members(job: Job, way: str, **options: Any) -> tuple[Tensor, list[str]]:
     for fault, is_found in {
         "the members end with other bits": not torch.equal(weights, tokyo.weights()),
         "the ranks end with other bits": not torch.equal(weights, of_rank_zero.cpu()),
-        "the member that has left does not teach": not berlin.has_distilled,
+        "the member that has left does not teach": outer_optimizer == "none" and not berlin.has_distilled,
     }.items():
         if at_any_rank(is_found, job):
             faults.append(fault)
@@ -373,6 +383,12 @@ def global_model_on_ranks(job: Job) -> Iterator[Finding]:
             else:
                 error = _distance(weights, expected, job)
                 yield Finding(f"what {way} has learnt", error, f"at most {bound} from DDP", error <= bound)
+        _, faults = _members(job, "FSDP2 with tensor parallelism", "orthogonal")
+        yield Finding("faults with the orthogonal outer step", faults, "none", not faults)
+        if job.is_gpu:
+            others = {*range(torch.cuda.device_count())} - {job.device.index}
+            num_contexts = at_any_rank(sum(map(torch._C._cuda_hasPrimaryContext, others)), job)
+            yield Finding("contexts of a rank on other GPUs", num_contexts, "none", not num_contexts)
         if importlib.util.find_spec("torchao") is None:
             yield Finding("faults with 8-bit Adam", "torchao is not installed", "none", None)
             return
