@@ -17,9 +17,14 @@ from p2pcodistill.core.group.sending import FrameSender
 
 
 class EchoExchange(RankExchange):
-    """Keeps the site's frames in `folder`, and offers them under both members' names. It goes on from an earlier `chain`."""
+    """Keeps the site's frames in `folder`, and offers them under its name and those of the `others`. It goes on from an
+    earlier `chain`."""
 
-    def __init__(self, folder: Path, rank: int, chain: Sequence[ChainFile]) -> None:
+    def __init__(
+        self, folder: Path, rank: int, chain: Sequence[ChainFile], others: Sequence[str] = ("other",)
+    ) -> None:
+        self.others = others
+        self._complete: tuple[ChainFile, ...] = ()
         self.folder = self._frames = folder
         self.chain, self._incarnation = [*chain], 2 if chain else 1
         sender = None if rank else FrameSender(folder, FramesConfig(), self._store, is_passed_on=True)
@@ -37,10 +42,14 @@ class EchoExchange(RankExchange):
                 self._offer()
 
     def _offer(self) -> None:
-        for name in ("site", "other"):
-            self.obey(
-                FrameOffered(Offer(name, *self.chain[-1].version, str(self._frames), tuple(self.chain)))
-            )
+        self._complete = tuple(self.chain)
+        for name in ("site", *self.others):
+            self.offer(name)
+
+    def offer(self, name: str) -> None:
+        """Offer the site's newest version under this `name`."""
+        if chain := self._complete:
+            self.obey(FrameOffered(Offer(name, *chain[-1].version, str(self._frames), chain)))
 
 
 def anonymous_bytes(pid: int) -> int:

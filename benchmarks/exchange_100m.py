@@ -1,10 +1,10 @@
 """`exchange_100m_s`, `exchange_100m_delta_s`: a checkpoint of 100 M parameters from one site's rank to the other's.
 
-Two nodes run on loopback, with CURVE on the link. The clock starts when rank 0 of one site hands an fp32 snapshot to its
-exchange, and stops when rank 0 of the other site has the decoded teacher. In between, the frame is cast and compressed;
-hashed, signed and stored durably by one node; announced; fetched, verified and stored durably by the other; decompressed and
-checksummed. Both ranks read the same monotonic clock. Copying the snapshot happens on the training thread before that, and
-is reported separately (`snapshot_copy_s`). `stages_s` says where the time went, according to the nodes' events.
+Two nodes run on loopback, with CURVE on the link, and both scripts call `join`, so the model travels in fragments. The clock
+starts when `codistiller.step()` has copied the fp32 weights at one site (`snapshot_copy_s`), and stops when the other site
+has loaded them into its teacher. In between, each fragment is cast and compressed; hashed, signed and stored durably by one
+node; announced; fetched, verified and stored durably by the other; decompressed and checksummed. Both ranks read the
+same monotonic clock. `stages_s` has the time until the last frame is published, and what fetching and decoding add.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from benchmarks.site_pair import SITES, run_nodes, write_node_files
 
 NUM_EXCHANGES = 5
 NUM_WARM_UPS = 2  # a chain's first frame is a keyframe; the first delta frame touches its buffers
-_POLL_S = 0.002
+_POLL_S = 0.01
 _IDLE_POLL_S = 0.1  # of the rank that is not timed
 _TIMEOUT_S = 300.0
 
@@ -36,7 +36,7 @@ def main() -> None:
         print_figure(
             figure,
             round(value, 3),
-            "s from snapshot to decoded teacher",
+            "s from snapshot to loaded teacher",
             on=f"two nodes on loopback, CURVE, {result['num_parameters']} fp32 parameters of normal distribution, "
             f"{'keyframes' if delta == 'off' else f'{delta} delta frames, each 6.5 % from the last'}, median of "
             f"{NUM_EXCHANGES}, run folders on {result['file_system']}",
@@ -51,17 +51,27 @@ def measure(delta: str) -> dict[str, Any]:
     """Run both nodes with these delta frames; returns what the workers measured."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        settings = {"frames": {"delta": delta, "keyframe": "fp16"}, "max_frame_bytes": 1 << 30}
+        settings = {
+            "frames": {"delta": delta, "keyframe": "fp16"},
+            "codistillation": {"burn_in_steps": 0, "exchange_interval_steps": 1},
+        }
         write_node_files(folder, "benchmarks.exchange_100m", settings)
         run_nodes(folder, timeout_s=_TIMEOUT_S)
         sent, received = (json.loads((folder / f"{site}.json").read_text()) for site in SITES)
         file_system = file_system_of(folder)
         published = _events(folder / SITES[0], "frame-published")
         fetched = _events(folder / SITES[1], "frame-fetched")
+    if not published[0].get("is_fragment"):
+        raise RuntimeError("the model has not travelled in fragments")
+    last_step = NUM_WARM_UPS + NUM_EXCHANGES
+    num_bytes = sum(event["num_bytes"] for event in published if event["step"] == last_step)
+    published, fetched = (
+        [*{event["step"]: event for event in events}.values()] for events in (published, fetched)
+    )
     seconds = [end - start for start, end in zip(sent["published_s"], received["decoded_s"], strict=True)]
     return sent | {
         "exchanges_s": seconds[NUM_WARM_UPS:],
-        "num_frame_bytes": published[-1]["num_bytes"],
+        "num_frame_bytes": num_bytes,
         "file_system": file_system,
         "snapshot_copy_s": statistics.median(sent["copies_s"]),
         "stages_s": _stages(sent["published_s"], published, fetched, received["decoded_s"]),
@@ -93,52 +103,42 @@ def _stages(
 
 def worker() -> None:
     """The training script of both sites: the first publishes, the second receives. Files in the folder keep them in step."""
-    import torch
-
     from benchmarks.large_model import LargeModel
-    from p2pcodistill.assembly.joining import read_group_spec
-    from p2pcodistill.core.group.exchange import GroupExchange
+    from p2pcodistill import join
 
-    spec = read_group_spec()
-    assert spec is not None
-    torch.set_num_threads(spec.group.num_threads)
     result_path = Path(sys.argv[1])
-    exchange = GroupExchange(spec, is_rank_zero=True, max_frame_bytes=1 << 30)
-    if spec.site == SITES[0]:
-        result = _publish(exchange, LargeModel(), result_path.parent)
+    model = LargeModel()
+    codistiller = join(model)
+    if result_path.stem == SITES[0]:
+        result = _publish(codistiller, model, result_path.parent)
     else:
-        result = _receive(exchange, result_path.parent)
+        result = _receive(codistiller, result_path.parent)
     result_path.write_text(json.dumps(result))
-    exchange.close()
+    codistiller.close()
 
 
-def _publish(exchange: Any, model: Any, folder: Path) -> dict[str, Any]:
+def _publish(codistiller: Any, model: Any, folder: Path) -> dict[str, Any]:
     from benchmarks.large_model import num_parameters
-    from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 
     published_s, copies_s = [], []
     for step in range(1, NUM_WARM_UPS + NUM_EXCHANGES + 1):
         model.change()
         start_s = time.monotonic()
-        snapshot = take_snapshot(model, step)
+        codistiller.step()
         published_s.append(time.monotonic())
         copies_s.append(published_s[-1] - start_s)
-        exchange.publish(snapshot)
-        del snapshot
         _wait_for(folder / f"decoded-{step}")
     return {"published_s": published_s, "copies_s": copies_s, "num_parameters": num_parameters(model)}
 
 
-def _receive(exchange: Any, folder: Path) -> dict[str, Any]:
+def _receive(codistiller: Any, folder: Path) -> dict[str, Any]:
+    """This site makes no step, so it sends nothing."""
     decoded_s = []
     for step in range(1, NUM_WARM_UPS + NUM_EXCHANGES + 1):
-        offer = None
-        while offer is None or offer.step < step:
+        while [version.step for version in codistiller.teacher_versions.values()] != [step]:
             time.sleep(_POLL_S)
-            offer = exchange.inbox().offers.get(SITES[0])
-        reference = exchange.prepare(offer).result()
+            codistiller.context.link.sync(0)
         decoded_s.append(time.monotonic())
-        assert reference.step == step
         (folder / f"decoded-{step}").touch()
     return {"decoded_s": decoded_s}
 

@@ -1,63 +1,50 @@
 """`large_exchange`: what an exchange of all weights costs a member of a global model, in time and in host memory.
 
-    python -m benchmarks large_exchange [MILLIONS ...]      # by default 100 and 300
+    python -m benchmarks large_exchange [CHECKOUT]      # also against the package in that checkout of 0.3.0 or later
 
-One member runs in a process of its own, with the real threads that encode and decode. Its weights take a random walk in
-place of training, and it pauses after each step until its other threads are idle, as if a GPU were at work. The other
-members' frames are written beforehand, and arrive at different steps. There is no node, so sending and storing them does
-not count. The model stays one fragment whatever its size, so these are the costs for each weight that a rank owns;
-`fragment_owners` has them for a model that is cut.
+One member with 100 million weights runs in a process of its own, with the real fragments and the threads that encode and
+decode them. Its weights take a random walk in place of training, and it pauses after each step until its other threads are
+idle, as if a GPU were at work. The other members' frames are its own, which arrive under their names at different steps.
+There is no node, so sending and storing them does not count.
 
-Times are processor times of the exchanges before the last, over that of one copy of the weights in the same process. Memory
-is the peak from before the site joins until it has the global model.
+Times are processor times for an interval, without the first. Memory is the peak from before the site joins until it has the
+global model.
 """
 
 from __future__ import annotations
 
-import multiprocessing
+import contextlib
+import json
 import resource
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ProcessPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass
 from pathlib import Path
-from unittest import mock
+from typing import Literal
 
 import psutil
 import torch
 from torch import Tensor, nn
 
-from benchmarks.as_if_large import in_fragments
+from benchmarks.echo_exchange import EchoExchange
 from benchmarks.figure import print_figure
-from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
+from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION
-from p2pcodistill.core.checkpoint.initial_weights import Start
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.core.group.exchange import RankExchange
-from p2pcodistill.core.group.link_messages import FrameOffered, FrameReady, FrameTaken
-from p2pcodistill.core.group.receiving import FrameReceiver
-from p2pcodistill.core.group.sending import FrameSender
-from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.federated.global_model import ending
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
-from p2pcodistill.federated.global_model.history import History
-from p2pcodistill.federated.global_model.member import IMPORTANCE_INTERVALS
-from p2pcodistill.federated.global_model.vectors import Amounts
 
 WIDTH = 2000
-INTERVAL_STEPS = 12
-NUM_EXCHANGES = IMPORTANCE_INTERVALS
-"""Those that are timed. The last one follows them."""
+NUM_LAYERS = 25
+INTERVAL_STEPS = 48
+NUM_INTERVALS = 3
+"""Those that are timed: a member tells its importance once in so many."""
 MANY_MEMBERS = 4
-_NUM_STEPS = (NUM_EXCHANGES + 1) * INTERVAL_STEPS
 _MOVE_RMS = 2e-4
 _IDLE_S = 0.02
+_ROOT = Path(__file__).parents[1]
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,57 +76,21 @@ class _Noise:
         return self._table[start : start + self._size].view_as(tensor)
 
 
-def write_frames(folder: Path, num_layers: int, width: int, uses_importance: bool = True) -> None:
-    """Write those of another member into `folder`: its greeting, and one for each exchange."""
-    state = ModelPart.of(make_model(num_layers, width)).read()
-    layout, start, noise = Layout(state), Start(state).describe(), _Noise(width * width, seed=1)
-    del state
-    history = History(heard={}, frames_version=RAW_CODES_VERSION)
-    metadata = Metadata(num_steps=_NUM_STEPS, interval_steps=INTERVAL_STEPS, weight=1000.0, history=history)
-    own, encoder = layout.nothing(metadata, {}), FrameEncoder(FramesConfig(format_version=RAW_CODES_VERSION))
-    for index in range(NUM_EXCHANGES + 2):
-        if index:
-            for amounts in layout.split(own.amounts.flat_N).values():
-                amounts.add_(noise.like(amounts), alpha=_MOVE_RMS / 2)
-            tells = uses_importance and index % IMPORTANCE_INTERVALS == 1
-            for importance in layout.split(own.importance_N).values() if tells else ():
-                importance.copy_((noise.like(importance) / 2).round_().sub_(10))
-            is_final = index > NUM_EXCHANGES
-            metadata = replace(metadata, serial=index, step=index * INTERVAL_STEPS, num_exchanges=index)
-            metadata = replace(metadata, largest_progress=_MOVE_RMS, has_importance=uses_importance)
-            metadata = replace(metadata, is_final=is_final, digest="another" * is_final)
-            own = Contribution(metadata, Amounts(own.amounts.flat_N), own.importance_N, {})
-        with (folder / f"{index}.frame").open("wb") as file:
-            encoder.encode(layout.to_snapshot(own, step=metadata.step, start=start, is_exact=not index), file)
-
-
-class _Exchange(RankExchange):
-    """Takes the site's frames at once, and offers those in `folder` under any name."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = self._frames = folder
-        sender = FrameSender(folder, FramesConfig(), self._store, is_passed_on=True)
-        super().__init__(sender, FrameReceiver(folder, 1 << 36, None, shortens_chains=False), time.monotonic)
-
-    def offer(self, name: str, index: int) -> None:
-        chain = tuple(ChainFile(1, each * INTERVAL_STEPS, f"{each}.frame") for each in range(index + 1))
-        self.obey(FrameOffered(Offer(name, 1, chain[-1].step, str(self._frames), chain)))
-
-    def _store(self, message: object) -> None:
-        if isinstance(message, FrameReady):
-            Path(message.path).unlink()
-            self.obey(FrameTaken(message.step, message.base_step, accepted=True))
-            self.obey(FrameOffered(Offer("site", 1, message.step, "", ())))
-
-
 def _seconds_beside() -> float:
     """The processor time of all other threads."""
     return time.process_time() - time.thread_time()
 
 
+def _is_running(thread: Path) -> bool:
+    with contextlib.suppress(OSError):  # it has ended
+        return (thread / "stat").read_text().rpartition(") ")[2].startswith("R")
+    return False
+
+
 def _wait_until_idle() -> None:
+    """On a busy machine, a thread that has work may get no time."""
     used_s = _IDLE_S
-    while used_s > _IDLE_S / 50:
+    while used_s > _IDLE_S / 50 or sum(map(_is_running, Path("/proc/self/task").glob("*"))) > 1:
         start_s = _seconds_beside()
         time.sleep(_IDLE_S)
         used_s = _seconds_beside() - start_s
@@ -157,16 +108,15 @@ def _seconds_of(work: Callable[[], object], device: torch.device) -> float:
     return time.perf_counter() - start_s
 
 
-@in_fragments(sys.maxsize)
 def measure(
     folder: Path,
     num_layers: int,
     width: int,
     num_members: int,
     device: torch.device,
-    uses_importance: bool = True,
+    outer_optimizer: Literal["none", "nesterov"] = "none",
 ) -> Cost:
-    """Train beside members that all have the frames in `folder`. The memory is only right in a new process."""
+    """Train, with the frames in `folder`. The memory is only right in a new process."""
     model, noise = make_model(num_layers, width).to(device), _Noise(width * width, 2, device)
     weights = [each.detach() for each in model.parameters()]
     optimizer = torch.optim.Adam(model.parameters())
@@ -186,91 +136,97 @@ def measure(
         state["exp_avg_sq"].zero_()
     copies_s = [_seconds_of(copy, device) for _ in range(3)]
     before_bytes = psutil.Process().memory_info().rss
-    exchange, others = _Exchange(folder), [f"other{index}" for index in range(1, num_members)]
-    for name in others:
-        exchange.offer(name, 0)
+    num_steps = (NUM_INTERVALS + 1) * INTERVAL_STEPS
+    others = [f"other{index}" for index in range(1, num_members)]
+    exchange = EchoExchange(folder, 0, [], others)
     codistiller = make_codistiller(
         model,
         CodistillationConfig(exchange_interval_steps=INTERVAL_STEPS),
         exchange=exchange,
         teachers=[dict.fromkeys(others, 1.0)],
         site="site",
-        global_model=GlobalModelConfig(max_lead_intervals=1.0, wait_s=60.0, uses_importance=uses_importance),
+        global_model=GlobalModelConfig(max_lead_intervals=1.0, wait_s=60.0, outer_optimizer=outer_optimizer),
         outputs="none",
         optimizer=optimizer,
         weight=1000,
-        num_steps=_NUM_STEPS,
+        num_steps=num_steps,
     )
     codistiller.wait()
+    exchange.others = []
     training_s = beside_s = 0.0
-    for step in range(1, _NUM_STEPS + 1):
-        index, place = divmod(step, INTERVAL_STEPS)
-        if place == INTERVAL_STEPS - 1:
+    for step in range(num_steps):
+        if step % INTERVAL_STEPS == 0:
             update()
-        for name in others if index else ():
-            if place == 2 + 2 * others.index(name):
-                exchange.offer(name, index)
-        if step in (INTERVAL_STEPS, _NUM_STEPS):
+        if step in (INTERVAL_STEPS - 1, num_steps - 1):
             beside_s = _seconds_beside() - beside_s
         step_s = _seconds_of(codistiller.step, device)
-        training_s += step_s * (1 <= index <= NUM_EXCHANGES)
+        training_s += step_s * (INTERVAL_STEPS - 1 <= step < num_steps - 1)
         _wait_until_idle()
-    for name in others:
-        exchange.offer(name, NUM_EXCHANGES + 1)
-    with mock.patch.object(ending, "CONFIRMATION_WAIT_S", 0.0):  # written frames confirm nothing
-        codistiller.finish()
+        exchange.offer(others[step % len(others)])
+    exchange.others = others
+    codistiller.finish()
     codistiller.close()
     finished = codistiller.global_model
-    if finished is None or finished.steps != dict.fromkeys(["site", *others], _NUM_STEPS):
+    if finished is None or finished.steps != dict.fromkeys(["site", *others], num_steps):
         raise RuntimeError(f"not all contributions have counted: {finished}")
     peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 - before_bytes
     copies_s += [_seconds_of(copy, device) for _ in range(4)]
     num_bytes, all_s = peak_bytes / (num_layers * width * width), training_s + beside_s
-    return Cost(statistics.median(copies_s), training_s / NUM_EXCHANGES, all_s / NUM_EXCHANGES, num_bytes)
+    return Cost(statistics.median(copies_s), training_s / NUM_INTERVALS, all_s / NUM_INTERVALS, num_bytes)
 
 
-def _print(millions: int, two: Cost, many: Cost) -> None:
-    on, case = f"{millions} million weights", f"{millions}m"
-    figures: dict[str, tuple[Callable[[Cost], float], str]] = {
-        "training_thread": (lambda cost: cost.training_s / cost.copy_s, "copies of the weights"),
-        "all_threads": (lambda cost: cost.all_s / cost.copy_s, "copies of the weights"),
-        "host_memory": (lambda cost: cost.num_bytes, "bytes for each weight"),
-    }
-    for name, (of, unit) in figures.items():
-        further = round((of(many) - of(two)) / (MANY_MEMBERS - 2), 2)
-        details = {"further_member": further, "copy_s": round(two.copy_s, 4)}
-        print_figure(f"large_{name}", round(of(two), 1), unit, on=on, case=case, **details)
+def print_cost(num_members: int, outer_optimizer: Literal["none", "nesterov"]) -> None:
+    """In a new process: print the fields of the `Cost`."""
+    torch.set_num_threads(1)
+    with tempfile.TemporaryDirectory() as folder:
+        cost = measure(Path(folder), NUM_LAYERS, WIDTH, num_members, torch.device("cpu"), outer_optimizer)
+    print(json.dumps(astuple(cost)))
 
 
-def _measure_apart(millions: int, numbers_of_members: Sequence[int], *, uses_importance: bool) -> list[Cost]:
-    """Each in a new process."""
-    size, cpu = (millions * 10**6 // WIDTH**2, WIDTH), torch.device("cpu")
-    context = multiprocessing.get_context("spawn")
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        ProcessPoolExecutor(1, context, torch.set_num_threads, (1,), max_tasks_per_child=1) as apart,
-    ):
-        apart.submit(write_frames, Path(folder), *size, uses_importance).result()
-        return [
-            apart.submit(measure, Path(folder), *size, num_members, cpu, uses_importance).result()
-            for num_members in numbers_of_members
-        ]
+def _measure_apart(checkout: Path, num_members: int, outer_optimizer: str) -> Cost:
+    """With this benchmark, and the package in `checkout`."""
+    program = (
+        f"import sys, p2pcodistill; sys.path.insert(0, {str(_ROOT)!r}); from benchmarks import large_exchange; "
+        f"large_exchange.print_cost({num_members}, {outer_optimizer!r})"
+    )
+    return Cost(*json.loads(subprocess.check_output([sys.executable, "-c", program], cwd=checkout)))
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Print the figures. What importance adds is measured at the first size."""
-    for place, millions in enumerate([*map(int, arguments)] or [100, 300]):
-        two, many = _measure_apart(millions, (2, MANY_MEMBERS), uses_importance=True)
-        _print(millions, two, many)
-        if place == 0:
-            (plain,) = _measure_apart(millions, (2,), uses_importance=False)
-            print_figure(
-                "large_importance",
-                round(two.all_s / plain.all_s, 2),
-                "processor time of all threads / that without importance",
-                on=f"{millions} million weights, two members",
-                num_bytes=round(two.num_bytes - plain.num_bytes, 1),
-            )
+    """Print the figures."""
+    if len(arguments) > 1 or not all(Path(each, "p2pcodistill", "core").is_dir() for each in arguments):
+        sys.exit("give nothing, or the folder of a checkout of 0.3.0 or later")
+    num_weights = NUM_LAYERS * WIDTH**2
+    on = f"{num_weights // 10**6} million weights"
+    many = {}
+    for case in ("none", "nesterov"):
+        cost = many[case] = _measure_apart(_ROOT, MANY_MEMBERS, case)
+        ratio = (
+            round(cost.all_s / _measure_apart(Path(*arguments), MANY_MEMBERS, case).all_s, 2)
+            if arguments
+            else None
+        )
+        time_ns = round(1e9 * cost.all_s / num_weights, 1)
+        print_figure(
+            "large_host_time", time_ns, "ns for each weight", on=on, case=case, against_checkout=ratio
+        )
+    two = _measure_apart(_ROOT, 2, "none")
+    figures: dict[str, tuple[Callable[[Cost], float], str]] = {
+        "training_thread": (lambda cost: cost.training_s / two.copy_s, "copies of the weights"),
+        "all_threads": (lambda cost: cost.all_s / two.copy_s, "copies of the weights"),
+        "host_memory": (lambda cost: cost.num_bytes, "bytes for each weight"),
+    }
+    for name, (of, unit) in figures.items():
+        further = round((of(many["none"]) - of(two)) / (MANY_MEMBERS - 2), 2)
+        print_figure(
+            f"large_{name}",
+            round(of(two), 1),
+            unit,
+            on=on,
+            case="100m",
+            further_member=further,
+            copy_s=round(two.copy_s, 4),
+        )
 
 
 if __name__ == "__main__":

@@ -152,7 +152,6 @@ def member_exchange(scale: Scale) -> Iterator[Finding]:
     """`benchmarks.large_exchange` with two members and 100 million weights: how long the device stands still."""
     size = scale.large.config.num_layers, math.isqrt(scale.num_elements)
     with tempfile.TemporaryDirectory() as folder:
-        large_exchange.write_frames(Path(folder), *size)
         cost = large_exchange.measure(Path(folder), *size, 2, scale.device)
     num_copies = cost.training_s / cost.copy_s
     yield Finding(

@@ -52,7 +52,7 @@ def test_a_large_member_copies_on_a_stream_of_its_own_and_never_waits_for_that(g
         return 1.0
 
     monkeypatch.setattr(large_exchange, "_seconds_of", seconds_of)
-    large_exchange.write_frames(tmp_path, 2, 40)
+    monkeypatch.setattr(large_exchange, "INTERVAL_STEPS", 6)
     large_exchange.measure(tmp_path, 2, 40, 2, torch.device("cuda", 0))
     assert not waits
     assert len(streams) == 1 and gpu.current_stream() not in streams
