@@ -21,6 +21,7 @@ FORKING = {
     "tests/integration/test_global_model.py",
     "tests/integration/test_head_or_steps.py",
     "tests/integration/test_other_ranks.py",
+    "tests/integration/test_pretraining_drill.py",  # it finds the forks that it kills
     "tests/integration/test_pretraining_tutorial.py",
     "tests/integration/test_stored_site.py",
     "tests/integration/test_sums.py",
