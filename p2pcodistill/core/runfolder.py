@@ -41,6 +41,7 @@ from typing import IO, Any
 from p2pcodistill.core.files.atomic import sync, write_durably
 from p2pcodistill.errors import DataError, DeviceError, FolderInUseError, MachineError, RunFolderError
 
+ASIDE_FOLDER = "set-aside"
 BASELINE_FOLDER = "baseline"
 CONFIG_FILE = "config.json"
 EVENTS_FILE = "events.jsonl"
@@ -135,7 +136,7 @@ class RunPaths:
         self.checkpoints = path / "checkpoints"
         self.store = path / "store"
         self.training = path / _TRAINING
-        self.aside = self.training / "set-aside"
+        self.aside = self.training / ASIDE_FOLDER
         self.model = path / "model.safetensors"
 
     def set_aside(self, *also: Path) -> None:

@@ -20,6 +20,7 @@ import logging
 import os
 import re
 import shutil
+import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -30,7 +31,7 @@ import torch
 import torch.distributed as dist
 
 from p2pcodistill.core.files.atomic import sync
-from p2pcodistill.core.runfolder import is_full_disk
+from p2pcodistill.core.runfolder import ASIDE_FOLDER, is_full_disk
 from p2pcodistill.errors import ChecksumError, GroupError, MachineError
 
 MAX_KEPT_CHECKPOINTS = 2
@@ -90,7 +91,7 @@ class TrainingCheckpoints:
 
         Raises GroupError, and keeps the earlier checkpoints, if `load` could not read the new one, or if the disk is full.
 
-        Checkpoints of later steps are removed if `load` has skipped them, because training has gone back to an earlier step.
+        Checkpoints of later steps are set aside if `load` has skipped them, as training has gone back to an earlier step.
         If there are any others, their disk was not mounted yet when this training began; this raises MachineError.
         """
         try:
@@ -112,7 +113,7 @@ class TrainingCheckpoints:
     def _save(self, step: int, shared: Mapping[str, Any], own: Mapping[str, Any]) -> None:
         partial = self._folder / _PARTIAL
         if self._rank == 0:
-            # Remove these first: if they became readable again, no run must resume from them or prefer them to this branch.
+            # Move these first: if they became readable again, no run must resume from them or prefer them to this branch.
             later = [other for other in self._steps() if other > step]
             if not self._passed_over.issuperset(later):
                 raise MachineError(
@@ -120,8 +121,8 @@ class TrainingCheckpoints:
                     f"over: was its disk mounted late? It is kept, and step {step} is not saved; the workers restart and "
                     "resume from it"
                 )
-            for abandoned in later:
-                shutil.rmtree(self._folder / _folder_name(abandoned))
+            if later:
+                self._move_aside(later, "unreadable")
             shutil.rmtree(partial, ignore_errors=True)
             partial.mkdir(parents=True)
         self._barrier()
@@ -190,17 +191,19 @@ class TrainingCheckpoints:
         return None
 
     def set_aside(self, name: str) -> Path:
-        """Move all checkpoints into the folder `name` among them, in place of any that are there, and return its path."""
-        aside = self._folder / name
+        """Move all checkpoints into a new folder whose name begins with `name`, and return the folder that holds it."""
         self._barrier()
         if self._rank == 0:
-            shutil.rmtree(aside, ignore_errors=True)
-            aside.mkdir()
-            for step in self._steps():
-                (self._folder / _folder_name(step)).rename(aside / _folder_name(step))
-            sync(self._folder)
+            self._move_aside(self._steps(), name)
         self._barrier()
-        return aside
+        return self._folder / ASIDE_FOLDER
+
+    def _move_aside(self, steps: Sequence[int], name: str) -> None:
+        (self._folder / ASIDE_FOLDER).mkdir(exist_ok=True)
+        aside = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=self._folder / ASIDE_FOLDER))
+        for step in steps:
+            (self._folder / _folder_name(step)).rename(aside / _folder_name(step))
+        sync(self._folder)
 
     def _read(self, step: int) -> TrainingCheckpoint | None:
         try:

@@ -190,7 +190,8 @@ def test_checkpoints_of_later_steps_are_abandoned_when_training_has_gone_back(
     save(checkpoints, 15)
     assert loaded_step(checkpoints) == 15, "another branch is not gone on with"
     kept = sorted(path.name for path in (tmp_path / "training").iterdir())
-    assert kept == ["step-00000010", "step-00000015"]
+    assert kept == ["set-aside", "step-00000010", "step-00000015"]
+    assert [file.read_bytes() for file in tmp_path.glob("training/set-aside/*/*/shared.pt")] == [intact]
 
 
 def test_checkpoints_that_appear_after_the_start_are_not_deleted(

@@ -266,7 +266,7 @@ def test_a_site_starts_after_it_has_corrected_its_file(
     training = start(frame)
     assert training.num_steps == 0 and "other columns or types" in caplog.text
     training.run()
-    assert len([*tmp_path.glob("training/columns_*/step-*")]) == 1
+    assert len([*tmp_path.glob("training/set-aside/columns_*/step-*")]) == 1
     caplog.clear()
     training = start(frame.assign(ef=frame["ef"] / 100))
     training.run()
