@@ -314,6 +314,10 @@ class MembershipState:
     def listed(self) -> MemberList:
         """The list that counts here: the newest, without members that were revoked or that the site has not pinned."""
         listed = self.revocations.applied_to(self.newest.listed)
+        if (
+            listed.settings != self._consortium.agreed
+        ):  # its start may be for a stage that the site has not accepted
+            listed = listed.model_copy(update={"start": self.run_file.listed.start})
         if self._pinned is None:
             return listed
         members = tuple(member for member in listed.members if member.entry in self._pinned)

@@ -11,6 +11,7 @@ from consortium.conftest import Desks
 from consortium.test_continue import BY_HAND, by_hand, start_once  # noqa: F401
 
 from p2pcodistill.cli.commands import main
+from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.federated.global_model.checkpoints.retention import MAX_THINNED, setback, surplus
@@ -79,6 +80,19 @@ def test_a_rollback_changes_no_settings_and_is_made_once(desks: Desks, store: Ch
     desks.do("berlin", f"continue berlin.toml --from {last}")
     assert start_at(desks, "berlin") == (2, last, 0.5)
     assert "abandoned" not in desks.do("berlin", "checkpoints runs/trial-berlin").out
+
+
+def test_a_stage_from_a_checkpoint_waits_until_a_site_accepts_it(
+    desks: Desks, store: CheckpointStore
+) -> None:
+    digest = store.listed()[0].digest
+    desks.accept("tokyo", "")
+    desks.do("berlin", f"continue berlin.toml --from {digest} --steps 70")
+    _, membership = MembershipState.of_file(desks.folder("tokyo") / "tokyo.toml")
+    assert membership.adopt(RunFile.read(desks.run_file).statement)
+    assert start_at(desks, "tokyo") == (0, None, 1.0)
+    desks.accept("tokyo", "")
+    assert start_at(desks, "tokyo") == (1, digest, 1.0)
 
 
 def test_revoking_costs_what_came_since_and_erasing_is_a_step_of_its_own(

@@ -41,11 +41,7 @@ def export_checkpoint(run: RunPaths, digest: str, folder: Path) -> Path:
         own.copy_(tensors.get(name, own))  # a tied weight is saved once
     folder.mkdir(parents=True)
     save_model(learner.model, path, learner.offers.save_folder)
-    for source in (
-        run.path / CONFIG_FILE,
-        run.group_spec,
-        run.path / "vocabulary.json",
-    ):  # what `evaluate` reads
-        if source.is_file():
+    for source in map(run.path.joinpath, (CONFIG_FILE, "vocabulary.json")):
+        if source.is_file() and path.is_file():  # unlike a folder, a file does not say what it is
             shutil.copy(source, folder)
     return saved_as(path)

@@ -21,6 +21,7 @@ from benchmarks.as_if_large import as_if_large, in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.distributed.shards import full_tensor
+from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.training import weights
 from p2pcodistill.simulation.board import MemoryBoard
@@ -40,7 +41,15 @@ LAUNCHES = {
 
 class Loop:
     def __init__(
-        self, name: str, board: MemoryBoard, outer: str, *, kind: str = "plain", group: Any = None
+        self,
+        name: str,
+        board: MemoryBoard,
+        outer: str,
+        *,
+        kind: str = "plain",
+        group: Any = None,
+        folder: Path | None = None,
+        **table: Any,
     ) -> None:
         self._name, self.model, self._scale = name, make_model(), 1
         if kind == "fsdp":
@@ -57,7 +66,8 @@ class Loop:
             exchange=board.exchange(name, "ab"),
             teachers=[{other: 1.0 for other in "ab" if other != name}],
             site=name,
-            global_model=GlobalModelConfig(wait_s=0, outer_optimizer=outer, own_model_share=0),
+            global_model=GlobalModelConfig(wait_s=0, outer_optimizer=outer, own_model_share=0, **table),
+            checkpoint_folder=folder,
             process_group=group,
             optimizer=self._optimizer,
             weight=1,
@@ -93,7 +103,10 @@ def launch(name: str, rank: int, folder: Path) -> None:
     dist.init_process_group("gloo", f"file://{folder}/{name}.store", rank=rank, world_size=num_ranks)
     saved = pickle.loads((folder / f"{earlier}.saved").read_bytes()) if earlier else None  # noqa: S301
     board = saved["board"] if saved else MemoryBoard()
-    site = Loop("a", board, outer, kind=kind, group=dist.new_group() if num_ranks > 1 else None)
+    group = dist.new_group() if num_ranks > 1 else None
+    store = CheckpointStore(folder / name)
+    store.folder.mkdir(exist_ok=True)
+    site = Loop("a", board, outer, kind=kind, group=group, folder=store.folder)
     other = other_member(board, outer) if rank == 0 else None
     if saved:
         site.model.load_state_dict(saved["model"])
@@ -121,6 +134,21 @@ def launch(name: str, rank: int, folder: Path) -> None:
     if other is not None:
         ended["other"], its_end = other_member(board, outer).finish()
         ended |= {"digests": [finished.digest, its_end.digest], "steps": finished.steps}
+    dist.barrier()
+    ended["checkpoint"] = store.listed()[-1].digest
+    if name == "sharded":
+        back = Loop(
+            "a",
+            MemoryBoard(),
+            outer,
+            kind=kind,
+            group=group,
+            folder=store.folder,
+            rollback=1,
+            checkpoint=ended["checkpoint"],
+        )
+        back.codistiller.wait()
+        ended["rolled back"], _ = back.finish()
     torch.save(ended, folder / f"{name}-{rank}.pt")
 
 

@@ -48,6 +48,11 @@ def test_the_number_of_ranks_changes_nothing_also_when_it_changes_at_a_checkpoin
     ends: dict, one: str, many: str
 ) -> None:
     assert torch.equal(ends[one][0]["weights"], ends[many][0]["weights"])
+    assert ends[one][0]["checkpoint"] == ends[many][0]["checkpoint"]
+
+
+def test_sharded_ranks_go_back_to_a_checkpoint_that_they_have_written(ends: dict) -> None:
+    assert all(torch.equal(rank["rolled back"], rank["weights"]) for rank in ends["sharded"])
 
 
 def test_a_sharded_rank_only_gets_its_shard_of_a_correction(ends: dict) -> None:

@@ -9,6 +9,7 @@ import pytest
 import torch
 from federated.global_model import labs
 from federated.global_model.hospitals import late_links
+from federated.privacy.clinics import PLAN, Alone, make_ledger
 from torch.optim import lr_scheduler
 
 from p2pcodistill.assembly.config import CodistillationConfig
@@ -192,6 +193,23 @@ def test_the_summary_names_the_best_checkpoint(tmp_path: Path) -> None:
     assert [is_fault for said, is_fault in shortfalls_of(state, "a") if f"--from {best.digest}" in said] == [
         False
     ]
+
+
+def test_a_rollback_gives_no_privacy_budget_back(tmp_path: Path) -> None:
+    spec = make_ledger(tmp_path)
+    first = Alone(spec, checkpoint_folder=tmp_path)
+    for _ in range(5):
+        first.step()
+    first.codistiller.finish()
+    digest = CheckpointStore(tmp_path).listed()[-1].digest
+    for _ in range(7):
+        first.step()
+    first.codistiller.close()
+    again = Alone(
+        spec, checkpoint_folder=tmp_path, global_model=GlobalModelConfig(rollback=1, checkpoint=digest)
+    )
+    again.train().codistiller.finish()
+    assert again.codistiller.global_model.steps == {"north": PLAN.num_steps - 7}
 
 
 def test_training_goes_on_if_no_checkpoint_can_be_written(tmp_path: Path) -> None:

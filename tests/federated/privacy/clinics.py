@@ -59,8 +59,7 @@ def join_alone(
         exchange=MemoryBoard().exchange("north", {}, on_event=on_event),
         teachers=({},),
         site="north",
-        global_model=GlobalModelConfig(),
-        **options,
+        **{"global_model": GlobalModelConfig()} | options,
     )
 
 
