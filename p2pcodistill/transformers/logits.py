@@ -92,11 +92,12 @@ def select(logits_C: Tensor, positions_P: Tensor | None) -> Tensor:
 
 @contextlib.contextmanager
 def observed(model: nn.Module) -> Iterator[list[Call]]:
-    """The calls of `model` with gradients while this is open."""
+    """The calls of `model` while this is open; in training, only those with gradients."""
+    is_training = torch.is_grad_enabled()
     calls: list[Call] = []
 
     def note(_: nn.Module, arguments: tuple[Any, ...], keywords: dict[str, Any], output: Any) -> None:
-        if torch.is_grad_enabled():
+        if torch.is_grad_enabled() or not is_training:
             calls.append(Call(arguments, keywords, output))
 
     hook = model.register_forward_hook(note, with_kwargs=True)

@@ -294,7 +294,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         finally:
             self._comparison.student.is_validating = False
         loss = result[0] if isinstance(result, tuple) else result
-        if calls:
+        # Of several calls, some may be those of a reference model.
+        if len(calls) == 1 and self._comparison.student.has_logits(calls[0]):
             with self.accelerator.autocast():
                 self._comparison.loss(
                     self.codistiller, Step(batch, self._labels_in(batch), calls, loss, lambda: loss)
