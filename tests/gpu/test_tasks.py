@@ -128,9 +128,14 @@ def test_no_task_is_left_out():
 @pytest.mark.parametrize(
     "case", [*TABLES, *(pytest.param(name, marks=pytest.mark.soak) for name in VARIANTS)]
 )
-def test_two_sites_codistil(case, sites, tmp_path):
+def test_two_sites_codistil(case, sites, tmp_path, monkeypatch):
+    for threshold in ("fit.MIN_SHARE", "class_balance._MIN_SKILL"):  # so that no teacher rests
+        monkeypatch.setattr(f"p2pcodistill.core.teachers.{threshold}", 0.0)
     for last in train(sites, tmp_path, case, codistillation={"gate_margin": 100.0}):
         assert last["StepMeasured"].distillation_loss > 0
+    if case not in ("custom", "shared pictures"):
+        fits = [event for event in sites.wires["tokyo"].events if event.name == "teachers-weighed"]
+        assert fits[0].batches == "validation"
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,9 @@ from p2pcodistill.simulation.board import MemoryBoard
 from tests.core.teachers.test_losses import AGGREGATIONS, LOSSES
 from tests.core.teachers.test_staleness import Clock
 
-EACH_STEP = CodistillationConfig(burn_in_steps=0, exchange_interval_steps=4, agreement_interval_steps=1)
+EACH_STEP = CodistillationConfig(
+    burn_in_steps=0, exchange_interval_steps=4, agreement_interval_steps=1, weight=1.0
+)
 INPUTS = torch.randn(MIN_PREDICTIONS, 3, generator=torch.Generator().manual_seed(0))
 TARGETS = torch.arange(MIN_PREDICTIONS) % 4
 
