@@ -122,6 +122,11 @@ def rank_main(rank: int, folder: Path) -> None:
             site = Site(is_global=is_global, step_s=step_s)
             site.asked_step = 7 if rank == 0 else math.inf
             assert site.train(signalled_step=None) == last_step
+    summing = Site(is_global=False).codistiller
+    assert next(summing.sums.pause_if_stopped(), "goes on") == "goes on"
+    if rank == 1:
+        signal.raise_signal(signal.SIGTERM)
+    assert next(summing.sums.pause_if_stopped(), "goes on") is None and summing.stop_requested
     torch.distributed.barrier()
     os._exit(0)
 

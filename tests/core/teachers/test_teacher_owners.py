@@ -101,7 +101,7 @@ def run_case(case: str, folder: Path, rank: int = 0, *, is_sharded: bool = False
         # Until gloo has noticed their end: a message that it sends in that very moment is never done.
         for other in range(1, NUM_RANKS):
             with pytest.raises(MachineError):
-                exchange._receiver.teacher_fragments.rpc._receive(other)
+                exchange._receiver.teacher_fragments.rpc._receive(other, channel=0)
     if is_sharded or not rank:
         walk(model, NUM_STEPS)
         codistiller.publish(has_changed=True)
