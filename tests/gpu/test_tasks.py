@@ -216,7 +216,9 @@ def train(sites, folder, case, **tables):
         assert all(weights.is_cuda for weights in training.model.parameters())
         assert list((folder / site).glob("model*"))
     assert sites.num_plain_steps >= NUM_STEPS
-    assert not [wait for wait in sites.waits_in_plain_steps if not any(place in wait for place in NOT_OURS)]
+    waits = [wait for wait in sites.waits_in_plain_steps if not any(place in wait for place in NOT_OURS)]
+    # The fit tries out a task's own loss once after each start.
+    assert not [wait for wait in waits if not (name == "custom" and "teachers/criterion.py" in wait)]
     return [{type(event).__name__: event for event in sites.wires[site].events} for site in NAMES]
 
 

@@ -66,7 +66,10 @@ class TeacherFit:
         self.classes = ClassBalance(self._gate)
         self.is_served = False
         """Whether the training loop shows validation batches whenever the fit `wants_validation`."""
-        # These four are the same on every rank.
+        # These five are the same on every rank.
+        self._broken: set[str] = (
+            set()
+        )  # their predictions were not finite, which the gate has to see and report
         self._due_step = 0
         self._has_repeated = False
         self._probe_step: int | None = None  # since when training batches are measured
@@ -103,7 +106,7 @@ class TeacherFit:
     @property
     def probed(self) -> Collection[str]:
         """The teachers that have to run on the next training batches, to be measured."""
-        return () if self._probe_step is None else self._usable
+        return self._broken - self._gate.gated if self._probe_step is None else self._usable
 
     def note_batch(self, batch: Batch) -> None:
         """Call this for every training batch."""
@@ -266,6 +269,7 @@ class TeacherFit:
         own_P = pooled[:, 1]
         measured = zip(self._bank.teachers, pooled[:, 2:].T, strict=True)
         theirs = {name: losses_P for name, losses_P in measured if not losses_P.isnan().any()}
+        self._broken = {name for name, each in theirs.items() if each.max() == torch.finfo(torch.float32).max}
         self.weights |= dict.fromkeys(theirs, 0.0)
         theirs = {name: each for name, each in theirs.items() if tells_classes_apart(each, pooled[:, 0])}
         if not theirs:
