@@ -26,6 +26,7 @@ BENCHMARKS = (
     "job_step",
     "fine_tuned_pair",
     "teachers",
+    "unlike_sites",
     "fused_loss",
     "global_model_cost",
     "global_model_delay",
@@ -55,6 +56,7 @@ BENCHMARKS = (
 )
 _ONLY_IF_NAMED = ("head_membership", "fragment_turns", "large_fine_tuning", "privacy")
 _WITH_ARGUMENTS = (
+    "unlike_sites",
     "head_membership",
     "large_exchange",
     "fragment_owners",

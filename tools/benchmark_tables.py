@@ -3,7 +3,8 @@
 `python -m benchmarks --store NAME` stores a summary in `benchmarks/summaries/`. `benchmarks/rows.toml` has the words and the
 bound of each row, and no result. The page asks for what stands between two comments:
 
-    <!-- benchmarks: frames -->    a table of rows.toml, `headline`, `flower-runs`, `pretraining-runs`, or `origins`
+    <!-- benchmarks: frames -->    a table of rows.toml, `headline`, `flower-runs`, `pretraining-runs`,
+                                   `unlike-sites`, or `origins`
     <!-- end of benchmarks -->
 """
 
@@ -17,7 +18,7 @@ from typing import Any, TypeAlias
 
 from benchmarks import rows, summary
 from benchmarks.__main__ import BENCHMARKS
-from tools import blocks, pretraining
+from tools import blocks, pretraining, unlike_sites
 from tools.results import digest_in
 
 PAGE = Path(__file__).parent.parent / "benchmarks/RESULTS.md"
@@ -34,7 +35,12 @@ def with_benchmarks(text: str, summaries: Summaries) -> str:
     """The text of the page, with the figures of these summaries."""
     worded, special = (
         rows.tables(),
-        {"origins": _origins, "flower-runs": _flower_runs, "pretraining-runs": _pretraining_runs},
+        {
+            "origins": _origins,
+            "unlike-sites": _unlike_sites,
+            "flower-runs": _flower_runs,
+            "pretraining-runs": _pretraining_runs,
+        },
     )
     worded["headline"] = [
         replace(row, what=row.headline) for of in worded.values() for row in of if row.headline
@@ -97,6 +103,10 @@ def _pretraining_runs(summaries: Summaries) -> Iterator[list[str]]:
     return pretraining.table(pretraining.arms_of(summaries["versus_torchft"]))
 
 
+def _unlike_sites(summaries: Summaries) -> Iterator[list[str]]:
+    return unlike_sites.table(unlike_sites.losses_of(summaries["unlike_sites"]))
+
+
 def _origins(summaries: Summaries) -> Iterator[list[str]]:
     yield ["benchmark", "commit", "hardware", "note"]
     for run in (run for runs in summaries.values() for run in runs):
@@ -115,3 +125,7 @@ if __name__ == "__main__":
     if digest_in(pretraining.PICTURE) != pretraining.digest(arms):
         pretraining.draw(arms)
         print(f"wrote {pretraining.PICTURE}", file=sys.stderr)
+    losses = unlike_sites.losses_of(summary.stored("unlike_sites"))
+    if digest_in(unlike_sites.PICTURE) != unlike_sites.digest(losses):
+        unlike_sites.draw(losses)
+        print(f"wrote {unlike_sites.PICTURE}", file=sys.stderr)
