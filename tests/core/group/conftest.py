@@ -174,7 +174,7 @@ def spec(stub_node: StubNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
             precision="float32",
         ),
         codistillation=CodistillationConfig(
-            burn_in_steps=2, exchange_interval_steps=5, agreement_interval_steps=1
+            burn_in_steps=2, exchange_interval_steps=5, agreement_interval_steps=1, weight=1.0
         ),
         frames=FramesConfig(),
     )

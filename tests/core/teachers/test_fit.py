@@ -176,6 +176,13 @@ def test_the_gate_catches_a_version_that_goes_bad_between_two_fits() -> None:
     assert site.weights["a"] > 1 and site.all(TeacherGated) and not site.codistiller.teacher_weights
 
 
+def test_a_resting_teacher_whose_predictions_are_no_longer_finite_is_reported() -> None:
+    site = Site(model(2), {"a": model(0.5)}).train()
+    assert site.weights == {"a": 0.0} and not site.all(TeacherGated)
+    site.codistiller.teacher_models["a"].bias.fill_(torch.nan)
+    assert "not finite" in site.train(50).all(TeacherGated)[0].why
+
+
 def test_many_equal_teachers_share_the_papers_weight() -> None:
     site = Site(model(2), {str(index): model(2) for index in range(25)}).train()
     assert sum(site.weights.values()) == pytest.approx(1)
