@@ -108,8 +108,11 @@ class Saving:
         others = state.get("other_fragments") or ()
         found = [*state.get("fragments", {}).items(), *others]
         pieces = {int(index): each[1:] for index, each in found if each and [*each[0]] == told.tolist()}
-        has_own = self._ranks.min_max(pieces.keys() >= owners.places.keys())[0]
-        if not (has_own or self._ranks.min_max(saved is not None and len(pieces) == len(owners.rank_of))[1]):
+        sizes = {index: each[0].numel() for index, each in pieces.items()}
+        own_sizes = {index: place.stop - place.start for index, place in owners.places.items()}
+        has_own = self._ranks.min_max(sizes.items() >= own_sizes.items())[0]
+        has_all = saved is not None and sum(sizes.values()) == owners.num_weights  # however they were cut
+        if not (has_own or self._ranks.min_max(has_all)[1]):
             raise GroupError(
                 "the codistiller's state lacks fragments of the global model: give each rank the state that it has saved, "
                 "or save and load with torch.distributed.checkpoint, which allows another number of ranks"
