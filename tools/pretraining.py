@@ -15,8 +15,9 @@ _GREY, _DARK, _BLUE = "#9aa3ad", "#444b54", "#0b6bcb"
 _ARMS = {
     "alone": ("one site alone", _GREY),
     "torchft": ("torchft's DiLoCo, on loopback", _GREY),
-    "weak-link": ("p2pcodistill, with 2 Mbit/s", _BLUE),
-    "nodes": ("p2pcodistill, on loopback", _BLUE),
+    "nesterov": ("our nesterov, on loopback", _BLUE),
+    "weak-link": ("our orthogonal, with 2 Mbit/s", _BLUE),
+    "nodes": ("our orthogonal, on loopback", _BLUE),
     "adamw": ("data-parallel with AdamW", _DARK),
     "muon": ("data-parallel with Muon", _DARK),
 }
@@ -63,7 +64,7 @@ def draw(arms: Arms) -> None:
     """Write the picture. Losses are dots, because their axis does not begin at zero; bytes are bars."""
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(8.6, 3.7), dpi=110, layout="constrained")
+    figure = Figure(figsize=(8.6, 4.0), dpi=110, layout="constrained")
     losses, sent = figure.subplots(1, 2, sharey=True, width_ratios=(3, 2))
     beside = {"xytext": (8, 0), "textcoords": "offset points", "va": "center"}
     for place, (arm, line) in enumerate(arms.items()):
