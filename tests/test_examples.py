@@ -139,7 +139,8 @@ def test_every_example_is_tested() -> None:
         "restarts",
         "rings",
         "shared_examples",
-    }  # in test_docs.py and trainer/test_custom_task.py
+        "titan",
+    }  # in test_docs.py, trainer/test_custom_task.py and integration/test_titan.py
     pages = [EXAMPLES.parent / "README.md", *EXAMPLES.parent.glob("docs/**/*.md")]
     # test_docs.py runs what pages include.
     included = re.findall(

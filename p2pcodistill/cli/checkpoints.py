@@ -6,7 +6,7 @@ import argparse
 import json
 import shutil
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -74,7 +74,7 @@ def _checkpoints(options: argparse.Namespace) -> int:
     present, withdrawals = recorded_rollback(run.path)
     rollback = max([present.rollback, *(each.manifest.position.rollback for each in listed)])
     history = unabandoned(listed, rollback, present.checkpoint)
-    marked = {
+    marked: dict[str, Container[str | None]] = {
         "start": {present.checkpoint or store.initial},
         "kept": always_kept(listed),
         "abandoned": {each.digest for each in listed if each not in history} - {store.initial},

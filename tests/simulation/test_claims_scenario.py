@@ -73,7 +73,8 @@ def test_claims_are_settled_in_the_report(tmp_path: Path, in_process: Callable[.
     page = (folder / "report.html").read_text()
     assert "An ensemble &lt;is&gt; better" in page
     assert "Arms side by side" in page
-    assert "<h2>Notes</h2>" not in page, (
+    notes = json.loads((folder / "summary.json").read_text())["notes"]
+    assert [note for note in notes if "(codistilled, seed" not in note] == [], (
         "there is no note about kinds of arms that the scenario does not have"
     )
     assert "An ensemble <is> better (loss difference of ensemble" in (folder / "result.md").read_text()

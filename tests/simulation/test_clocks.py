@@ -99,6 +99,7 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
             "consortium/cards/service.py": 2,  # the age of a card is only shown
             "report/federation.py": 1,
             "report/outgoing.py": 1,  # only shows the times of events
+            "cli/checkpoints.py": 1,  # likewise
             "cli/privacy.py": 1,  # the date of a statement
             "training/data/formats/base.py": 2,  # the types of cells
             "training/data/formats/r_frame.py": 6,  # likewise

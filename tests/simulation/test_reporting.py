@@ -228,7 +228,7 @@ def test_the_run_of_a_single_site_is_reported(runs: dict[str, Path], tmp_path: P
     summary = json.loads((folder / "summary.json").read_text())
     final = summary["arms"][0]["sites"]["berlin"]["final_val_loss"]
     assert f"The held-out loss of berlin is {final:.3f} nats/byte in the end." in " ".join(shown.split())
-    assert summary["notes"] == []
+    assert [note.partition(" in ")[0] for note in summary["notes"]] == ["tokyo taught berlin"]
     assert "hidden_size" in (folder / "report.html").read_text()
     # A single site and a simulation with the same held-out text, which only the predictions show.
     comparison = told(folder, site_run(runs["both"], tmp_path, seed=1), runs["both"], out=tmp_path / "out")

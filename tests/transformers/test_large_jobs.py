@@ -11,12 +11,12 @@ from unittest.mock import Mock
 import psutil
 import pytest
 import torch
-from tests.core.codistill.test_preemption import sigterm_as_before as sigterm_as_before
 from transformers import TrainerCallback
 
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.transformers import ending
 from p2pcodistill.transformers.checkpoints import STATE_FILE, load_state, save_state
+from tests.core.distributed.test_preemption import sigterm_as_before as sigterm_as_before
 from tests.transformers.test_global_model import BERLIN, Members, are_equal, make_trainer
 from tests.transformers.test_global_model import members as members
 from tests.transformers.test_global_model import pytestmark as pytestmark

@@ -67,10 +67,7 @@ _MAX_POLL_S = 0.1
 class CoreCodistiller:
     """One student's side of codistillation. `p2pcodistill.Codistiller` adds the methods of the features.
 
-    Args:
-        model, config, exchange, teachers, num_students, forward, criterion, outputs, class_axis: As for `Codistiller`.
-        clock, process_group, snapshots_on_device, run, published, shared, teacher_models: As for `Codistiller`.
-        make_teacher, write, strategies, sleep, collaboration, progress, optimizer: As for `Codistiller`.
+    That class also describes the arguments.
     """
 
     def __init__(

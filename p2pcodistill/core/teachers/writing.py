@@ -48,7 +48,8 @@ def _uniform(shape: tuple[int, ...], seed: int, tokens_BT: Tensor) -> Tensor:
     """
     pairs = torch.randint(_PRIME, (2, *shape), generator=torch.Generator().manual_seed(seed), device="cpu")
     factors, offsets = to_device(pairs, tokens_BT.device)
-    return ((tokens_BT.sum() % _PRIME * factors + offsets) % _PRIME).float() / _PRIME
+    drawn: Tensor = (tokens_BT.sum() % _PRIME * factors + offsets) % _PRIME
+    return drawn.float() / _PRIME
 
 
 class TextRunner:

@@ -98,7 +98,7 @@ def test_a_newcomer_does_not_start_from_unlike_weights(exchange: ScriptedExchang
 def test_models_that_do_not_fit_are_told_with_the_first_batch(exchange: ScriptedExchange) -> None:
     def loss(**models: nn.Module) -> Tensor:
         codistiller = joined(exchange, **models)
-        return codistiller.loss(codistiller._model(INPUTS), INPUTS)
+        return codistiller.loss(linear(0)(INPUTS), INPUTS)
 
     assert loss(tokyo=deep(1)).item() == 0
     for other in (deep(1, num_classes=5), nn.Linear(2, 4)):
