@@ -86,6 +86,11 @@ FUNCTIONS = {
 }
 """What scripts call, with its module. These are parsed, not imported: that would take torch, transformers and Lightning."""
 CORE_CODISTILLER = "p2pcodistill.core.codistill.codistiller"
+FOR_INTEGRATIONS = {
+    *("counts_tokens", "distils", "exchanging", "finished_teachers", "has_teachers", "hears_stop", "is_held"),
+    *("logit_shift", "may_take_final_mean", "num_running_teachers", "poll", "report", "set_outputs"),
+}
+"""Members of the codistiller that no training script needs. Only the Python reference lists them."""
 _REFERENCE_MARK = "<!-- `make docs` writes what follows from the code. -->\n"
 _INCLUDED = re.compile(
     r"^(<!-- (examples/\S+)(?: (\w+))? -->\n```python\n).*?^```$", re.MULTILINE | re.DOTALL
@@ -111,7 +116,7 @@ def with_tables(page: str) -> str:
     if page == COMMANDS:
         introduction = text[: text.index(_REFERENCE_MARK)] + _REFERENCE_MARK
         return "".join(
-            [introduction, "\n## Commands\n", *_tables_of_flags(cli._parser()), *_table_of_functions()]
+            [introduction, "\n## Commands\n", *_tables_of_flags(cli._parser(), {}), *_table_of_functions()]
         )
     if page == CONFIGURATION:
         text = _TASK_SECTIONS.sub(lambda _: "".join(_sections_of_tasks()), text)
@@ -148,19 +153,31 @@ def _cell(text: str) -> str:
     return " ".join(text.split()).replace("|", "\\|")
 
 
-def _tables_of_flags(parser: argparse.ArgumentParser) -> Iterator[str]:
-    """A section for each command, with a row for each argument that its help shows."""
+def _tables_of_flags(parser: argparse.ArgumentParser, first_in: dict[str, str]) -> Iterator[str]:
+    """A section for each command, with a row for each argument that its help shows.
+
+    `first_in` maps each row so far to its command. Flags that an earlier command has explained share a row.
+    """
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for command in action.choices.values():
-                yield from _tables_of_flags(command)
+                yield from _tables_of_flags(command, first_in)
             return
     yield f"\n### `{parser.prog}`\n\n{_cell(parser.description or '')}\n\n| argument | what it is |\n|---|---|\n"
+    repeated: dict[str, list[str]] = {}
     for action in parser._actions:
         if action.dest != "help" and action.help != argparse.SUPPRESS:
             value = "" if action.nargs == 0 else action.metavar or f"{{{','.join(action.choices or ())}}}"
             shown = " ".join([*action.option_strings, str(value), "..." * (action.nargs == "+")])
-            yield f"| `{_cell(shown)}` | {_cell(action.help or '')} |\n"
+            row = f"| `{_cell(shown)}` | {_cell(action.help or '')} |\n"
+            if action.option_strings and first_in.setdefault(row, parser.prog) != parser.prog:
+                repeated.setdefault(first_in[row], []).append(row)
+            else:
+                yield row
+    for earlier, rows in repeated.items():
+        flags = ", ".join(row.split(" | ")[0].removeprefix("| ") for row in rows)
+        link = f"[`{earlier.partition(' ')[2]}`](#{earlier.replace(' ', '-')})"
+        yield f"| {flags} | as for {link} |\n" if len(rows) > 1 else rows[0]
 
 
 def _table_of_functions() -> Iterator[str]:
@@ -174,7 +191,9 @@ def _table_of_functions() -> Iterator[str]:
         members = {
             member.name: member
             for member in (*_parsed("CoreCodistiller", CORE_CODISTILLER).body, *found.body)
-            if isinstance(member, ast.FunctionDef) and not member.name.startswith("_")
+            if isinstance(member, ast.FunctionDef)
+            and not member.name.startswith("_")
+            and member.name not in FOR_INTEGRATIONS
         }
         yield from (_row_of_function(f"codistiller.{key}", member) for key, member in members.items())
 

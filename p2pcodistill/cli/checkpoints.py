@@ -39,12 +39,12 @@ def add_checkpoints(commands: Commands) -> None:
     action = parser.add_mutually_exclusive_group()
     action.add_argument("--json", action="store_true", help="print a JSON list instead of a table")
     action.add_argument(
-        "--export", metavar="DIGEST", help="write the checkpoint whose digest begins so as a model"
+        "--export", metavar="DIGEST", help="write this checkpoint as a model; a prefix is enough"
     )
     action.add_argument(
         "--erase",
         choices=("revoked", "abandoned"),
-        help="delete the checkpoints with that remark for good, and all of training/set-aside",
+        help="delete the checkpoints that are listed as such, and all of training/set-aside",
     )
     parser.add_argument("--out", metavar="FOLDER", type=Path, help="a new folder for the exported model")
     parser.set_defaults(call=_checkpoints)

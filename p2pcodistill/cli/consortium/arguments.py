@@ -107,7 +107,7 @@ def _add_continue(commands: Commands) -> None:
         help="go on with new rows, more steps or new members, or go back to a checkpoint",
         description="Begin the next stage of a run. With a lead, the lead signs the run's file for it, and every site "
         "accepts that file. Without one, every site runs this on its own file. Then start the nodes as usual. "
-        "With --from alone, the present stage goes back to that checkpoint, and the members of a lead follow by themselves.",
+        "With --from alone, roll back to that checkpoint. With a lead, the other members then follow by themselves.",
     )
     add_lead_file(go_on)
     go_on.add_argument(

@@ -47,14 +47,14 @@ class GlobalModelConfig(StrictModel):
     rate_factor: RateFactor = 1.0
     """This multiplies the learning rates of the site's optimizers."""
     max_checkpoints_gb: NonNegativeFloat | None = None
-    """The disk space under which checkpoints of the global model are thinned out. none: a fifth of what would be free
+    """The cap on the disk space for checkpoints of the global model. none: a fifth of what would be free
     without them. 0: write none."""
     initial_weights_from: SiteName | None = None
     """The member whose initial weights all others fetch; the same at all sites. none: each site builds the same ones."""
     shares_initial_weights: bool = False
-    """That member allows it with this key, in its own file."""
+    """Whether this site lets the others fetch its initial weights."""
     outer_optimizer: Literal["none", "nesterov", "orthogonal"] = "none"
-    """The step that each site takes on its progress before it contributes that; the same at all sites. `orthogonal` is for
+    """The optimizer that each site applies to its pseudo-gradient; the same at all sites. `orthogonal` is for
     training from scratch, `nesterov` is DiLoCo, and `none` is for fine-tuning. With an outer optimizer, shares go by the
     tokens of an interval, which the site tells the others, and not by `weight` and importance."""
     outer_rate: Annotated[float, Field(gt=0, le=10)] | None = None
@@ -63,10 +63,10 @@ class GlobalModelConfig(StrictModel):
     """The Nesterov momentum of the outer optimizer; none: 0.6 for `orthogonal`, and 0.5 for `nesterov`."""
     num_tokens: Annotated[int, Field(gt=0, le=MAX_BUDGET_TOKENS)] | None = None
     """The tokens that all members together train on; the same at all sites. It needs an outer optimizer. Nobody then waits
-    for a slow or absent site, and the share of this budget that is spent drives the learning rate and the end. none: each
+    for a slow or offline site, and the share of this budget that is spent drives the learning rate and the end. none: each
     site makes its own number of steps, and the members keep pace."""
     guards_spikes: bool | None = None
-    """Whether this site drops or clips an interval far unlike its recent ones. none: it does with an outer optimizer.
+    """Whether this site drops or clips a pseudo-gradient far unlike its recent ones. none: it does with an outer optimizer.
     Intervals in which training has diverged outright are dropped in any case."""
     wait_s: NonNegativeFloat = 600.0
     """The longest that this site waits for other members: at the start, when it is ahead of them, and at the end. After

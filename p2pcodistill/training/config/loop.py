@@ -61,13 +61,13 @@ class TrainingConfig(StrictModel):
     """Linear scaling rule (Goyal et al. 2017): `learning_rate` is meant for this many examples per step, and is scaled to
     the batch of all ranks together; none: no scaling."""
     learning_rate_schedule: Literal["cosine", "linear", "wsd", "constant"] = "cosine"
-    """`cosine` and `linear` decay to zero over the run. `wsd` (warm-up, stable, decay) holds the rate after `warmup_steps`,
-    and decays at the end. With a constant rate, codistillation seems to gain more than it does."""
+    """`cosine` and `linear` decay to zero over the run. `wsd` (warm-up, stable, decay) holds the learning rate after
+    `warmup_steps`, and decays at the end. With a constant rate, codistillation seems to gain more than it does."""
     decay_share: Annotated[float, Field(gt=0, le=1)] = _DECAY_SHARE
-    """With `wsd`: the last part of the run, in which the rate falls linearly to zero."""
+    """With `wsd`: the last part of the run, in which the learning rate falls linearly to zero."""
     learning_rate_drops: tuple[tuple[PositiveInt, PositiveFloat], ...] = ()
-    """`[[step, factor], ...]`: from each of these steps on, also multiply the rate by the factor. Factors accumulate, on top
-    of the schedule."""
+    """`[[step, factor], ...]`: from each of these steps on, also multiply the learning rate by the factor. Factors
+    accumulate, on top of the schedule."""
     warmup_steps: NonNegativeInt = 0
     """Steps of linear warm-up at the start: from 0 or, with `reference_batch_size`, from `learning_rate`."""
     weight_decay: NonNegativeFloat = 0.0
