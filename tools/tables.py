@@ -135,6 +135,22 @@ def _sections_of_tasks() -> Iterator[str]:
         yield from (f'### `[task]` with `name = "{name}"`\n\n', *_tables_of(model), "\n")
 
 
+def _once(rows: list[str], link: str, first_in: dict[str, str]) -> Iterator[str]:
+    """The `rows` of the table at `link`. If several stand in one earlier table, a single row refers to that table.
+
+    `first_in` maps each row so far to the link of its first table.
+    """
+    repeated: dict[str, list[str]] = {}
+    for row in rows:
+        if first_in.setdefault(row, link) != link:
+            repeated.setdefault(first_in[row], []).append(row)
+    repeated = {earlier: same for earlier, same in repeated.items() if len(same) > 2}
+    yield from (row for row in rows if first_in[row] not in repeated)
+    for earlier, same in repeated.items():
+        names = ", ".join(row.split(" | ")[0].removeprefix("| ") for row in same)
+        yield f"| {names} | as for {earlier} |\n"
+
+
 def _example(path: str, function: str | None) -> str:
     source = (ROOT / path).read_text(encoding="utf-8")
     module = ast.parse(source)
@@ -154,30 +170,20 @@ def _cell(text: str) -> str:
 
 
 def _tables_of_flags(parser: argparse.ArgumentParser, first_in: dict[str, str]) -> Iterator[str]:
-    """A section for each command, with a row for each argument that its help shows.
-
-    `first_in` maps each row so far to its command. Flags that an earlier command has explained share a row.
-    """
+    """A section for each command, with a row for each argument that its help shows. `first_in` is for `_once`."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for command in action.choices.values():
                 yield from _tables_of_flags(command, first_in)
             return
     yield f"\n### `{parser.prog}`\n\n{_cell(parser.description or '')}\n\n| argument | what it is |\n|---|---|\n"
-    repeated: dict[str, list[str]] = {}
+    rows = []
     for action in parser._actions:
         if action.dest != "help" and action.help != argparse.SUPPRESS:
             value = "" if action.nargs == 0 else action.metavar or f"{{{','.join(action.choices or ())}}}"
             shown = " ".join([*action.option_strings, str(value), "..." * (action.nargs == "+")])
-            row = f"| `{_cell(shown)}` | {_cell(action.help or '')} |\n"
-            if action.option_strings and first_in.setdefault(row, parser.prog) != parser.prog:
-                repeated.setdefault(first_in[row], []).append(row)
-            else:
-                yield row
-    for earlier, rows in repeated.items():
-        flags = ", ".join(row.split(" | ")[0].removeprefix("| ") for row in rows)
-        link = f"[`{earlier.partition(' ')[2]}`](#{earlier.replace(' ', '-')})"
-        yield f"| {flags} | as for {link} |\n" if len(rows) > 1 else rows[0]
+            rows.append(f"| `{_cell(shown)}` | {_cell(action.help or '')} |\n")
+    yield from _once(rows, f"[`{parser.prog.partition(' ')[2]}`](#{parser.prog.replace(' ', '-')})", first_in)
 
 
 def _table_of_functions() -> Iterator[str]:
