@@ -30,6 +30,7 @@ from typing import Any, TypeAlias
 import torch
 import torch.distributed as dist
 
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.runfolder import ASIDE_FOLDER, is_full_disk
 from p2pcodistill.errors import ChecksumError, GroupError, MachineError
@@ -80,10 +81,8 @@ class TrainingCheckpoints:
     ) -> None:
         self._folder = folder
         self._kept_interval_steps = kept_interval_steps
-        self._group = process_group
+        self._ranks = Ranks(process_group)
         self._maps_files = maps_files
-        self._rank = 0 if process_group is None else dist.get_rank(process_group)
-        self._num_ranks = 1 if process_group is None else dist.get_world_size(process_group)
         self._passed_over: set[int] = set()  # steps whose checkpoint `load` could not read
 
     def save(self, step: int, *, shared: Mapping[str, Any], own: Mapping[str, Any]) -> None:
@@ -112,7 +111,7 @@ class TrainingCheckpoints:
 
     def _save(self, step: int, shared: Mapping[str, Any], own: Mapping[str, Any]) -> None:
         partial = self._folder / _PARTIAL
-        if self._rank == 0:
+        if self._ranks.rank == 0:
             # Move these first: if they became readable again, no run must resume from them or prefer them to this branch.
             later = [other for other in self._steps() if other > step]
             if not self._passed_over.issuperset(later):
@@ -125,21 +124,22 @@ class TrainingCheckpoints:
                 self._move_aside(later, "unreadable")
             shutil.rmtree(partial, ignore_errors=True)
             partial.mkdir(parents=True)
-        self._barrier()
-        moments = shared.get("optimizer", {}).get("state") if self._num_ranks > 1 else None
-        if self._rank == 0:
+        self._ranks.barrier()
+        moments = shared.get("optimizer", {}).get("state") if self._ranks.world_size > 1 else None
+        if self._ranks.rank == 0:
             rest = {**shared, "optimizer": shared["optimizer"] | {"state": {}}} if moments else dict(shared)
             _write(
                 partial / "shared.pt",
-                {"num_ranks": self._num_ranks, "is_split": bool(moments), "state": rest},
+                {"num_ranks": self._ranks.world_size, "is_split": bool(moments), "state": rest},
             )
         elif moments:
             _write(
-                partial / f"optimizer-{self._rank}.pt", _split(moments, self._num_ranks - 1)[self._rank - 1]
+                partial / f"optimizer-{self._ranks.rank}.pt",
+                _split(moments, self._ranks.world_size - 1)[self._ranks.rank - 1],
             )
-        _write(partial / f"rank-{self._rank}.pt", dict(own))
-        self._barrier()
-        if self._rank == 0:
+        _write(partial / f"rank-{self._ranks.rank}.pt", dict(own))
+        self._ranks.barrier()
+        if self._ranks.rank == 0:
             sync(partial)
             target = self._folder / _folder_name(step)
             # Removes an earlier checkpoint of this step that could not be read.
@@ -192,10 +192,10 @@ class TrainingCheckpoints:
 
     def set_aside(self, name: str) -> Path:
         """Move all checkpoints into a new folder whose name begins with `name`, and return the folder that holds it."""
-        self._barrier()
-        if self._rank == 0:
+        self._ranks.barrier()
+        if self._ranks.rank == 0:
             self._move_aside(self._steps(), name)
-        self._barrier()
+        self._ranks.barrier()
         return self._folder / ASIDE_FOLDER
 
     def _move_aside(self, steps: Sequence[int], name: str) -> None:
@@ -226,12 +226,12 @@ class TrainingCheckpoints:
             shared["state"]["optimizer"]["state"] |= _read(
                 folder / f"optimizer-{rank}.pt", maps_file=self._maps_files
             )
-        if shared["num_ranks"] != self._num_ranks:
+        if shared["num_ranks"] != self._ranks.world_size:
             earlier = [_read_of_rank(folder, rank) for rank in range(shared["num_ranks"])]
             return TrainingCheckpoint(
-                step, shared["state"], earlier[min(self._rank, len(earlier) - 1)], earlier
+                step, shared["state"], earlier[min(self._ranks.rank, len(earlier) - 1)], earlier
             )
-        return TrainingCheckpoint(step, shared["state"], _read_of_rank(folder, self._rank))
+        return TrainingCheckpoint(step, shared["state"], _read_of_rank(folder, self._ranks.rank))
 
     def _steps(self) -> list[int]:
         """The steps of the checkpoints on disk, newest first."""
@@ -241,24 +241,12 @@ class TrainingCheckpoints:
         return sorted((int(match.group(1)) for match in found if match), reverse=True)
 
     def _agreed_steps(self) -> list[int]:
-        steps = self._steps()[:_MAX_LISTED_CHECKPOINTS]
-        if self._group is None:
-            return steps
-        listed = torch.full((_MAX_LISTED_CHECKPOINTS,), -1, dtype=torch.int64)
-        listed[: len(steps)] = torch.tensor(steps, dtype=torch.int64)
-        dist.broadcast(listed, group=self._group, group_src=0)
-        return [step for step in listed.tolist() if step >= 0]
+        steps: list[int] = self._ranks.broadcast_object(self._steps()[:_MAX_LISTED_CHECKPOINTS])
+        return steps
 
     def all_agree(self, vote: bool) -> bool:
         """Whether all ranks, which have to call this together, vote for it."""
-        lowest = torch.tensor(int(vote))
-        if self._group is not None:
-            dist.all_reduce(lowest, dist.ReduceOp.MIN, self._group)
-        return bool(lowest)
-
-    def _barrier(self) -> None:
-        if self._group is not None:
-            dist.barrier(self._group)
+        return bool(self._ranks.min_max(int(vote))[0])
 
 
 def _folder_name(step: int) -> str:

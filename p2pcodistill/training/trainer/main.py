@@ -19,7 +19,7 @@ import torch.distributed as dist
 from p2pcodistill.assembly.config import MAY_DIVERGE_VARIABLE, GroupSpec
 from p2pcodistill.assembly.joining import read_group_spec
 from p2pcodistill.core.distributed import preemption
-from p2pcodistill.core.distributed.ranks import COLLECTIVE_TIMEOUT
+from p2pcodistill.core.distributed.ranks import COLLECTIVE_TIMEOUT, new_gloo_group
 from p2pcodistill.core.group.joining import tell_node
 from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.core.runfolder import blame_machine_if_trained
@@ -103,7 +103,7 @@ def _prepare(spec: GroupSpec) -> Training:
     if num_ranks > 1:
         backend = "nccl" if device.type == "cuda" else "gloo"
         dist.init_process_group(backend, timeout=COLLECTIVE_TIMEOUT)
-        control_group = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT)
+        control_group = new_gloo_group()
     return Training(spec, device, control_group, may_diverge=MAY_DIVERGE_VARIABLE in os.environ)
 
 
