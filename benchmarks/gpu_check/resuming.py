@@ -26,10 +26,9 @@ from benchmarks.echo_exchange import EchoExchange, anonymous_bytes
 from benchmarks.gpu_check.ranks import WAYS, Job, Model, at_any_rank
 from benchmarks.gpu_check.student import Finding
 from p2pcodistill.assembly.config import CodistillationConfig, ExchangeSpec, FramesConfig
-from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.assembly.joining import capacity_of, make_codistiller
 from p2pcodistill.core.checkpoint.offer import ChainFile
 from p2pcodistill.core.distributed.shards import to_local
-from p2pcodistill.core.group.capacity import largest_frame_bytes
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 
@@ -143,7 +142,9 @@ def _findings(job: Job, way: str, table: GlobalModelConfig) -> Iterator[Finding]
             _launch(model, optimizer, spec, Path(name), chain, loading := _Peaks(job))
         frame_bytes = max((path.stat().st_size for path in Path(name).glob("*.frame")), default=0)
 
-    share = at_any_rank(frame_bytes, job) / largest_frame_bytes(ModelPart.of(model).read(), spec)
+    share = (
+        at_any_rank(frame_bytes, job) / capacity_of(ModelPart.of(model).read(), spec).largest_frame_bytes()
+    )
     yield Finding(
         f"{way}: the largest frame, against what join has allowed for", share, "at most 1", share <= 1
     )

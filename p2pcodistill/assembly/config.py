@@ -41,9 +41,6 @@ from p2pcodistill.federated.sums.config import SumsConfig, check_sums, has_head
 from p2pcodistill.training.config import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.training.config.loop import TrainingConfig as TrainingConfig
 
-_IMPORTANCE_BYTES = 0.5
-"""For each weight of a contribution. Its exponent travels as a byte, of which the codec leaves about two bits."""
-
 
 class NodeConfig(CoreConfig):
     """A site's file: `p2pcodistill node FILE`. Paths are relative to the folder of the file."""
@@ -178,18 +175,6 @@ class ExchangeSpec(CoreSpec):
     def shares_model(self) -> bool:
         """Whether the site's file has `[global_model]`."""
         return self.global_model is not None
-
-    @property
-    def has_momentum(self) -> bool:
-        """Whether the global model has an outer optimizer."""
-        return self.global_model is not None and self.global_model.has_outer_optimizer
-
-    @property
-    def extra_bytes_per_weight(self) -> float:
-        """What the importance of a weight adds to a contribution."""
-        table = self.global_model
-        has_importance = table is not None and table.uses_importance and not table.has_outer_optimizer
-        return _IMPORTANCE_BYTES if has_importance else 0.0
 
 
 class Place(StrictModel):

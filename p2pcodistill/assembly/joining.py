@@ -20,8 +20,11 @@ from p2pcodistill.assembly.config import (
     FormerMembers,
     GroupSpec,
 )
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.group import joining as core
+from p2pcodistill.core.group.capacity import Capacity
 from p2pcodistill.core.group.exchange import GroupExchange
 from p2pcodistill.core.group.job.attach import told_in_one_line
 from p2pcodistill.core.group.job.key import is_in_job, read_job
@@ -37,6 +40,7 @@ from p2pcodistill.core.telemetry.training_events import RowsCounted
 from p2pcodistill.federated.global_model.collaboration import GlobalModel, LocalTraining
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.member import Roster
+from p2pcodistill.federated.global_model.training.capacity import MemberCapacity
 from p2pcodistill.federated.privacy.config import PrivacySpec
 from p2pcodistill.federated.privacy.selection import private_global_model
 from p2pcodistill.federated.privacy.training import PrivateTraining
@@ -168,12 +172,19 @@ def join(
     return codistiller if private is None else private.begin(codistiller)
 
 
+def capacity_of(state: Snapshot, spec: CoreSpec) -> Capacity:
+    """What a site with this `spec` needs to exchange a model with this `state`."""
+    table = spec.global_model if isinstance(spec, ExchangeSpec) else None
+    return Capacity(state, spec) if table is None else MemberCapacity(state, spec, table)
+
+
 @dataclass
 class _Features(core.Extension):
     """The features that the site's file switches on, for a script that has passed these arguments to `join`."""
 
     spec_type = ExchangeSpec
     launch_type = GroupSpec
+    capacity = staticmethod(capacity_of)
 
     model: nn.Module
     local: LocalTraining

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pcodistill.core.checkpoint.fragments import cut_teacher, fragment_sizes, is_always_cut, owners_of
-from p2pcodistill.core.group.host_memory import exchange_bytes
+from p2pcodistill.core.group.host_memory import member_bytes, teacher_bytes
 from p2pcodistill.errors import ConfigError
 
 CONTRIBUTION_BITS = 2.0
@@ -125,11 +125,11 @@ def _host_bytes(job: Job, num_ranks: int, num_others: int, *, is_sharded: bool) 
     fragments = job.fragments
 
     def per_weight(*, has_rank_zero: bool) -> float:
-        return exchange_bytes(
+        if job.has_global_model:
+            return member_bytes(num_others, has_momentum=True)
+        return teacher_bytes(
             num_others=num_others,
             num_ranks=1,
-            shares_model=job.has_global_model,
-            has_momentum=True,
             encodes_on_host=True,
             has_rank_zero=has_rank_zero,
             shard_share=1 / num_ranks if is_sharded else 1.0,

@@ -279,7 +279,7 @@ def _check_workers(config: NodeConfig, plan: SitePlan, *, is_running: bool) -> t
     """What there is to know of the data, and what the workers will train on. (Of the latter nothing while they are running,
     because finding out would take memory that they need.) Raises UserError if they could not start, or if the disk or
     the memory is too small."""
-    from p2pcodistill.core.group.capacity import require_frames_fit
+    from p2pcodistill.assembly.joining import capacity_of
     from p2pcodistill.core.teachers.part import ModelPart
     from p2pcodistill.training.tasks.base import make_model
     from p2pcodistill.training.tasks.device import choose_device, choose_precision
@@ -308,7 +308,7 @@ def _check_workers(config: NodeConfig, plan: SitePlan, *, is_running: bool) -> t
     num_parameters = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
     if num_parameters and config.training.num_steps and not plan.task.exchanges_predictions:
         published = "trained" if task is None else Offers.of(task).published
-        require_frames_fit(ModelPart.of(model, published).read(), plan.exchange_spec())
+        capacity_of(ModelPart.of(model, published).read(), plan.exchange_spec()).require_frames_fit()
     _require_space(config, plan, num_parameters)
     num_others = 0 if plan.task.exchanges_predictions else len(plan.teachers)
     size = ModelSize.of(model)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.checkpoint.fragments import is_always_cut
-from p2pcodistill.core.group.host_memory import exchange_bytes
+from p2pcodistill.core.group.host_memory import member_bytes, teacher_bytes
 
 if TYPE_CHECKING:
     from torch import nn
@@ -49,12 +49,12 @@ def needed_bytes(config: NodeConfig, size: ModelSize, *, num_others: int, is_on_
     num_copies = 2 + _NUM_MOMENTS[training.optimizer] + bool(training.momentum)
     if not training.num_steps:  # the model comes from sums alone
         per_parameter, num_copies = 0.0, 1
+    elif config.global_model is not None:
+        per_parameter = member_bytes(num_others, has_momentum=config.global_model.has_outer_optimizer)
     else:
-        per_parameter = exchange_bytes(
+        per_parameter = teacher_bytes(
             num_others=num_others,
             num_ranks=num_ranks,
-            shares_model=config.shares_model,
-            has_momentum=config.global_model is not None and config.global_model.has_outer_optimizer,
             encodes_on_host=is_on_cpu or config.frames.device != "model",
             is_cut=is_always_cut(size.num_trained),
         )

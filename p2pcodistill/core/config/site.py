@@ -394,16 +394,6 @@ class CoreSpec(StrictModel):
         """See `CoreConfig`. If so, `teachers` names all other members."""
         return False
 
-    @property
-    def has_momentum(self) -> bool:
-        """Whether the site keeps a momentum for each weight of a shared model."""
-        return False
-
-    @property
-    def extra_bytes_per_weight(self) -> float:
-        """What the frames of a shared model hold besides each weight."""
-        return 0.0
-
 
 class LaunchSpec(CoreSpec):
     """What a node tells the ranks that it launches: a JSON file whose path is in the variable `P2PCODISTILL_GROUP`."""

@@ -18,22 +18,23 @@ _SHARED_MODEL_BYTES, _MEMBER_BYTES, _MOMENTUM_BYTES = 15, 3, 4
 _PUBLISHING_BYTES, _REFERENCE_BYTES = 6, 2
 
 
-def exchange_bytes(
+def member_bytes(num_others: int, *, has_momentum: bool) -> float:
+    """What a member of a shared model takes for each parameter that its ranks on a machine own."""
+    return _SHARED_MODEL_BYTES + _MEMBER_BYTES * num_others + (_MOMENTUM_BYTES if has_momentum else 0)
+
+
+def teacher_bytes(
     *,
     num_others: int,
     num_ranks: int,
-    shares_model: bool,
     encodes_on_host: bool,
-    has_momentum: bool = False,
     has_rank_zero: bool = True,
     shard_share: float = 1.0,
     is_cut: bool = False,
 ) -> float:
-    """What the exchange takes for each trained parameter, on a machine with `num_ranks`, which may include rank 0. Of
-    a shared model, or one that `is_cut` into fragments, only the parameters count that these ranks own. Of other teachers,
-    a rank holds its `shard_share`, and rank 0 everything."""
-    if shares_model:
-        return _SHARED_MODEL_BYTES + _MEMBER_BYTES * num_others + (_MOMENTUM_BYTES if has_momentum else 0)
+    """What teachers take for each trained parameter, on a machine with `num_ranks`, which may include rank 0. Of a model
+    that `is_cut` into fragments, only the parameters count that these ranks own. Otherwise, a rank holds its `shard_share`,
+    and rank 0 everything."""
     if is_cut:
         has_rank_zero, num_ranks = True, 1
     publishes = has_rank_zero and encodes_on_host and num_others > 0

@@ -16,14 +16,15 @@ from typing import Any, TypeVar
 import torch.distributed as dist
 from torch import nn
 
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.codistiller import CoreCodistiller
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, CoreSpec, LaunchSpec
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.distributed import preemption
-from p2pcodistill.core.distributed.ranks import new_gloo_group
-from p2pcodistill.core.group.capacity import require_capacity, require_store_room
+from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
+from p2pcodistill.core.group.capacity import Capacity
 from p2pcodistill.core.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
 from p2pcodistill.core.group.job.attach import attach, told_in_one_line
 from p2pcodistill.core.group.job.key import is_in_job
@@ -48,6 +49,10 @@ class Extension:
 
     spec_type: type[CoreSpec] = CoreSpec
     launch_type: type[LaunchSpec] = LaunchSpec
+
+    def capacity(self, state: Snapshot, spec: CoreSpec) -> Capacity:
+        """What the collaboration that `make` chooses will need."""
+        return Capacity(state, spec)
 
     def make(
         self, part: ModelPart, config: CodistillationConfig, exchange: GroupExchange | None, **options: Any
@@ -100,8 +105,10 @@ def join(
     spec = exchange.spec
     group = new_gloo_group()
     try:
-        require_store_room(part.read(), {name: other.read() for name, other in others.items()}, spec)
-        require_capacity(part, spec, group)
+        capacity = extension.capacity(part.read(), spec)
+        capacity.require_store_room({name: other.read() for name, other in others.items()})
+        capacity.require_frames_fit()
+        capacity.require_memory(part, Ranks(group))
     except ConfigError:
         exchange.close()
         raise

@@ -16,9 +16,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, ExchangeSpec, FramesConfig
-from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.assembly.joining import capacity_of, make_codistiller
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group import host_memory
-from p2pcodistill.core.group.capacity import require_capacity
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -166,7 +166,8 @@ def rank_main(rank: int, folder: Path) -> None:
     )
     pytest.MonkeyPatch().setattr(host_memory, "_cgroup_limits", lambda: [100] if rank == 1 else [])
     with pytest.raises(ConfigError, match=r"at rank 1, .* host memory"):
-        require_capacity(ModelPart.of(model), spec, torch.distributed.group.WORLD)
+        part = ModelPart.of(model)
+        capacity_of(part.read(), spec).require_memory(part, Ranks(torch.distributed.group.WORLD))
     torch.distributed.barrier()
     os._exit(0)
 

@@ -14,11 +14,10 @@ from torch import nn
 
 from p2pcodistill.assembly import joining
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig, GroupSpec
-from p2pcodistill.assembly.joining import join
+from p2pcodistill.assembly.joining import capacity_of, join
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.group import host_memory
-from p2pcodistill.core.group.capacity import largest_frame_bytes, require_frames_fit, require_store_room
 from p2pcodistill.core.teachers import device_memory
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError
@@ -49,7 +48,7 @@ def test_the_bound_on_frames_holds_and_is_close(spec: GroupSpec, changes: dict[s
         contribution = Contribution(Metadata(), Amounts(amounts.half()), importance, {})
         snapshot = layout.to_snapshot(contribution, step=1, start=torch.zeros(1), is_exact=True)
     frame = FrameEncoder(spec.frames).encode(snapshot, io.BytesIO())
-    assert 0.8 < frame.num_bytes / largest_frame_bytes(state, spec) <= 1
+    assert 0.8 < frame.num_bytes / capacity_of(state, spec).largest_frame_bytes() <= 1
 
 
 def test_frames_that_can_outgrow_the_cap_are_refused_with_a_cap_that_works(paired: Launch) -> None:
@@ -70,10 +69,10 @@ def test_no_frame_of_a_large_model_outgrows_the_usual_cap(spec: GroupSpec, chang
     spec = spec.model_copy(update=changes | {"num_students": 1})
     weights = {str(index): torch.empty(4096, 14336, device="meta") for index in range(2000)}
     state = Snapshot(0, dict([*weights.items()][:140]), {})
-    assert largest_frame_bytes(state, spec) < 256e6
-    require_frames_fit(state, spec)
+    assert capacity_of(state, spec).largest_frame_bytes() < 256e6
+    capacity_of(state, spec).require_frames_fit()
     with pytest.raises(ConfigError, match="2000 fragments"):
-        require_frames_fit(Snapshot(0, weights, {}), spec)
+        capacity_of(Snapshot(0, weights, {}), spec).require_frames_fit()
 
 
 @pytest.mark.parametrize(("keyframe", "num_bytes"), [("fp16", 160e6), ("fp32", 256e6)])
@@ -82,22 +81,22 @@ def test_a_teacher_of_eighty_million_weights_stays_within_the_bound(
 ) -> None:
     state = Snapshot(0, {str(index): torch.empty(1000, 1000, device="meta") for index in range(80)}, {})
     spec = spec.model_copy(update={"frames": FramesConfig(keyframe=keyframe)})
-    assert largest_frame_bytes(state, spec) == pytest.approx(num_bytes, rel=0.011)
+    assert capacity_of(state, spec).largest_frame_bytes() == pytest.approx(num_bytes, rel=0.011)
 
 
 def test_teachers_that_would_fill_the_store_are_refused_with_a_cap_that_works(spec: GroupSpec) -> None:
     small = ModelPart.of(nn.Linear(2, 2)).read()
     large = Snapshot(0, {str(index): torch.empty(4096, 14336, device="meta") for index in range(140)}, {})
     spec = spec.model_copy(update={"teachers": ({"lima": 1.0, "tokyo": 1.0},), "num_students": 1})
-    require_store_room(large, {}, spec)
-    require_store_room(small, {"lima": large}, spec)
+    capacity_of(large, spec).require_store_room({})
+    capacity_of(small, spec).require_store_room({"lima": large})
     with pytest.raises(ConfigError, match="store"):
-        require_store_room(large, {}, spec.model_copy(update={"num_students": 0}))
+        capacity_of(large, spec.model_copy(update={"num_students": 0})).require_store_room({})
     with pytest.raises(ConfigError, match="store") as refusal:
-        require_store_room(small, {"lima": large, "tokyo": large}, spec)
+        capacity_of(small, spec).require_store_room({"lima": large, "tokyo": large})
     (advised,) = re.findall(r"max_frame_bytes = (\d+)", str(refusal.value))
     raised = spec.model_copy(update={"max_frame_bytes": int(advised)})
-    require_store_room(small, {"lima": large, "tokyo": large}, raised)
+    capacity_of(small, raised).require_store_room({"lima": large, "tokyo": large})
 
 
 def test_a_global_model_that_the_host_cannot_hold_is_refused(

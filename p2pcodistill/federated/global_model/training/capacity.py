@@ -1,0 +1,43 @@
+"""The largest frame and the memory of a member of a global model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from p2pcodistill.core.checkpoint.fragments import fragment_sizes, owned_weights
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.config.site import CoreSpec
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.group.capacity import Capacity
+from p2pcodistill.core.group.host_memory import member_bytes
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+
+_IMPORTANCE_BYTES = 0.5
+"""For each weight of a contribution. Its exponent travels as a byte, of which the codec leaves about two bits."""
+
+
+class MemberCapacity(Capacity):
+    """What a site needs whose table `[global_model]` is `config`."""
+
+    def __init__(self, state: Snapshot, spec: CoreSpec, config: GlobalModelConfig) -> None:
+        super().__init__(state, spec)
+        self._config = config
+
+    def require_store_room(self, unlike: Mapping[str, Snapshot]) -> None:
+        """The store grows with the site's own series, and those of all members are as large."""
+
+    def _num_fragments(self) -> int:
+        return len(fragment_sizes(self._sizes))
+
+    def _keyframe_bytes(self) -> float:
+        has_importance = self._config.uses_importance and not self._config.has_outer_optimizer
+        buffer_bytes = sum(self._state.tensors[name].nbytes for name in self._state.buffers)
+        return buffer_bytes + max(fragment_sizes(self._sizes)) * (2 + has_importance * _IMPORTANCE_BYTES)
+
+    def _host_bytes(self, part: ModelPart, ranks: Ranks, local_ranks: range) -> float:
+        num_owned = sum(owned_weights(self._sizes, ranks.world_size)[local_ranks.start : local_ranks.stop])
+        return num_owned * member_bytes(len(self._others), has_momentum=self._config.has_outer_optimizer)
+
+    def _require_device_memory(self, part: ModelPart) -> None:
+        """The other members' contributions stay on the host."""
