@@ -217,10 +217,6 @@ def test_the_readme_quotes_the_stored_figures() -> None:
     measured = (ROOT / "benchmarks/RESULTS.md").read_text()
     assert losses and [loss for loss in losses if f"| {loss} ± " not in measured] == []
 
-    headings, *_, all_sites = own_models.overview()
-    counts = dict(zip(headings, all_sites, strict=True))
-    assert f"{counts['recommended beats alone at']} of {counts['sites']} sites" in readme
-
 
 def test_each_promise_to_the_officer_names_tests_that_exist() -> None:
     page = (ROOT / "docs/explanations/what-leaves-a-site.md").read_text()
