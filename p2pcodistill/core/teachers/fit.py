@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.distributed.meeting import have_all_met
 from p2pcodistill.core.teachers.batch_checks import MAX_LOGIT
 from p2pcodistill.core.teachers.class_balance import ClassBalance, balanced, tells_classes_apart
 from p2pcodistill.core.teachers.criterion import rewards_labels
@@ -67,9 +68,7 @@ class TeacherFit:
         self.is_served = False
         """Whether the training loop shows validation batches whenever the fit `wants_validation`."""
         # These five are the same on every rank.
-        self._broken: set[str] = (
-            set()
-        )  # their predictions were not finite, which the gate has to see and report
+        self._broken: set[str] = set()  # not finite, which the gate has to see and report
         self._due_step = 0
         self._has_repeated = False
         self._probe_step: int | None = None  # since when training batches are measured
@@ -132,6 +131,8 @@ class TeacherFit:
         if not self.wants_validation(step) or (index >= NUM_BATCHES if has_state else index % self._stride):
             return
         try:
+            if self._bank.student.is_sharded and not have_all_met(self._context.ranks, self._bank.device):
+                raise ValueError("the model is sharded, and only some ranks have called loss on the batch")
             logits = self._gate.comparable(batch.logits)
             mask = None if batch.mask is None else self._gate.outputs.spread(batch.mask, logits)
             predicted = self._bank.validate(batch.inputs, self._usable)
@@ -146,18 +147,16 @@ class TeacherFit:
     def probe(self, batch: Batch, predicted: Mapping[str, Tensor], step: int) -> None:
         """Measure a training batch, if teachers are `probed`. Its mask has the axes of the logits."""
         has_state = any(teacher.state is not None for teacher in self._bank.teachers.values())
-        if self._probe_step is None or (
-            has_state and step == self._probe_step
-        ):  # one that has rested began without
+        # A teacher that has rested lacks its carried state in the first batch.
+        if self._probe_step is None or (has_state and step == self._probe_step):
             return
         try:
             if batch.targets is None:
                 raise ValueError("loss got no targets")
             self._measure(batch, predicted, is_validation=False)
         except ValueError as error:
-            if (
-                step + 1 - self._probe_step >= INTERVAL_STEPS and not self._samples[False]
-            ):  # some may lack labels
+            # Single batches may lack labels.
+            if step + 1 - self._probe_step >= INTERVAL_STEPS and not self._samples[False]:
                 self._warn_of(error, "a training batch")
 
     @torch.no_grad()
@@ -204,19 +203,21 @@ class TeacherFit:
             [
                 len(self._samples[True]),
                 sum(map(len, self._samples[False])),
-                is_validating and not self._has_failed,
+                is_validating,
+                self._has_failed,
             ],
             device="cpu",
         )
         ranks.all_reduce(counts)
-        num_validated, num_probed, is_validating = counts.tolist()
+        num_validated, num_probed, is_validating, has_failed = counts.tolist()
         if num_validated:
+            self._has_failed = False
             self._fit(step, "validation")
             self._due_step += num_validated // ranks.world_size  # the more a fit costs, the rarer it is
         elif self._probe_step is not None:
             if num_probed >= MIN_LABELS or step - self._probe_step >= INTERVAL_STEPS:
                 self._fit(step, "training" if self._are_fresh() else "repeated training")
-        elif not is_validating and (not self._is_from_validation or self._are_fresh()):
+        elif has_failed or (not is_validating and (not self._is_from_validation or self._are_fresh())):
             self._probe_step = step
 
     def _are_fresh(self) -> bool:
@@ -285,9 +286,8 @@ class TeacherFit:
                 else (held_out_loss - own_P.mean()).clamp_min(0)
             )
         unit = 1.0
-        if (
-            self._gate.outputs.kind == "numbers"
-        ):  # the log loss of normal errors that are as large as the best model's
+        if self._gate.outputs.kind == "numbers":
+            # This gives the log loss of normal errors that are as large as the best model's.
             unit = 2 * max(float(min(own_P.mean(), best_P.mean())), 1 / MAX_LOGIT**2)
         most = 1.0 if has_repeats else MAX_WEIGHT
         if self._context.config.averaging_share:

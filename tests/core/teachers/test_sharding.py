@@ -30,6 +30,7 @@ from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.distributed import meeting
 from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.core.teachers.head_logits import HeadLogits
 from p2pcodistill.core.teachers.part import ModelPart, Published
@@ -211,6 +212,24 @@ def all_ranks_fit_one_weight_whichever_of_them_validate() -> None:
     of_rank_zero = fitted_weights(lambda model: model, None if dist.get_rank() else tokens)
     assert 0 < of_rank_zero["tokyo"] != 1
     assert fitted_weights(shard, tokens[dist.get_rank() :: 2]) == pytest.approx(of_rank_zero, abs=2e-3)
+
+
+def a_script_may_call_loss_on_more_validation_batches_at_one_rank() -> None:
+    tokens = torch.arange(NUM_TOKENS)
+    for num_common in (0, 1):
+        run = Run(shard)
+        with torch.no_grad():
+            for index in range(3):
+                logits = run.model(tokens)
+                if index < num_common:
+                    run.codistiller.loss(logits, tokens, tokens)
+                elif dist.get_rank() == 0:
+                    with mock.patch.object(meeting, "PATIENCE_S", 0.05):
+                        run.codistiller.loss(logits, tokens, tokens)
+        for _ in range(2):
+            run.codistiller.step()
+        fit = run.codistiller.context.fit
+        assert fit.weights if num_common else fit.probed
 
 
 def snapshots_are_exact() -> None:
@@ -400,6 +419,7 @@ CASES = {
     for case in (
         logits_and_gradients_are_those_of_the_whole_model,
         all_ranks_fit_one_weight_whichever_of_them_validate,
+        a_script_may_call_loss_on_more_validation_batches_at_one_rank,
         snapshots_are_exact,
         each_rank_holds_its_share_of_a_teacher_and_no_more_with_time,
         teachers_can_take_fewer_bytes,
