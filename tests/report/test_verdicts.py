@@ -71,6 +71,10 @@ def test_a_figure_is_held_against_a_bound_from_below(figures: list[float], verdi
     assert judge(spread_of(figures), at_least=0.3, no_effect=0.0) == verdict
 
 
+def test_a_difference_within_its_spread_is_a_tie() -> None:
+    assert judge(spread_of([-0.03, 0.01]), at_most=0.0, no_effect=0.0) == "a tie"
+
+
 def test_beyond_the_spread_every_seed_counts() -> None:
     def verdict_on(*figures: float) -> Verdict:
         return judge(spread_of(figures), at_least=0.0, no_effect=0.0, beyond_spread=True)

@@ -11,8 +11,8 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal, TypeAlias, TypeVar
 
-Verdict: TypeAlias = Literal["reproduced", "not at this scale", "contradicted"]
-VERDICTS: tuple[Verdict, ...] = ("reproduced", "not at this scale", "contradicted")
+Verdict: TypeAlias = Literal["reproduced", "a tie", "not at this scale", "contradicted"]
+VERDICTS: tuple[Verdict, ...] = ("reproduced", "a tie", "not at this scale", "contradicted")
 """From best to worst."""
 
 Key = TypeVar("Key", bound=Hashable)
@@ -78,6 +78,7 @@ def judge(
 
     - reproduced: the mean is on the claimed side of the bound. With `beyond_spread`, every seed is, and is better than a
       bound that equals `no_effect`;
+    - a tie: as above, but a difference is no larger than half its range over the seeds;
     - contradicted: no seed shows any of the claimed effect, or, if the bound allows for worse, no seed keeps to the bound;
     - not at this scale: anything else. The effect is smaller than claimed, or too small for the spread.
     """
@@ -91,6 +92,6 @@ def judge(
     wants_effect = bound > nothing or (bound == nothing and beyond_spread)  # else having none is enough
     decisive = worst if beyond_spread else sign * figure.mean
     if decisive >= bound and (decisive > nothing or not wants_effect):
-        return "reproduced"
+        return "a tie" if no_effect == 0 and abs(figure.mean) <= figure.half_range else "reproduced"
     is_without = best <= nothing if wants_effect else best < bound
     return "contradicted" if is_without else "not at this scale"
