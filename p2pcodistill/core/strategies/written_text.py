@@ -5,13 +5,20 @@
 The teachers take turns, step by step. Neither the gate nor the fitted weights have a say: they judge a teacher on this
 site's data, where one that knows another subject does badly. The text is made here, used once, and never stored.
 
+A version is left out if it knows neither this site's text nor text that an earlier version wrote, which stands in for the
+teacher's own data. So a teacher that has been ruined from its first version on is only left out if it is not finite.
+
 Axes of tensors: B rows of text, T tokens of a row, V tokens of the vocabulary.
 """
 
 from __future__ import annotations
 
+import math
+from typing import NamedTuple
+
 import torch
 from torch import Tensor, nn
+from torch.nn import functional
 
 from p2pcodistill.core.strategies.base import Batch, Context, Teaching
 from p2pcodistill.core.teachers.batch_checks import are_finite_classes
@@ -30,7 +37,17 @@ MAX_ROW_TOKENS = 256
 """A batch with longer rows is matched by more rows of this length."""
 MAX_UNCACHED_TOKENS = 128
 """Without a cache, a row costs as many forward passes as half its tokens."""
+MAX_LOSS_RATIO = 0.9
+"""A model knows a text if its loss is less than this share of the loss of guessing."""
 _ADVICE = "pass join a function write=, or remove codistillation.written_text_weight"
+
+
+class _Verdict(NamedTuple):
+    """On the version of a teacher that is in use. The flags stay on the device until the next version is loaded."""
+
+    is_sound: Tensor
+    text_BT: Tensor
+    knows_text: Tensor
 
 
 class WrittenText(Teaching):
@@ -47,6 +64,9 @@ class WrittenText(Teaching):
         self._is_sharded = has_shards(context.model)
         self._has_dry_run = False
         self._texts: dict[str, list[Tensor]] = {}
+        self._known_texts: dict[str, Tensor] = {}
+        self._verdicts: dict[str, _Verdict] = {}
+        self._warned_of: set[str] = set()
 
     def running(self, step: int) -> list[str]:
         """The teacher that writes for the next update, if any."""
@@ -75,13 +95,39 @@ class WrittenText(Teaching):
                 text_BT = self._written(teacher, own_BT, num_batches * len(own_BT), step)
                 self._texts[name] = [*text_BT.chunk(num_batches)]
             tokens_BT = self._texts[name].pop()
+            if name not in self._verdicts:
+                is_sound = tokens_BT.new_ones((), dtype=torch.bool)
+                if (known_BT := self._known_texts.get(name)) is not None:
+                    is_sound = self._knows(teacher, known_BT) | self._knows(teacher, self._own_rows(batch))
+                self._verdicts[name] = _Verdict(is_sound, tokens_BT, self._knows(teacher, tokens_BT))
             theirs, _ = self._runner.run(teacher, tokens_BT)
         logits = context.gate.comparable(self._runner.run(context.model, tokens_BT)[0])
         theirs = gather_like(theirs, logits)
         outputs = context.gate.outputs
         is_finite = outputs.are_finite(theirs, logits, self._config.loss)
         psi = outputs.distillation_loss(logits, [theirs.where(is_finite, 0.0)], [1.0], self._config)
-        return distillation_weight(self._config, step) * psi * is_finite
+        return distillation_weight(self._config, step) * psi * is_finite * self._verdicts[name].is_sound
+
+    def after_load(self, teacher: str, step: int) -> None:
+        if (last := self._verdicts.pop(teacher, None)) is None:
+            return
+        if not self._agreed(int(last.is_sound)):
+            self._texts[teacher].clear()
+            if teacher not in self._warned_of:
+                self._warned_of.add(teacher)
+                why = f"text that the model of {teacher} writes is left out while that model is no better than guessing"
+                self._context.report(WorkerWarned(f"{why}: ask that site whether its run has diverged"))
+        elif self._agreed(int(last.knows_text)):
+            self._known_texts[teacher] = last.text_BT
+
+    def _knows(self, teacher: nn.Module, tokens_BT: Tensor) -> Tensor:
+        """Whether it predicts the first few rows clearly better than guessing does."""
+        tokens_BT = tokens_BT[: math.ceil(MAX_ROW_TOKENS / tokens_BT.shape[1])]
+        logits_BVT = self._logits(teacher, tokens_BT)[:, :-1].float().mT
+        labels_BT = tokens_BT[:, 1:].to(logits_BVT.device, torch.int64).clamp_max(logits_BVT.shape[1] - 1)
+        return functional.cross_entropy(logits_BVT, labels_BT) < MAX_LOSS_RATIO * math.log(
+            logits_BVT.shape[1]
+        )
 
     def _agreed(self, number: int) -> int:
         """The lowest of the ranks' numbers if they share each model, and so have to make the same forward passes."""

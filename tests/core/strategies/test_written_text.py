@@ -32,7 +32,7 @@ FOLLOWING = torch.tensor([4, 4, 4, 4, 5, 6, 7, 4])
 
 def student_of(model: nn.Module, weight: float = 0.2, **options: Any) -> Codistiller:
     """With a teacher that has been loaded."""
-    board = MemoryBoard()
+    board = options.pop("board", None) or MemoryBoard()
     teacher = nn.Embedding.from_pretrained(8.0 * functional.one_hot(FOLLOWING), freeze=False)
     board.exchange("tokyo", []).publish(take_snapshot(teacher, 99))
     config = CodistillationConfig(burn_in_steps=0, written_text_weight=weight)
@@ -88,6 +88,21 @@ def test_a_teacher_that_has_diverged_teaches_nothing(sampler: Any) -> None:
     codistiller.teacher_models["tokyo"].weight.fill_(torch.nan)
     train(model, codistiller)
     assert model.weight.isfinite().all() and not model.weight[4:].any()
+
+
+@pytest.mark.parametrize("shift", [1, 2])
+def test_a_version_that_has_forgotten_its_own_subject_teaches_nothing(shift: int) -> None:
+    codistiller = student_of(model := bigrams(), board=(board := MemoryBoard()))
+    train(model, codistiller)
+    sound = codistiller.teacher_models["tokyo"].weight.clone()
+    for step, weight in ((100, 5 * sound.roll(shift, 0)), (101, sound)):
+        board.exchange("tokyo", []).publish(take_snapshot(nn.Embedding.from_pretrained(weight), step))
+        for _ in range(20):
+            codistiller.step()
+        model.weight.data[4:] = 1.0 - torch.eye(8)[4:]
+        before = model.weight[4:].clone()
+        train(model, codistiller)
+        assert knows_both(model) if weight is sound else torch.equal(model.weight[4:], before)
 
 
 @pytest.mark.parametrize(
