@@ -96,10 +96,11 @@ class WrittenText(Teaching):
                 self._texts[name] = [*text_BT.chunk(num_batches)]
             tokens_BT = self._texts[name].pop()
             if name not in self._verdicts:
-                is_sound = tokens_BT.new_ones((), dtype=torch.bool)
+                knows_text = self._knows(teacher, tokens_BT)
+                is_sound = torch.ones_like(knows_text)
                 if (known_BT := self._known_texts.get(name)) is not None:
                     is_sound = self._knows(teacher, known_BT) | self._knows(teacher, self._own_rows(batch))
-                self._verdicts[name] = _Verdict(is_sound, tokens_BT, self._knows(teacher, tokens_BT))
+                self._verdicts[name] = _Verdict(is_sound, tokens_BT, knows_text)
             theirs, _ = self._runner.run(teacher, tokens_BT)
         logits = context.gate.comparable(self._runner.run(context.model, tokens_BT)[0])
         theirs = gather_like(theirs, logits)
