@@ -152,8 +152,8 @@ class Distillation(Teaching):
         return True
 
     def _fitted(self, eligible: Mapping[str, float]) -> Mapping[str, float]:
-        """The fitted weights of those that do not rest; before the first fit, the weights of all in the schedule."""
-        if self.fit is None or not self.fit.weights:
+        """The fitted weights of those that do not rest; without a fit, the weights of all in the schedule."""
+        if self.fit is None or not (self.fit.weights or self.fit.awaits_validation):
             return eligible
         return {name: weight for name in eligible if (weight := self.fit.weights.get(name))}
 

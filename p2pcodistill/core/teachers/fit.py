@@ -67,6 +67,8 @@ class TeacherFit:
         self.classes = ClassBalance(self._gate)
         self.is_served = False
         """Whether the training loop shows validation batches whenever the fit `wants_validation`."""
+        self.awaits_validation = False
+        """Whether nobody teaches yet, because a validation is going to bring the first weights; the same on every rank."""
         # These five are the same on every rank.
         self._broken: set[str] = set()  # not finite, which the gate has to see and report
         self._due_step = 0
@@ -109,7 +111,7 @@ class TeacherFit:
 
     def note_batch(self, batch: Batch) -> None:
         """Call this for every training batch."""
-        if not (self._has_repeated or self.is_served):
+        if not self._has_repeated:
             self.repeats.add(batch.inputs)
         self.classes.add(batch)
 
@@ -195,7 +197,7 @@ class TeacherFit:
 
     def after_sync(self, step: int) -> None:
         """On every rank: fit the weights if enough has been measured, or else see to it that something is."""
-        if not (self._is_due(step) and self._usable):
+        if step < self._due_step or not self._usable or self._gate.outputs.kind == "none":
             return
         ranks = self._context.ranks
         is_validating = self.is_served or self._validation_step >= max(0, step - VALID_STEPS)
@@ -210,6 +212,9 @@ class TeacherFit:
         )
         ranks.all_reduce(counts)
         num_validated, num_probed, is_validating, has_failed = counts.tolist()
+        self.awaits_validation = bool(is_validating) and not (has_failed or self.is_served or self._due_step)
+        if not self._is_due(step):
+            return
         if num_validated:
             self._has_failed = False
             self._fit(step, "validation")
@@ -243,6 +248,7 @@ class TeacherFit:
         if self._probe_step is not None and not (self.weights and all(self.weights.values())):
             rest_steps = max(rest_steps, 10 * (step - self._probe_step))
         self._due_step = step + min(max(INTERVAL_STEPS, rest_steps), MAX_REST_STEPS)
+        self.awaits_validation = False
         self._probe_step = None
         self._samples = {True: [], False: []}
         self._bank.end_validation()
@@ -292,6 +298,8 @@ class TeacherFit:
         most = 1.0 if has_repeats else MAX_WEIGHT
         if self._context.config.averaging_share:
             most = MAX_AVERAGING_WEIGHT
+        # A weaker teacher helps against overfitting, and with rare classes. Otherwise it holds the student back.
+        is_strict = not pooled[:, 0].any() and self._are_fresh()
         schedule = self._context.schedule
         turn = step // self._context.config.exchange_interval_steps % len(schedule)
         fitted: dict[str, float] = {}
@@ -302,6 +310,9 @@ class TeacherFit:
                     torch.stack([own_P, *(theirs[name] for name in names)], 1) / unit, counts_P
                 )
                 self._context.ranks.broadcast(shares_M)  # processors may round differently
+                if is_strict:  # this squares the odds of a single teacher, if they are below 1
+                    relative = shares_M[1:] / shares_M[1:].max()
+                    shares_M[1:] *= relative * (shares_M[1:].sum() / shares_M[0]).clamp_max(1)
                 shares_M[1:] *= shares_M[1:] >= MIN_SHARE / len(names)
                 odds = shares_M[1:] / max(shares_M[0], shares_M[1:].sum() / most)
                 fitted = dict(zip(names, odds.tolist(), strict=True)) | fitted

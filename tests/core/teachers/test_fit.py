@@ -116,6 +116,21 @@ def test_an_equal_teacher_gets_one_a_better_one_more_and_a_wrong_one_nothing(
     assert len(site.all(WorkerWarned)) == (not validates), "it says once what would be better"
 
 
+def test_nobody_teaches_unmeasured_in_a_loop_that_validates() -> None:
+    site = Site(model(2), {"a": model(3)}).train(9)
+    assert site.codistiller.teacher_versions and not site.codistiller.teacher_weights
+    assert site.train(120, validates=False).codistiller.teacher_weights, "it does not wait for ever"
+
+
+def test_a_weaker_teacher_counts_less_while_the_data_are_new() -> None:
+    weights = []
+    for passes in (0, 3):
+        site = Site(model(3, bias=0.5), {"a": model(3, bias=-1)}, "numbers")
+        site.codistiller.context.fit.repeats.told_passes = passes
+        weights.append(site.train().weights["a"])
+    assert 0.3 < weights[1] < 0.8 and weights[0] == pytest.approx(weights[1] ** 2, abs=0.01)
+
+
 def test_a_number_is_the_weight_whatever_the_teacher_knows() -> None:
     site = Site(model(3), {"weak": model(1)}, weight=0.5).train()
     assert site.loss(*site.draw(8)) == 0.5 * site.codistiller.last_distillation_loss
@@ -202,7 +217,7 @@ def test_a_long_validation_is_sampled_and_leaves_the_carried_state_alone() -> No
     assert 16 <= site.num_passes < 100
     site = Site(
         model(2), {"a": model(2)}, forward=lambda teacher, inputs, _: (teacher(inputs), inputs)
-    ).train(10)
+    ).train(40)
     with torch.no_grad():
         site.loss(*site.draw(3))
     assert len(site.codistiller.context.teachers.teachers["a"].state) == 64
