@@ -75,7 +75,8 @@ class TeacherFit:
         self._has_repeated = False
         self._probe_step: int | None = None  # since when training batches are measured
         self._is_from_validation = False
-        # For each label: whether it is given, its class, the student's loss, and each teacher's, or NaN if it did not run.
+        # For each label: whether it is given, its class, the student's loss and underconfidence, and each teacher's,
+        # or NaN if it did not run.
         self._samples: dict[bool, list[Tensor]] = {True: [], False: []}  # by whether they are of a validation
         self._validation_step = -1
         self._num_validation_batches = 0
@@ -178,19 +179,21 @@ class TeacherFit:
         has_classes = self.classes.applies_to(batch)
         adjusted = self.classes.adjusted if has_classes else lambda each: each
         own_P = sample.losses(adjusted(logits))
+        doubts = sample.underconfidence if has_classes else lambda _: torch.zeros_like(own_P)
         columns = [
             sample.is_given_P & own_P.isfinite(),
             sample.labels_P if has_classes else torch.zeros_like(own_P),
             own_P,
+            doubts(logits),
         ]
         for name in self._bank.teachers:
             if name not in predicted:
-                columns.append(torch.full_like(own_P, math.nan))
+                columns += [torch.full_like(own_P, math.nan)] * 2
             elif predicted[name].shape != logits.shape:
                 raise ValueError("a teacher's logits have another shape than the student's")
             else:
                 losses_P = sample.losses(adjusted(gather_like(predicted[name], logits)))
-                columns.append(losses_P.nan_to_num(torch.finfo(torch.float32).max))
+                columns += [losses_P.nan_to_num(torch.finfo(torch.float32).max), doubts(predicted[name])]
         self._samples[is_validation].append(torch.stack([column.float() for column in columns], 1))
 
     # --- fitting -------------------------------------------------------------------------------------------------------
@@ -258,7 +261,7 @@ class TeacherFit:
         num_ranks = self._context.ranks.world_size
         quota = max(MIN_LABELS, _MAX_LABELS // num_ranks)
         pooled = torch.zeros(
-            (num_ranks, quota, 3 + len(self._bank.teachers)), dtype=torch.float32, device="cpu"
+            (num_ranks, quota, 4 + 2 * len(self._bank.teachers)), dtype=torch.float32, device="cpu"
         )
         if samples:
             own = torch.cat(samples).cpu()
@@ -274,7 +277,7 @@ class TeacherFit:
     def _weigh(self, pooled: Tensor, step: int, *, has_repeats: bool) -> None:
         """Fit each teacher that ran on all labels, together with those beside which it teaches next."""
         own_P = pooled[:, 1]
-        measured = zip(self._bank.teachers, pooled[:, 2:].T, strict=True)
+        measured = zip(self._bank.teachers, pooled[:, 3::2].T, strict=True)
         theirs = {name: losses_P for name, losses_P in measured if not losses_P.isnan().any()}
         self._broken = {name for name, each in theirs.items() if each.max() == torch.finfo(torch.float32).max}
         self.weights |= dict.fromkeys(theirs, 0.0)
@@ -291,6 +294,9 @@ class TeacherFit:
                 if held_out_loss is None
                 else (held_out_loss - own_P.mean()).clamp_min(0)
             )
+        # Classifiers that are both underconfident have much left to learn from the labels, and slow each other down.
+        doubts_M = (counts_P @ pooled[:, 2::2] / len(pooled)).nan_to_num().clamp_min(0) * (not has_repeats)
+        penalties = dict(zip(self._bank.teachers, doubts_M[1:].minimum(doubts_M[0]), strict=True))
         unit = 1.0
         if self._gate.outputs.kind == "numbers":
             # This gives the log loss of normal errors that are as large as the best model's.
@@ -307,7 +313,8 @@ class TeacherFit:
             names = [name for name in table if name in theirs]
             if not fitted.keys() >= set(names):
                 shares_M = best_shares(
-                    torch.stack([own_P, *(theirs[name] for name in names)], 1) / unit, counts_P
+                    torch.stack([own_P, *(theirs[name] + penalties[name] for name in names)], 1) / unit,
+                    counts_P,
                 )
                 self._context.ranks.broadcast(shares_M)  # processors may round differently
                 if is_strict:  # this squares the odds of a single teacher, if they are below 1

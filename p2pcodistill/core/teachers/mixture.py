@@ -60,6 +60,11 @@ class LabelSample:
             predicted_P.clamp_min(-MAX_LOGIT), known_P, reduction="none"
         )
 
+    def underconfidence(self, logits_BC: Tensor) -> Tensor:
+        """The loss that a classifier expects, which is its entropy, minus its loss. If it is calibrated, the mean is 0."""
+        logits_PC = logits_BC[self._places].float()
+        return _log_losses(logits_PC, logits_PC.softmax(1)) - self.losses(logits_BC)
+
 
 def _log_losses(logits_PC: Tensor, labels_P: Tensor) -> Tensor:
     if not labels_P.is_floating_point():

@@ -107,7 +107,7 @@ def test_the_shares_are_a_fixed_point_of_em(seed: int) -> None:
 def test_an_equal_teacher_gets_one_a_better_one_more_and_a_wrong_one_nothing(
     kind: str, validates: bool
 ) -> None:
-    site = Site(model(2), {"equal": model(2)}, kind).train(validates=validates)
+    site = Site(model(5), {"equal": model(5)}, kind).train(validates=validates)
     assert site.weights == {"equal": 1.0}
     site = Site(model(1), {"better": model(3), "wrong": model(-3)}, kind).train(50, validates=validates)
     assert site.weights == {"better": pytest.approx(MAX_WEIGHT, abs=0.05), "wrong": 0.0}
@@ -129,6 +129,10 @@ def test_a_weaker_teacher_counts_less_while_the_data_are_new() -> None:
         site.codistiller.context.fit.repeats.told_passes = passes
         weights.append(site.train().weights["a"])
     assert 0.3 < weights[1] < 0.8 and weights[0] == pytest.approx(weights[1] ** 2, abs=0.01)
+
+
+def test_an_underconfident_classifier_is_not_held_back_by_its_equal() -> None:
+    assert Site(model(1), {"a": model(1)}).train().weights == {"a": 0.0}
 
 
 def test_a_number_is_the_weight_whatever_the_teacher_knows() -> None:
@@ -199,12 +203,12 @@ def test_a_resting_teacher_whose_predictions_are_no_longer_finite_is_reported() 
 
 
 def test_many_equal_teachers_share_the_papers_weight() -> None:
-    site = Site(model(2), {str(index): model(2) for index in range(25)}).train()
+    site = Site(model(5), {str(index): model(5) for index in range(25)}).train()
     assert sum(site.weights.values()) == pytest.approx(1)
 
 
 def test_teachers_that_take_turns_do_not_share_their_weight() -> None:
-    site = Site(model(2), {"a": model(2), "b": model(2)}, schedule=[{"a": 1.0}, {"b": 1.0}]).train()
+    site = Site(model(5), {"a": model(5), "b": model(5)}, schedule=[{"a": 1.0}, {"b": 1.0}]).train()
     assert site.weights == {"a": 1.0, "b": 1.0}
 
 
@@ -216,7 +220,7 @@ def test_a_long_validation_is_sampled_and_leaves_the_carried_state_alone() -> No
             site.loss(*site.draw(2))
     assert 16 <= site.num_passes < 100
     site = Site(
-        model(2), {"a": model(2)}, forward=lambda teacher, inputs, _: (teacher(inputs), inputs)
+        model(5), {"a": model(5)}, forward=lambda teacher, inputs, _: (teacher(inputs), inputs)
     ).train(40)
     with torch.no_grad():
         site.loss(*site.draw(3))
