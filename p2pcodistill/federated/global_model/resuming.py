@@ -144,6 +144,7 @@ def resume(
             num_tokens=metadata.work.num_tokens,
             spent_tokens=metadata.work.spent_tokens,
             usual_speeds=metadata.work.usual_speeds,
+            cosine_floors=metadata.work.cosine_floors,
         ),
     )
     return replace(own, metadata=metadata), unpublished

@@ -16,6 +16,7 @@ MAX_TOKENS = 1 << 60
 
 _Count = Annotated[int, Field(ge=0, lt=MAX_TOKENS)]
 _Speeds = Annotated[tuple[Annotated[float, Field(ge=0, le=1e30)], ...], Field(max_length=MAX_TURNS)]
+_Floors = Annotated[tuple[Annotated[str, Field(pattern="^[0-9a]{0,100}$")], ...], Field(max_length=MAX_TURNS)]
 _BASE64 = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
 
 
@@ -66,7 +67,8 @@ class Work:
     """How many of its last intervals in a row it has dropped or damped."""
     last_speeds: _Speeds = ()
     usual_speeds: _Speeds = ()
-    """How fast its weights move in each turn; see `guards.spikes`."""
+    cosine_floors: _Floors = ()
+    """How fast its weights move in each turn, and how far against themselves; see `guards.spikes`."""
     slow: Annotated[tuple[str, ...], Field(max_length=MAX_MEMBERS)] | None = None
     """With a budget: the members whose links it finds too slow, maybe itself. None: its release never sits out."""
 

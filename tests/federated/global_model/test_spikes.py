@@ -16,7 +16,7 @@ from p2pcodistill.federated.global_model.events import (
     GlobalModelFinished,
     TroublesChanged,
 )
-from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, _has_fallen
+from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, _floor
 from p2pcodistill.federated.global_model.status import GlobalModelStatus, shortfalls_of, state_in_words
 from p2pcodistill.federated.global_model.work import Work
 from p2pcodistill.simulation.board import MemoryBoard
@@ -84,8 +84,13 @@ def test_a_key_turns_the_guard_off() -> None:
     assert not num_dropped(pair.a)
 
 
-def test_garbage_is_dropped_although_it_moves_the_weights_no_farther() -> None:
+@pytest.mark.parametrize("restarts", [False, True])
+def test_garbage_is_dropped_although_it_moves_the_weights_no_farther(restarts: bool) -> None:
     pair = Pair(rate=0.01)  # so that there is something to unlearn
+    if restarts:
+        pair.train(5)
+        pair.a = Site("a", "ab", pair.board, pair.script, **pair.table)
+        pair.a.codistiller.skip_published_steps()
     pair.script.frequencies_V = torch.ones(NUM_IDS)
     pair.train(2, at_a=0.5)
     pair.script.frequencies_V = FREQUENCIES_V
@@ -96,10 +101,19 @@ def test_garbage_is_dropped_although_it_moves_the_weights_no_farther() -> None:
     assert not pair.a.metadata.work.num_outliers
 
 
-def test_a_cosine_that_drifts_or_has_no_history_is_no_sign_of_garbage() -> None:
-    assert _has_fallen(-0.2, [0.3] * 6)
-    assert not _has_fallen(-0.2, [0.3] * 3)
-    assert not _has_fallen(-0.2, [0.3, 0.3, 0.3, 0.3, 0.1, -0.05])
+@pytest.mark.parametrize("is_common", [False, True])
+def test_data_that_look_like_garbage_only_become_the_norm_at_most_sites(is_common: bool) -> None:
+    pair = Pair(rate=0.01)
+    for site in (pair.a, pair.b)[: 1 + is_common]:
+        site._script.frequencies_V = torch.ones(NUM_IDS)
+    pair.train(MAX_DROPPED + 3, at_a=0.5, at_b=0.5)
+
+    assert num_dropped(pair.a) == MAX_DROPPED
+    assert bool(pair.a.metadata.work.num_outliers) != is_common
+
+
+def test_a_cosine_that_drifts_is_no_sign_of_garbage() -> None:
+    assert _floor([0.3, 0.3, 0.3, 0.3, 0.1, -0.05]) < -0.2 < _floor([0.3] * 6)
 
 
 def test_a_lasting_fault_does_not_become_the_norm_even_after_a_restart() -> None:
@@ -160,6 +174,7 @@ def test_stored_metadata_opens() -> None:
     assert metadata.history.rebalanced == {"b": (65536, 0)}
     told = {"num_outliers": 2, "last_speeds": (0.03, 0.02), "usual_speeds": (0.002, 0.001)}
     assert metadata.work == replace(metadata.work, **told)
+    assert Work.decode(b'{"cosine_floors":["30a",""]}').cosine_floors == ("30a", "")
 
 
 @pytest.mark.parametrize("speeds", ["[NaN]", "[-1.0]", "[1e300]", str([1.0] * 9)])

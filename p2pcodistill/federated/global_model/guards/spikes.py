@@ -4,7 +4,7 @@ Scripts need not tell their loss, so the guard goes by two signs. A learning rat
 longer. Garbage does not, under Adam, but it turns that of the output layer against its weights, since the model learns to
 predict nothing.
 
-An outlier never becomes the norm by lasting, only if most other members move as fast. Each turn of the fragments has a norm
+An outlier never becomes the norm by lasting, only if most other members change, too. Each turn of the fragments has a norm
 of its own.
 """
 
@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -55,12 +55,15 @@ class Verdict(NamedTuple):
 @dataclass(slots=True)
 class _Turn:
     speeds: deque[float] = field(default_factory=lambda: deque(maxlen=3))
+    cosines: deque[list[float]] = field(default_factory=lambda: deque(maxlen=8))
     """Of its last sound intervals."""
     last_speed: float = 0.0
     num_steps: int = 0
     """Of its open interval."""
     num_outliers: int = 0
     """In a row."""
+    floors: str = ""
+    """For each watched matrix, by name: how many tenths below 0 its cosine may be, while a launch has no history."""
 
     @property
     def usual_speed(self) -> float:
@@ -70,6 +73,16 @@ class _Turn:
         rising = min(self.speeds[-1], self.speeds[1] ** 2 / self.speeds[0])
         return max(statistics.median_high(self.speeds), rising)
 
+    def unlearnt(self, cosines: Mapping[str, float]) -> str | None:
+        """The first matrix whose cosine has fallen below its floor. With enough history, this renews the `floors`."""
+        floors = [-int(digit, 16) / 10 for digit in self.floors]
+        if len(self.cosines) >= _MIN_COSINES:
+            floors = [*map(_floor, zip(*self.cosines, strict=True))]
+            self.floors = "".join(f"{min(10, math.ceil(-10 * floor)):x}" for floor in floors)
+        return next(
+            (name for name, floor in zip(cosines, floors, strict=False) if cosines[name] < floor), None
+        )
+
 
 class SpikeGuard:
     """The recent intervals of a site that knows the global model `known`, and whose ranks have `held` these tensors."""
@@ -78,7 +91,6 @@ class SpikeGuard:
         self._known = known
         self._held = held
         self._turns = [_Turn() for _ in range(known.owners.num_turns)]
-        self._cosines: defaultdict[str, deque[float]] = defaultdict(lambda: deque(maxlen=8))
         self._sound_surplus = 0  # sound exchanges less outliers
 
     @property
@@ -92,7 +104,9 @@ class SpikeGuard:
         return self._sound_surplus > 0 and self.num_outliers <= MAX_DROPPED
 
     def resume(self, told: Work) -> None:
-        """Keep the norm that an earlier launch has `told`, since a restart may bring a wrong learning rate."""
+        """Keep the norm that an earlier launch has `told`, since a restart may bring a wrong learning rate or wrong data."""
+        for turn, floors in zip(self._turns, told.cosine_floors, strict=False):
+            turn.floors = floors
         for turn, speed in zip(self._turns, told.usual_speeds, strict=False):
             turn.speeds.extend([speed] * 3 if speed else [])
 
@@ -112,23 +126,25 @@ class SpikeGuard:
         is_lasting = turn.num_outliers >= MAX_DROPPED
         is_familiar = length <= own.largest_progress  # as after a new warm-up
         ratio = speed / (turn.usual_speed or speed)
-        if ratio > OUTLIER_RATIO:
-            if not _is_common(speed, index, others, with_outliers=is_lasting or is_familiar):
-                kept = 1.0 if is_familiar else DAMPED_RATIO * is_lasting
-                return Verdict(
-                    kept / ratio, f"its weights moved {ratio:.1f} times as far as in its recent intervals"
-                )
-            turn.speeds.extend([speed] * 3)
+        is_too_fast = ratio > OUTLIER_RATIO and not _is_common(
+            speed, index, others, with_outliers=is_lasting or is_familiar
+        )
+        too_far = f"its weights moved {ratio:.1f} times as far as in its recent intervals"
+        if is_too_fast and not is_familiar:
+            return Verdict(DAMPED_RATIO * is_lasting / ratio, too_far)
         owners = self._known.owners
         of_ranks = owners.each(_cosines, owners, self._held, self._known.sum(), pseudo_gradient_N, index)
         cosines = dict(sorted(item for of_rank in of_ranks for item in of_rank.items()))
-        for name, cosine in cosines.items():
-            if _has_fallen(cosine, self._cosines[name]):
-                why = f"it has begun to unlearn {name}, as on garbage data"
+        if unlearnt := turn.unlearnt(cosines):
+            if not (is_lasting and statistics.median_low([work.num_outliers for work in others] or [1])):
+                why = f"it has begun to unlearn {unlearnt}, as on garbage data"
                 return Verdict(DAMPED_RATIO * is_lasting / max(1.0, ratio), why)
-        for name, cosine in cosines.items():
-            self._cosines[name].append(cosine)
-        turn.speeds.append(speed)
+            turn.cosines.clear()  # most members have gone on to other data
+            turn.floors = ""
+        if is_too_fast:
+            return Verdict(1 / ratio, too_far)
+        turn.cosines.append([*cosines.values()])
+        turn.speeds.extend([speed] * (3 if ratio > OUTLIER_RATIO else 1))
         return Verdict(min(1.0, CLIP_RATIO / ratio))
 
     def close(self, turns: frozenset[int], verdict: Verdict, work: Work) -> Work:
@@ -139,11 +155,13 @@ class SpikeGuard:
                 turn.num_outliers = turn.num_outliers + 1 if verdict.why else 0
             if index in turns or not verdict.factor:  # a drop resets all weights
                 turn.num_steps = 0
+        floors = tuple(turn.floors for turn in self._turns)
         return replace(
             work,
             num_outliers=self.num_outliers,
             last_speeds=_short([turn.last_speed for turn in self._turns]),
             usual_speeds=_short([turn.usual_speed for turn in self._turns]),
+            cosine_floors=floors if any(floors) else (),
         )
 
 
@@ -154,13 +172,11 @@ def _is_common(speed: float, index: int, others: Sequence[Work], *, with_outlier
     return speed <= CLIP_RATIO * statistics.median_low(speeds) if speeds else with_outliers
 
 
-def _has_fallen(cosine: float, recent: Sequence[float]) -> bool:
-    """Whether it has at once. In sound training, it can drift as far, above all in the first intervals."""
-    if len(recent) < _MIN_COSINES:
-        return False
+def _floor(recent: Sequence[float]) -> float:
+    """The cosine below which sound training does not fall at once, although it can drift there."""
     usual = statistics.median_low(recent)
     deviation = statistics.median(abs(each - usual) for each in recent)
-    return cosine < min(0.0, min(usual, recent[-1]) - max(_MIN_COSINE_FALL, _MAX_DEVIATIONS * deviation))
+    return min(0.0, min(usual, recent[-1]) - max(_MIN_COSINE_FALL, _MAX_DEVIATIONS * deviation))
 
 
 def _rounded(speed: float) -> float:
