@@ -43,7 +43,7 @@ from p2pcodistill.federated.global_model.history import Roster as Roster
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.pace import Pace
-from p2pcodistill.federated.global_model.rebalancing import Step, rebalanced
+from p2pcodistill.federated.global_model.rebalancing import Step, age_warning, rebalanced
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.series import (
     Publication,
@@ -609,6 +609,8 @@ class Member:
             or (len(self._highest_exponents) == owners.num_turns and any(self._highest_exponents.values())),
         )
         self.own = Contribution(metadata, amounts, importance_N, buffers)
+        if warning := age_warning(self.own, owners):
+            self.report(WorkerWarned(warning))
         return verdict
 
     def _judge_spike(self, pseudo_gradient_N: Tensor, lengths: Mapping[int, float]) -> Verdict:

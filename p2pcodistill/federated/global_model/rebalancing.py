@@ -27,9 +27,23 @@ HORIZON_INTERVALS = 128
 """A younger contribution is left as it is."""
 _UNIT = 2.0**-24
 """Rates are whole multiples of this, so that their sums are exact."""
+_MAX_SIZE_RATIO = 1024
+"""If a contribution is this many times as large as a pseudo-gradient, float16 is about as coarse as that."""
 
 Step: TypeAlias = Callable[[slice], Iterator[tuple[slice, Tensor]]]
 """What an exchange adds to a contribution within the place of a fragment, in pieces, each with its place."""
+
+
+def age_warning(own: Contribution, owners: Owners) -> str | None:
+    """Once in each horizon: what to do if the contribution has grown too large, as it can without rebalancing."""
+    if own.metadata.num_exchanges % (HORIZON_INTERVALS * owners.num_turns):
+        return None
+    if not 0 < _MAX_SIZE_RATIO * own.metadata.largest_progress < owners.rms(own.amounts, owners.all_turns):
+        return None
+    return (
+        "this site's contribution has grown so large that its rounding costs loss. To fold all contributions into the "
+        "start, roll the run back to its newest checkpoint: p2pcodistill continue FILE --from DIGEST"
+    )
 
 
 def rebalanced(

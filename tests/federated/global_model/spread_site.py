@@ -21,6 +21,7 @@ from benchmarks.as_if_large import as_if_large, in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.distributed.shards import full_tensor
+from p2pcodistill.federated.global_model import rebalancing
 from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.training import weights
@@ -34,6 +35,8 @@ LAUNCHES = {
     "one-again": ("plain", 1, "orthogonal", "one"),
     "three": ("plain", 3, "orthogonal", "sharded"),
     "unlike": ("unlike", 2, "orthogonal", None),
+    "one-aged": ("plain", 1, "nesterov", None),
+    "sharded-aged": ("fsdp", 2, "nesterov", None),
     "one-by-importance": ("plain", 1, "none", None),
     "sharded-by-importance": ("fsdp", 2, "none", None),
 }
@@ -100,6 +103,8 @@ def other_member(board: MemoryBoard, outer: str) -> Loop:
 
 def launch(name: str, rank: int, folder: Path) -> None:
     kind, num_ranks, outer, earlier = LAUNCHES[name]
+    if name.endswith("aged"):
+        rebalancing.HORIZON_INTERVALS = 1
     dist.init_process_group("gloo", f"file://{folder}/{name}.store", rank=rank, world_size=num_ranks)
     saved = pickle.loads((folder / f"{earlier}.saved").read_bytes()) if earlier else None  # noqa: S301
     board = saved["board"] if saved else MemoryBoard()
@@ -134,6 +139,7 @@ def launch(name: str, rank: int, folder: Path) -> None:
     if other is not None:
         ended["other"], its_end = other_member(board, outer).finish()
         ended |= {"digests": [finished.digest, its_end.digest], "steps": finished.steps}
+        ended["rebalanced"] = site.codistiller.exchanging._coordinator.member.own.metadata.history.rebalanced
     dist.barrier()
     ended["checkpoint"] = store.listed()[-1].digest
     if name == "sharded":

@@ -51,6 +51,12 @@ def test_the_number_of_ranks_changes_nothing_also_when_it_changes_at_a_checkpoin
     assert ends[one][0]["checkpoint"] == ends[many][0]["checkpoint"]
 
 
+def test_sharded_ranks_rebalance_as_one_rank_does(ends: dict) -> None:
+    one, many = ends["one-aged"][0], ends["sharded-aged"][0]
+    assert many["rebalanced"]["b"] == pytest.approx(one["rebalanced"]["b"], rel=1e-3)
+    torch.testing.assert_close(many["weights"], one["weights"], atol=1e-3, rtol=0)
+
+
 def test_sharded_ranks_go_back_to_a_checkpoint_that_they_have_written(ends: dict) -> None:
     assert all(torch.equal(rank["rolled back"], rank["weights"]) for rank in ends["sharded"])
 

@@ -52,6 +52,14 @@ def test_a_member_that_does_not_take_part_costs_one_step_once(takes_part: Callab
     assert tug(400, takes_part)[1] < 1.5
 
 
+@pytest.mark.parametrize(("num_steps", "warns"), [(rebalancing.HORIZON_INTERVALS, False), (2000, True)])
+def test_a_site_says_how_to_fold_a_contribution_that_has_grown_coarse(num_steps: int, warns: bool) -> None:
+    metadata = Metadata(num_exchanges=20 * rebalancing.HORIZON_INTERVALS, largest_progress=STEP)
+    own = Contribution(metadata, Amounts(torch.full([SIZE], num_steps * STEP).half()), Tensor(), {})
+
+    assert ("--from" in (rebalancing.age_warning(own, Owners([SIZE])) or "")) == warns
+
+
 def test_unequal_sites_train_as_well_through_a_kill(monkeypatch: pytest.MonkeyPatch) -> None:
     faults = [
         {"kind": "kill", "sites": ("c",), "at_s": 5.0},
