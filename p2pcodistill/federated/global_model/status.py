@@ -106,6 +106,8 @@ class GlobalModelStatus(CoreState):
                 self.budget.update(event, self.time_s)
             case GlobalModelJoined():
                 self.global_model, self.budget = GlobalModelState(event), BudgetState()
+                for name in self.learning.teachers.keys() - {*event.members}:  # they have been revoked
+                    del self.learning.teachers[name]
             case _ if self.global_model is not None and isinstance(event, GLOBAL_MODEL_EVENTS):
                 self.global_model.update(event)
                 if isinstance(event, GlobalModelFinished):  # frames that only confirm the model are no steps

@@ -14,6 +14,7 @@ from torch.optim import lr_scheduler
 
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.codistill.schedule import advance
+from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, WorkerWarned
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError
@@ -26,7 +27,7 @@ from p2pcodistill.federated.global_model.events import (
     GlobalModelJoined,
     SetbackFound,
 )
-from p2pcodistill.federated.global_model.status import GlobalModelState, shortfalls_of
+from p2pcodistill.federated.global_model.status import GlobalModelState, GlobalModelStatus, shortfalls_of
 from p2pcodistill.simulation.copies import Copies
 
 NUM_STEPS = 70
@@ -160,6 +161,11 @@ def test_the_last_checkpoint_without_a_late_member_outlasts_any_cap(tmp_path: Pa
     run.start("ab", 15.0, rollback=1, checkpoint=clean.digest)
     assert run.launches["a"][-1].progresses[0] > 0.2
     assert run.holds("b", run.newest().digest) and not run.newest().manifest.owed_to(["c"])
+    status = GlobalModelStatus("a")
+    for event in run.of(Event, "a"):
+        status.learning.update(event)
+        status.take(event)
+    assert [name for name, teacher in status.learning.teachers.items() if teacher.in_use] == ["b"]
     with pytest.raises(ConfigError, match="revoked c"):
         run.start("a", 1.0, rollback=2, checkpoint=newest.digest)
 
