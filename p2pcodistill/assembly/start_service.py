@@ -1,7 +1,7 @@
 """The service by which the checkpoint that a global model starts from reaches the members that lack it.
 
-A site that holds its start says so in a statement, and serves that checkpoint and no other. A site that lacks its start
-launches no workers. It fetches the checkpoint from one peer at a time, and then its node starts again.
+A site that holds its start and may serve it says so in a statement. It serves no other checkpoint. A site that lacks its
+start launches no workers. It fetches the checkpoint from one peer at a time, and then its node starts again.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from p2pcodistill.core.node.service import Service
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import AdmissionAwaited, PeerDisconnected, StartServed
-from p2pcodistill.errors import MalformedError, RefusedError
+from p2pcodistill.errors import ChecksumError, MalformedError, RefusedError
 from p2pcodistill.federated.global_model.checkpoints.download import PIECE_BYTES, Download
 from p2pcodistill.federated.global_model.checkpoints.store import (
     MANIFEST_FILE,
@@ -116,8 +116,9 @@ class StartService(Service[NodeConfig, SiteState]):
         if self._start is None:
             return f"waits for the initial weights of {self._config.initial_weights_from}"
         return (
-            f"waits for a neighbour that holds the checkpoint {self._start} and starts from it, too. If there is none, "
-            f"copy a sound folder of that name into {self._store.folder}, and start again"
+            f"waits for a neighbour that serves the checkpoint {self._start}. Ask a member that has it to run its node "
+            f"with global_model.serves_checkpoints = true, or copy the folder of that name into {self._store.folder}, "
+            "and start again"
         )
 
     async def run(self, node: Node[NodeConfig, SiteState]) -> None:
@@ -158,7 +159,9 @@ class StartService(Service[NodeConfig, SiteState]):
         store, statements = self._store, self.site.gossip.statements
         if not self._holding:
             self._start = start = store.start_of(self._config)
-            if not start or not store.has(start):
+            # A file that names the giver of the initial weights agrees to pass these on.
+            is_allowed = self._config.serves_checkpoints or start in (store.chosen, store.initial)
+            if not (start and is_allowed and store.has(start)):
                 return
             manifest = store.manifest(start)
             names = {start: MANIFEST_FILE} | {file.digest: name for name, file in manifest.files.items()}
@@ -232,11 +235,12 @@ class StartService(Service[NodeConfig, SiteState]):
         try:
             await self.site.world.aside(download.append, piece.data)
         except RefusedError as error:
+            advice = f". It {self.awaited}" if isinstance(error, ChecksumError) else ""
             self._peer = None
             source.due_s = now_s + source.pause_s
             source.pause_s = min(2 * source.pause_s, _MAX_PAUSE_S)
             await self._tell(
-                f"cannot take the checkpoint {self._start} from {peer}, and will try again: {error}"
+                f"cannot take the checkpoint {self._start} from {peer}, and will try again: {error}{advice}"
             )
             return
         if download.file is not None:

@@ -43,8 +43,9 @@ def add_checkpoints(commands: Commands) -> None:
     )
     action.add_argument(
         "--erase",
-        choices=("revoked", "abandoned"),
-        help="delete the checkpoints that are listed as such, and all of training/set-aside",
+        choices=("revoked", "abandoned", "set-aside"),
+        help="delete the checkpoints that are listed as such, or the folder training/set-aside; `revoked` deletes that "
+        "folder, too",
     )
     parser.add_argument("--out", metavar="FOLDER", type=Path, help="a new folder for the exported model")
     parser.set_defaults(call=_checkpoints)
@@ -77,7 +78,7 @@ def _checkpoints(options: argparse.Namespace) -> int:
     marked: dict[str, Container[str | None]] = {
         "start": {present.checkpoint or store.initial},
         "kept": always_kept(listed),
-        "abandoned": {each.digest for each in listed if each not in history} - {store.initial},
+        "abandoned": {each.digest for each in listed if each not in history} - {store.initial, store.chosen},
         "revoked": {each.digest for each in listed if each.manifest.owed_to(withdrawals)},
     }
     remarks = {each.digest: [word for word in marked if each.digest in marked[word]] for each in listed}
@@ -95,11 +96,12 @@ def _checkpoints(options: argparse.Namespace) -> int:
     erased = [digest for digest in remarks if options.erase in remarks[digest]]
     for digest in erased:
         store.remove(digest)
-    for folder in filter(Path.exists, (run.aside, *store.folder.glob("*.part"))):
+    aside = [run.aside] if options.erase != "abandoned" and run.aside.exists() else []
+    for folder in (*aside, *store.folder.glob("*.part")):
         shutil.rmtree(folder)
     tell(
-        f"Erased {len(erased)} checkpoint(s) and {run.aside}. Exports and what a script or a job has saved are yours to "
-        "delete. A saved model stays until the run ends with a new one."
+        f"Erased {len(erased)} checkpoint(s){f' and {run.aside}' if aside else ''}. Exports and what a script or a job has "
+        "saved are yours to delete. A saved model stays until the run ends with a new one."
     )
     return 0
 

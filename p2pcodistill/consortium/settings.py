@@ -41,6 +41,7 @@ _OWN = {
         "own_model_share",
         "max_checkpoints_gb",
         "guards_spikes",
+        "serves_checkpoints",
     },
     "sums": {"min_rows", "min_rows_per_feature", "min_members", "allows_pair", "thresholds", "may_change"},
     "frames": {"device"},

@@ -61,7 +61,7 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
             )
     else:
         yield "runs", "its own training code, and none of the lead's"
-    yield from _under("sends", _what_leaves(config))
+    yield from _under("sends", (*_what_leaves(config), *_what_is_served(config)))
     yield from _under("sums", what_is_summed(config))
     yield from _under("defence", what_is_defended(config))
     yield from _under("card", _on_its_card(config))
@@ -107,6 +107,15 @@ def _on_its_card(config: NodeConfig) -> Iterator[str]:
         yield FIELDS[name] + (least if name in FIGURES else "")
 
 
+def _what_is_served(config: NodeConfig) -> Iterator[str]:
+    if (table := config.global_model) is None:
+        return
+    if table.serves_checkpoints:
+        yield "after a rollback, the whole global model, unless it sets global_model.serves_checkpoints = false"
+    if table.initial_weights_from is not None:
+        yield f"the initial weights of {table.initial_weights_from}, as everybody's start"
+
+
 def _what_leaves(config: NodeConfig) -> Iterator[str]:
     if config.uses_task and config.task.exchanges_predictions:
         yield "its predictions on the shared examples, and no weights"
@@ -134,9 +143,6 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
             if global_model.weight is None
             else "global_model.weight"
         )
-        yield "after a rollback, that checkpoint of the global model, to members that lack it"
-        if global_model.shares_initial_weights:
-            yield "its initial weights, as everybody's start"
         if global_model.has_outer_optimizer:
             yield "how many tokens it has trained on, in all and in its last interval, and the steps of that interval"
             yield "a few coarse sums over its first updates, by which members notice equal batches and other token ids"

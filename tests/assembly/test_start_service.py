@@ -110,7 +110,7 @@ async def begin(holders, fetching):
     (digest,) = {add_checkpoint(lab.checkpoints) for lab in holders}
     await fetching.start(digest)
     for lab in holders:
-        await lab.start(digest)
+        await lab.start(digest, serves_checkpoints=True)
         await lab.connect(fetching)
     return digest
 
@@ -189,12 +189,14 @@ async def test_what_does_not_fit_is_not_fetched_until_it_does(labs, monkeypatch,
 
 
 @pytest.mark.parametrize(
-    "asking", ["member", "relay", "revoked", "retired", "for another", "without a start"]
+    "asking", ["member", "relay", "revoked", "retired", "for another", "without a start", "unagreed"]
 )
 async def test_only_the_start_is_served_and_only_to_members_that_train(labs, asking):
     berlin, peer = labs[0], labs[3 if asking == "relay" else 1]
     start, other = (add_checkpoint(berlin.checkpoints, seed) for seed in range(2))
-    await berlin.start(None if asking == "without a start" else start)
+    await berlin.start(
+        None if asking == "without a start" else start, serves_checkpoints=asking != "unagreed"
+    )
     await peer.start()
     await peer.connect(berlin)
     await run(berlin, peer, seconds=3)
@@ -206,6 +208,24 @@ async def test_only_the_start_is_served_and_only_to_members_that_train(labs, ask
         peer.sent["berlin"].append(encode_message(ServiceMessage(data)))
     await run(berlin, peer, seconds=3)
     assert any(peer.pieces) == bool(berlin.names("start-served")) == (asking == "member")
+
+
+@pytest.mark.parametrize("had_agreed", [False, True])
+async def test_without_the_key_a_site_only_serves_what_its_user_has_chosen(labs, had_agreed):
+    berlin, tokyo, *_ = labs
+    digest, earlier = (add_checkpoint(berlin.checkpoints, seed) for seed in range(2))
+    berlin.checkpoints.choose(earlier)
+    await berlin.start(digest, serves_checkpoints=had_agreed)
+    await run(berlin, seconds=2)
+    for lab in (berlin, tokyo):
+        await lab.start(digest)
+    await tokyo.connect(berlin)
+    await run(berlin, tokyo, seconds=10)
+    assert not any(tokyo.pieces) and "serves_checkpoints = true" in (tokyo.said or tokyo.service.awaited)
+
+    berlin.checkpoints.choose(digest)
+    await run(berlin, tokyo)
+    assert tokyo.holds(digest)
 
 
 def test_a_statement_reads_as_it_was_first_stored():

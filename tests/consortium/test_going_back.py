@@ -82,6 +82,34 @@ def test_a_rollback_changes_no_settings_and_is_made_once(desks: Desks, store: Ch
     assert "abandoned" not in desks.do("berlin", "checkpoints runs/trial-berlin").out
 
 
+def test_erasing_what_is_abandoned_spares_the_next_start_and_earlier_models(
+    desks: Desks, store: CheckpointStore
+) -> None:
+    first, _, last = (each.digest for each in store.listed())
+    aside = store.folder.parent / "training/set-aside"
+    aside.mkdir(parents=True)
+    desks.do("berlin", f"continue berlin.toml --from {first}")
+    start_at(desks, "berlin")
+    desks.do("berlin", f"continue berlin.toml --from {last}")  # which no node has followed yet
+    desks.do("berlin", "checkpoints runs/trial-berlin --erase abandoned")
+    assert aside.exists()
+    desks.do("berlin", "checkpoints runs/trial-berlin --erase set-aside")
+    assert [each.digest for each in store.listed()] == [first, last] and not aside.exists()
+    assert store.chosen == last
+
+
+def test_a_site_is_told_that_it_serves_checkpoints_and_can_decline(desks: Desks) -> None:
+    for name in ("berlin", "tokyo"):
+        (desks.folder(name) / "train.py").touch()
+    desks.lead("--script train.py --address 127.0.0.1:1 --set global_model.outer_optimizer=nesterov")
+    accept = f"accept {desks.run_file} --name tokyo --script train.py --dry-run"
+    assert "after a rollback" in desks.do("tokyo", accept).err
+    assert (
+        "after a rollback"
+        not in desks.do("tokyo", f"{accept} --set global_model.serves_checkpoints=false").err
+    )
+
+
 def test_a_stage_from_a_checkpoint_waits_until_a_site_accepts_it(
     desks: Desks, store: CheckpointStore
 ) -> None:

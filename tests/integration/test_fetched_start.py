@@ -13,7 +13,7 @@ async def test_a_killed_node_fetches_the_rest_of_its_start_and_then_launches(sit
     )
     digest = add_checkpoint(CheckpointStore(RunPaths(berlin.run_folder).checkpoints))
     for site in (berlin, tokyo):
-        site.set(global_model={"rollback": 1, "checkpoint": digest})
+        site.set(global_model={"rollback": 1, "checkpoint": digest, "serves_checkpoints": True})
         await site.start()
     await tokyo.until("admission-awaited", lambda record: "20 %" in record["in_words"])
     tokyo.kill()

@@ -80,7 +80,7 @@ def _next_rollback(
     for used in (begun, present) if is_signed else (begun,):
         if not number or number < used.rollback or (number == used.rollback and digest != used.checkpoint):
             raise ConfigError(f"the run has had {used.rollback} rollback(s) already: give a later --rollback")
-    way.pin(digest)
+    way.choose(digest)
     return start
 
 

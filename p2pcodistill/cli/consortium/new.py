@@ -99,6 +99,7 @@ warmup_steps = 100
 [global_model]
 outer_optimizer = "orthogonal"
 num_tokens = 1_000_000_000          # for all sites together
+serves_checkpoints = true           # consent to send the whole model to members that lack it after a rollback
 """,
     "script": """
 [group]
@@ -167,6 +168,8 @@ def _write_run(options: argparse.Namespace) -> None:
     settings = tomllib.loads(tomli_w.dumps(settings))
     if hides_unlike_batches(check_settings(settings, source=source)):
         settings["global_model"]["tells_batch_size"] = True  # `accept` shows it, and each site can decline
+    if config.global_model is not None and config.global_model.has_outer_optimizer:
+        settings["global_model"].setdefault("serves_checkpoints", True)  # likewise
     if (commit := commit_to_sign(settings)) is not None:
         settings["task"]["revision"] = commit
     key_path = identity_file_of(config, folder)

@@ -65,6 +65,11 @@ def _way_back(options: argparse.Namespace, lead: Signing, names: Sequence[str]) 
             "here or later to `continue`."
         )
     tell(way.cost(digest))
+    if digest is not None and lead.former.start is None:
+        tell(
+            "A node before version 0.4.0 would miss this revocation, and go on exchanging with that member: update all "
+            "nodes first, or give --from initial."
+        )
     if (giver := lead.run_file.settings["global_model"].get("initial_weights_from")) in names:
         tell(
             f"The initial weights of {giver} stay the run's start. To be rid of them, begin a run with another name."
@@ -75,7 +80,7 @@ def _way_back(options: argparse.Namespace, lead: Signing, names: Sequence[str]) 
         tell("A revocation cannot be undone. With --keep, no training is abandoned. Revoke? [y/N]")
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             raise ConfigError("nobody is revoked")
-    way.pin(digest)
+    way.choose(digest)
     if digest is None and present.checkpoint is None:  # members of any release begin again by themselves
         return lead.former.start
     return present.model_copy(update={"rollback": present.rollback + 1, "checkpoint": digest})

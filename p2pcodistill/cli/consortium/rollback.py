@@ -60,22 +60,22 @@ class WayBack:
             return "The run goes back to its initial weights, and abandons all training so far."
         said = f"The run goes back to the checkpoint {digest}"
         if (goal := self._manifests.get(digest)) is None:
-            return f"{said}, which is not here: the nodes wait until they have fetched it from a member that has it."
+            return f"{said}, which is not here: the nodes wait until a member serves it (global_model.serves_checkpoints)."
         unit = "tokens" if goal.num_tokens else "steps of all members"
         kept = goal.num_tokens or goal.position.num_steps
-        said += f", after {kept:,} {unit} in stage {goal.position.stage}."
+        said += f", after {kept:,} {unit} in stage {goal.position.stage}. This site sends it to members that lack it."
         if not self._history or digest not in {each.digest for each in self._history}:
             return said
         newest = self._history[-1].manifest
         if newest.position.stage != goal.position.stage:
-            return f"{said} That abandons all later training, and the present stage begins anew from there."
+            return (
+                f"{said} The run abandons all later training, and the present stage begins anew from there."
+            )
         done = newest.num_tokens if goal.num_tokens else newest.position.num_steps
         share = (done - kept) / max(1, done)
-        return (
-            f"{said} Up to this site's newest checkpoint, that abandons {done - kept:,} {unit} ({share:.0%})."
-        )
+        return f"{said} Up to this site's newest checkpoint, the run abandons {done - kept:,} {unit} ({share:.0%})."
 
-    def pin(self, digest: str | None) -> None:
-        """Keep the site's running workers from thinning that checkpoint out. Raises OSError."""
-        if self._store is not None and digest in self._manifests:
-            self._store.pin(str(digest))
+    def choose(self, digest: str | None) -> None:
+        """Have the site keep that checkpoint and serve it, unless it has never run. Raises OSError."""
+        if digest is not None and self._store is not None and self._store.folder.parent.is_dir():
+            self._store.choose(digest)

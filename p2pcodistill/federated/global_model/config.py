@@ -49,6 +49,9 @@ class GlobalModelConfig(StrictModel):
     max_checkpoints_gb: NonNegativeFloat | None = None
     """The cap on the disk space for checkpoints of the global model. none: a fifth of what would be free
     without them. 0: write none."""
+    serves_checkpoints: bool = False
+    """Whether this site sends the checkpoint of a rollback, which reveals the initial weights, to members that lack it.
+    Otherwise, it only sends one that a command at this site has chosen."""
     initial_weights_from: SiteName | None = None
     """The member whose initial weights all others fetch; the same at all sites. none: each site builds the same ones."""
     shares_initial_weights: bool = False

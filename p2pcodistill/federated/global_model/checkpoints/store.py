@@ -9,6 +9,7 @@ checkpoints/
   DIGEST.part/                  one that is being fetched
   writing/                      one that is being written
   initial                       the digest of the initial weights, if one member gives them to all
+  chosen                        the digest to which a command at this site has last rolled the run back
 """
 
 from __future__ import annotations
@@ -208,8 +209,16 @@ class CheckpointStore:
     @property
     def initial(self) -> str | None:
         """The digest of the initial weights that one member gives to all, once it is known."""
+        return self._digest_in("initial")
+
+    @property
+    def chosen(self) -> str | None:
+        """The checkpoint that this site's user has last gone back to, and so lets the other members fetch."""
+        return self._digest_in("chosen")
+
+    def _digest_in(self, file_name: str) -> str | None:
         with contextlib.suppress(FileNotFoundError):
-            digest = _read(self.folder / "initial").decode("ascii", "replace").strip()
+            digest = _read(self.folder / file_name).decode("ascii", "replace").strip()
             return digest if re.fullmatch(DIGEST_PATTERN, digest) else None
         return None
 
@@ -217,6 +226,13 @@ class CheckpointStore:
         """See `initial`."""
         self.folder.mkdir(parents=True, exist_ok=True)
         write_durably(self.folder / "initial", digest.encode() + b"\n")
+
+    def choose(self, digest: str) -> None:
+        """See `chosen`. If the checkpoint is here, running workers no longer thin it out."""
+        self.folder.mkdir(exist_ok=True)
+        write_durably(self.folder / "chosen", digest.encode() + b"\n")
+        if self.has(digest):
+            self.pin(digest)
 
     def start_of(self, config: GlobalModelConfig) -> str | None:
         """The checkpoint from which a site with this table starts. It is empty if the site starts from the weights of its
