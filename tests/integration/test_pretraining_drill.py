@@ -10,6 +10,7 @@ import json
 import os
 import random
 import signal
+import statistics
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -33,8 +34,11 @@ PATIENCE_S = 900
 
 
 class Drill(Nodes):
-    def __init__(self, root: Path, *settings: str) -> None:
+    def __init__(self, root: Path, *settings: str, lima_mbit: float = 1) -> None:
+        """Lima uploads at this rate. With 0, it is no member."""
         super().__init__(Desks(root))
+        self._labs = LABS if lima_mbit else LABS[:2]
+        self._lima_mbit = lima_mbit
         self.slow = root / "slow"
         """While this file exists, the labs crawl, so that a slow launch does not cost most of the run."""
         self._ports = dict(zip(STEP_S, free_ports(len(STEP_S)), strict=True))
@@ -44,14 +48,15 @@ class Drill(Nodes):
         self._desks.lead(
             f"{self._own('berlin')} {flags} --set codistillation.exchange_interval_steps={INTERVAL_STEPS}"
         )
-        for name in LABS[1:]:
+        for name in self._labs[1:]:
             self.admit(name)
-        for name in LABS:
+        for name in self._labs:
             self.start(name)
 
     def _own(self, name: str) -> str:
         (self._desks.folder(name) / "step_s").write_text(str(STEP_S[name]))
-        return f"--script {SCRIPT} --address 127.0.0.1:{self._ports[name]} --set max_upload_mbit=1 --set linger_s=10"
+        mbit = self._lima_mbit if name == "lima" else 1
+        return f"--script {SCRIPT} --address 127.0.0.1:{self._ports[name]} --set max_upload_mbit={mbit} --set linger_s=10"
 
     def admit(self, name: str) -> None:
         self._desks.admit(self._desks.accept(name, self._own(name)))
@@ -108,12 +113,14 @@ class Drill(Nodes):
         self.slow.unlink()
 
     def final_loss(self) -> float:
-        for name in LABS:
+        for name in self._labs:
             assert self.processes[name].wait(PATIENCE_S) == 0, self.log(name)
-        assert len({self.events(name, "global-model-finished")[-1]["digest"] for name in LABS}) == 1
+        assert len({self.events(name, "global-model-finished")[-1]["digest"] for name in self._labs}) == 1
         last = self.measured()[-1]
         print("the run has ended with", last)
-        assert last["members"].keys() == {*LABS} and last["num_tokens"] == pytest.approx(BUDGET, rel=0.03)
+        assert last["members"].keys() == {*self._labs} and last["num_tokens"] == pytest.approx(
+            BUDGET, rel=0.03
+        )
         return float(last["val_loss"])
 
     def close(self) -> None:
@@ -125,7 +132,21 @@ class Drill(Nodes):
 @pytest.fixture(scope="module")
 def undisturbed_loss(tmp_path_factory: pytest.TempPathFactory) -> float:
     with contextlib.closing(Drill(tmp_path_factory.mktemp("undisturbed"))) as drill:
-        return drill.final_loss()
+        loss = drill.final_loss()
+        assert not any(drill.events(name, "contribution-left-out") for name in LABS)
+        return loss
+
+
+def test_a_site_on_a_slow_link_holds_nobody_up(tmp_path_factory: pytest.TempPathFactory) -> None:
+    with contextlib.closing(Drill(tmp_path_factory.mktemp("without"), lima_mbit=0)) as drill:
+        loss_without = drill.final_loss()
+        frame_bytes = statistics.median(
+            each["num_bytes"] for each in drill.events("tokyo", "frame-published")
+        )
+    needed_mbit = 2 * 8e-6 * frame_bytes / (INTERVAL_STEPS * STEP_S["berlin"])
+    with contextlib.closing(Drill(tmp_path_factory.mktemp("slow"), lima_mbit=needed_mbit / 5)) as drill:
+        assert drill.final_loss() < 1.02 * loss_without
+        assert all(drill.events(name, "troubles-changed", troubles={"lima": "slow-link"}) for name in LABS)
 
 
 def test_the_way_back_from_a_spike_at_all_sites(tmp_path: Path, undisturbed_loss: float) -> None:
