@@ -66,7 +66,7 @@ def test_claims_are_settled_in_the_report(tmp_path: Path, in_process: Callable[.
     assert better["figures"] == pytest.approx(
         {seed: of["ensemble"] - of[better["baseline"]] for seed, of in losses.items()}
     )
-    assert better["verdict"] in ("reproduced", "contradicted", "not at this scale")
+    assert better["verdict"] in ("reproduced", "a tie", "contradicted", "not at this scale")
     assert churns["verdict"] is None
     assert list(churns["figures"]) == ["0-1"]
     assert 0 < churns["figure"]["mean"] < 10
