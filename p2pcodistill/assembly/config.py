@@ -47,7 +47,7 @@ class NodeConfig(CoreConfig):
 
     last_day: date | None = None
     """When this day has ended (UTC), such as `2027-03-31`, the node stops and does not start again; none: no limit. In a run
-    with a lead, a site can only bring the run's own forward."""
+    with a lead, a site can only set an earlier day than the run's."""
     trains_baseline: bool = False
     """After the run, train the same task alone, to see whether this site has gained. This doubles its training time."""
     cards: CardsConfig | None = None
