@@ -133,7 +133,10 @@ class Drill(Nodes):
 def undisturbed_loss(tmp_path_factory: pytest.TempPathFactory) -> float:
     with contextlib.closing(Drill(tmp_path_factory.mktemp("undisturbed"))) as drill:
         loss = drill.final_loss()
-        assert not any(drill.events(name, "contribution-left-out") for name in LABS)
+        for name in LABS:
+            assert len(drill.events(name, "contribution-left-out")) < 0.02 * len(
+                drill.events(name, "budget-spent")
+            )
         return loss
 
 

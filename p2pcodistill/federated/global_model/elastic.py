@@ -253,7 +253,10 @@ class BudgetPace(Pace):
 
     def end_interval(self, interval: Interval) -> None:
         super().end_interval(interval)
-        if self._rounds.interval_steps > 2 * self._rounds.usual_steps and not self._has_told_of_stretch:
+        is_stretched = self._rounds.interval_steps > 2 * self._rounds.usual_steps
+        # While a slow member tests its link, others tell of late frames for a round, and are not to blame.
+        is_passing = self._rounds.slow and self._rounds.slowest not in self._rounds.slow
+        if is_stretched and not (is_passing or self._has_told_of_stretch):
             self._has_told_of_stretch = True
             num_steps = self._rounds.interval_steps * self._num_turns
             warning = (

@@ -25,14 +25,14 @@ from p2pcodistill.simulation.board import MemoryBoard
 class Pair:
     """The sites a and b, after a few sound intervals."""
 
-    def __init__(self, rate: float = 0.001, **table: Any) -> None:
+    def __init__(self, rate: float = 0.001, num_intervals: int = 5, **table: Any) -> None:
         self.rate = rate
         self.board = MemoryBoard()
         self.script = Script(1)
         self.table = {"outer_optimizer": "orthogonal"} | table
         self.a = Site("a", "ab", self.board, self.script, **self.table)
         self.b = Site("b", "ab", self.board, Script(2), **self.table)
-        self.train(5)
+        self.train(num_intervals)
 
     def train(self, num_intervals: int, at_a: float = 1, at_b: float = 1) -> float:
         """With these factors for the learning rate. Returns how far the global model moves in the last interval."""
@@ -74,6 +74,14 @@ def test_a_spike_is_dropped_and_the_others_hear_of_it(factor: int) -> None:
     pair.train(2)
     assert num_dropped(pair.a) == 3
     assert [event for event in pair.b.events if isinstance(event, TroublesChanged)][-1].recovered == ["a"]
+
+
+@pytest.mark.parametrize(("factor", "is_dropped"), [(3, False), (20, True)])
+def test_an_uneven_first_warm_up_is_not_dropped(factor: int, is_dropped: bool) -> None:
+    pair = Pair(num_intervals=3)
+    pair.train(2, factor, factor)
+
+    assert bool(num_dropped(pair.a)) == is_dropped
 
 
 def test_a_key_turns_the_guard_off() -> None:

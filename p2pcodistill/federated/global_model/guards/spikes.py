@@ -33,6 +33,9 @@ OUTLIER_RATIO = 2.0
 MAX_DROPPED = 4
 """Further outliers in a row may be a wanted change. They go in at `DAMPED_RATIO` of the usual length."""
 DAMPED_RATIO = 0.2
+_WARM_UP_INTERVALS = 5
+_WARM_UP_RATIO = 4.0
+"""In a site's first intervals, outliers up to this are only clipped: the schedule jumps as late members begin to count."""
 _STEPS_EXPONENT = 0.75
 """A speed is a length (rms) over this power of its steps: noise adds up with 0.5, and a steady drift with 1."""
 _MIN_COSINE_FALL = 0.25
@@ -124,8 +127,9 @@ class SpikeGuard:
             return Verdict()
         turn.last_speed = speed = _rounded(length / turn.num_steps**_STEPS_EXPONENT)
         is_lasting = turn.num_outliers >= MAX_DROPPED
-        is_familiar = length <= own.largest_progress  # as after a new warm-up
         ratio = speed / (turn.usual_speed or speed)
+        is_warming_up = own.num_exchanges < _WARM_UP_INTERVALS * len(self._turns) and ratio <= _WARM_UP_RATIO
+        is_familiar = is_warming_up or length <= own.largest_progress  # as after a new warm-up
         is_too_fast = ratio > OUTLIER_RATIO and not _is_common(
             speed, index, others, with_outliers=is_lasting or is_familiar
         )
