@@ -9,12 +9,23 @@ from pathlib import Path
 import pandas as pd
 import pytest
 from training.tasks.table.test_exact import LOGISTIC, Sites, assert_pooled
+from wording import Naming
 
+from p2pcodistill.assembly.config import FormerMembers
 from p2pcodistill.federated.own_model.recommendation import digest_in
 from p2pcodistill.federated.sums.store import FirstSums, FolderSumStore, Kept
 from p2pcodistill.training.trainer.exact.home import read_other_sites
 
 NAMES = ("berlin", "lima", "tokyo")
+
+
+def results_in(folder: Path) -> dict[Path, bytes]:
+    paths = [path.relative_to(folder) for path in folder.rglob("*") if path.is_file()]
+    return {
+        path: (folder / path).read_bytes()
+        for path in paths
+        if path.parts[0] not in ("store", "training", "config.json")
+    }
 
 
 @pytest.mark.parametrize("state", ["half-way", "finished", "0.3.0"])
@@ -26,6 +37,7 @@ def test_a_stored_fit_opens_and_its_members_fit_anew_under_the_thresholds(state:
         assert read_other_sites(folder / "lima/training", digest_in(folder / "lima/model"))
     if state != "half-way":
         assert_pooled(folder, NAMES, frame)
+    results = results_in(folder / "lima")
     sites = Sites(folder, frame, LOGISTIC)
     for name, site in sites.copies.network.sites.items():
         for held in FolderSumStore(folder / name / "store/sums").values():
@@ -38,4 +50,21 @@ def test_a_stored_fit_opens_and_its_members_fit_anew_under_the_thresholds(state:
     assert {event.number for _, event in sites.events["part-published"]} == {1}, (
         "nothing is added to the old sums"
     )
-    assert len(sites.events["global-model-finished"]) == len(NAMES) and not sites.events["worker-warned"]
+    assert len(sites.events["global-model-finished"]) == len(NAMES)
+    assert len(sites.events["worker-warned"]) == (0 if state == "half-way" else len(NAMES))
+    if state != "half-way":
+        assert results_in(folder / "lima/training/set-aside/earlier-release") == results
+
+
+def test_an_update_does_not_fit_anew_without_a_retired_member(tmp_path: Path) -> None:
+    with tarfile.open(Path(__file__).with_name("stored-fits.tar.xz")) as archive:
+        archive.extractall(tmp_path, filter="data")
+    failures = dict[str, Exception]()
+    sites = Sites(
+        tmp_path / "0.3.0", pd.read_csv(tmp_path / "patients.csv"), LOGISTIC, on_failure=failures.__setitem__
+    )
+    results = results_in(sites.folder / "lima")
+    sites.tables["former"] = FormerMembers(retired=("tokyo",))
+    sites.copies.run()
+    assert str(failures["lima"]) == Naming("tokyo", "continue")
+    assert results_in(sites.folder / "lima") == results and not sites.events["part-published"]

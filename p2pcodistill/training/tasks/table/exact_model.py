@@ -93,9 +93,8 @@ def save_regression(
     names = [*design.numbers, LABEL] if LABEL in cohort.numbers else [*design.numbers]
     moments_3M = moments_of(cohort, names)
     described = _Described(version=_VERSION, design=design, summary=summary, cautions=tuple(cautions))
-    more: dict[str, list[Any]] = {}
-    if study.changes:
-        more["change"] = [study.changes.get(each.term.column, [""])[0] for each in coefficients]
+    changes = {name: change.what for name, change in study.changes.items()}
+    more: dict[str, list[Any]] = {"change": [changes.get(each.term.column, "") for each in coefficients]}
     if study.fit.penalty:
         penalised = plain_coefficients(design, study.question.classes, study.fit.parameters_P)
         more["penalised_coefficient"] = [each.value for each in penalised]
@@ -197,7 +196,7 @@ class Regression:
 
     def use_site_intercepts(self) -> bool:
         """In a model with an intercept for each site: predict with those of the site in whose run folder the model lies.
-        Returns False if the model is left with the mean of all sites' intercepts. Raises ConfigError."""
+        Returns False if the model is left with one intercept for all sites. Raises ConfigError."""
         if not (
             self._folder / GLOBAL_MODEL_FILE
         ).is_file():  # the model of one site has that site's intercepts

@@ -36,6 +36,7 @@ from p2pcodistill.training.regression.table_one import table_one, without
 from p2pcodistill.training.tasks.table.labels import declared_of, labels_of
 from p2pcodistill.training.tasks.table.review import Review, doubts_of, review
 from p2pcodistill.training.tasks.table.task import TableTask
+from p2pcodistill.training.trainer.exact.earlier import keep_earlier_fit
 from p2pcodistill.training.trainer.exact.ending import ExactEnding
 from p2pcodistill.training.trainer.exact.summing import PrivateMembersError, Series, Summed
 
@@ -91,6 +92,10 @@ class ExactFit:
             return cohort, reviewed, found
 
         self._report_start("fits the regression exactly, from sums")
+        if self._training.is_rank_zero and (kept := keep_earlier_fit(spec)):
+            report(
+                WorkerWarned(f"the fit of an earlier release is made anew; its results are kept in {kept}")
+            )
         try:
             summed = yield from series.run(work)
         except PrivateMembersError as private:
