@@ -21,6 +21,8 @@ from p2pcodistill.training.regression.summing import Array
 
 _SPREADS = tuple(itertools.product((0.02, 0.1, 0.4, 1.6), (0.01, 0.05, 0.15, 0.4)))
 """Standard deviations between sites: of the intercept, and of the slope of a standardised column."""
+_STEEPNESS = 2.0
+"""The standard deviation of a site's calibration slope, at a spread of 1."""
 _WIDE = 1.6, 0.12
 _MAX_DOUBTFUL_ROWS = 50_000
 """With more rows, the prior hardly matters."""
@@ -47,6 +49,9 @@ class Pooling:
         # Of several classes, each deviates, also the first, against which the others are measured.
         intercepts_PP = ones_PP + np.outer(is_intercept_P, is_intercept_P) * (sample.num_outputs > 1)
         slopes_PP = np.linalg.inv(ridge_PP + ones_PP) - ones_PP
+        # Pooled slopes also carry the differences between sites, so all may be too steep or too flat within one.
+        steeper_P = _STEEPNESS * parameters_P * ~is_intercept_P
+        slopes_PP += np.outer(steeper_P, steeper_P)
         return cls(parameters_P, 0 * ridge_PP, unit * intercepts_PP, unit * slopes_PP, dispersion)
 
     def fit(self, sample: Sample) -> Array:

@@ -246,5 +246,7 @@ def test_the_own_model_beats_training_alone_and_follows_unlike_sites(
         losses.append([new.losses(new.linear(parameters_P)).mean() for parameters_P in models])
     *own, common, lone = np.mean(losses, axis=0)
     # The sites' risks rise with their ages, so the pooled slope misleads unless it is adjusted for the site.
-    assert max(own) < (1.05 if shift and not is_adjusted else 0.99) * lone
+    is_warned = any("site_intercepts" in caution for caution in cautions_of(found))
+    assert is_warned == (family == "poisson" and shift > 0 and not is_adjusted)
+    assert max(own) < (1.03 if is_warned else 1.0 if shift and family == "binomial" else 0.98) * lone
     assert max(own) < (0.98 if shift else 1.01) * common
