@@ -29,10 +29,10 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
         only = "" if is_regression(config.task) else "if it runs `node --describe`, "
         yield (
             f"{only}the counts, means and deviations of its columns, in all and by class, and the categories that enough "
-            "people have; how many rows have gaps, and which codes it uses"
+            "people have; how many rows have gaps, which codes it uses, and which of them follow from others"
         )
         if is_regression(config.task):
-            yield "the loss, gradient and Hessian of a regression, and the cross table of its categories and codes"
+            yield "the loss, gradient and Hessian of a regression"
             if isinstance(config.task, ReadsTables) and config.task.group_column:
                 yield "for each coefficient, the squared influence of its people, which clustered standard errors need"
     if config.uses_task and config.training.num_steps:

@@ -3,7 +3,8 @@ box. The products of such a combination with the other terms would be the rows o
 
 Each site proposes the combinations that are 0 in nearly all rows, and the exceptions are held against the `thresholds`.
 A site first searches its own rows, which usually settles the matter before any product is summed. What no single site can
-see shows in the pooled cross table of these terms, from which each member subtracts its own, as a curious one would.
+see shows in these terms' block of the fit's first Hessian, from which each member subtracts its own, as a curious one
+would. A table with any other weights would be a further equation for the sites' parts.
 
 Axes of arrays: N rows, S sets of rows, of which the first has all, R combinations, G groups (all rows, then each class).
 """
@@ -11,14 +12,14 @@ Axes of arrays: N rows, S sets of rows, of which the first has all, R combinatio
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.likelihood import gram
-from p2pcodistill.training.regression.summing import Array, Summing, add_up, symmetric, upper
+from p2pcodistill.training.regression.summing import Array, Summing, add_up, fits, symmetric, upper
 from p2pcodistill.training.regression.tally import hashed, tally
 from p2pcodistill.training.regression.thresholds import ROWS_PER_PARAMETER
 
@@ -32,20 +33,21 @@ def find_combinations(
     own: Columns,
     sets: Sequence[tuple[str, Array]],
     min_rows: int,
-    *,
-    is_pooled: bool = False,
     stratum_N: Array | None = None,
+    first_hessian: Callable[[Array], Array] | None = None,
 ) -> Summing[tuple[list[list[int]], Array]]:
     """The places in `sets` that each proposed combination has, and this site's people_RG among its exceptions.
 
-    Each of the `sets` is a column's name, and the rows of `own` in which its term is 1. The search `is_pooled`, or in each
-    site's own rows. With a `stratum_N`, only these rows count, and a combination may have another constant at each site.
+    Each of the `sets` is a column's name, and the rows of `own` in which its term is 1. With a `stratum_N`, only these
+    rows count, and a combination may have another constant at each site. Given the site's `first_hessian` as a function
+    of the terms, its total is searched, instead of the site's rows.
     """
     columns = np.array([column for column, _ in sets])
-    min_columns = 1 if is_pooled and stratum_N is not None else 2
+    min_columns = 1 if first_hessian and stratum_N is not None else 2
     if len({*columns}) < min_columns or min_rows == 1:
         return [], np.zeros((0, 1 + own.num_classes))
     is_in_NS = np.array([np.ones(len(own), bool), *(is_in_N for _, is_in_N in sets)]).T
+    hessian_SS = first_hessian(is_in_NS.astype(float)) if first_hessian else None
     if stratum_N is not None:
         own = own.take(stratum_N)
         is_in_NS = is_in_NS[stratum_N]
@@ -58,20 +60,19 @@ def find_combinations(
         """With one sign, the exceptions are a category of their own, which may be few in a class."""
         return bool(own.people_in(values_N != 0) < min_rows or values_N.min() * values_N.max() == 0)
 
-    # The rows of one person weigh 1 together.
-    weights_N = np.ones(len(own)) if own.groups_N is None else 1 / np.bincount(own.groups_N)[own.groups_N]
-    gram_SS = gram(is_in_NS, weights_N)
-    if is_pooled:
-        if stratum_N is not None and len(own):
-            gram_SS -= np.outer(gram_SS[0], gram_SS[0]) / gram_SS[0, 0]
-        (half,) = yield from add_up(f"{name}-table", upper(gram_SS))
-        proposed = [*_nearly_zero(symmetric(half, len(gram_SS)) - gram_SS, min_rows)]
-    else:  # what holds by chance in a small site, or only among rare terms, would describe single rows
+    if hessian_SS is not None:
+        (half,) = yield from add_up(f"{name}-table", upper(hessian_SS) * fits(hessian_SS))
+        proposed = [*_nearly_zero(symmetric(half, len(hessian_SS)) - hessian_SS, np.inf)]
+    else:
+        # The rows of one person weigh 1 together.
+        weights_N = np.ones(len(own)) if own.groups_N is None else 1 / np.bincount(own.groups_N)[own.groups_N]
+        gram_SS = gram(is_in_NS, weights_N)
+        # What holds by chance in a small site, or only among rare terms, would describe single rows.
         is_common_S = np.minimum(gram_SS[0], gram_SS[0, 0] - gram_SS[0]) >= min_rows
         is_large = own.num_people >= ROWS_PER_PARAMETER * np.linalg.matrix_rank(gram_SS, hermitian=True)
         proposed = [
             factors_S
-            for factors_S in _nearly_zero(gram_SS, min_rows)
+            for factors_S in _nearly_zero(gram_SS, _MAX_SQUARE * min_rows)
             if is_large and factors_S[is_common_S].any() and is_rule(values_of(factors_S))
         ]
     keys = [
@@ -82,7 +83,7 @@ def find_combinations(
     ]
     if (told := (yield from tally(name, dict.fromkeys(keys, 0)))) is None:
         raise DataError("too many columns nearly follow from others for an exact fit: leave some out")
-    found: dict[tuple[int, int], Array] = defaultdict(lambda: np.zeros(len(gram_SS), np.int64))
+    found: dict[tuple[int, int], Array] = defaultdict(lambda: np.zeros(1 + len(sets), np.int64))
     for first, second, place, factor in told:
         found[first, second][place] = factor - _MAX_FACTOR
     people_RG = np.array([own.people_by_group(values_of(each) != 0) for each in found.values()])
@@ -90,15 +91,15 @@ def find_combinations(
     return [np.flatnonzero(factors_S[1:]).tolist() for factors_S in found.values()], people_RG
 
 
-def _nearly_zero(gram_SS: Array, min_rows: int) -> Iterator[Array]:
-    """Whole factors_S whose combination has a small sum of squares. Each term is regressed on the earlier ones, and the
-    coefficients are rounded from the last to the first (Babai's nearest plane)."""
-    limit = _MAX_SQUARE * min_rows
+def _nearly_zero(gram_SS: Array, limit: float) -> Iterator[Array]:
+    """Whole factors_S whose combination has a sum of squares below `limit`. Each term is regressed on the earlier ones,
+    and the coefficients are rounded from the last to the first (Babai's nearest plane)."""
+    rounding = max(1e-6, 1e-10 * gram_SS.max())
     shares_SS = np.zeros_like(gram_SS)
     squares_S = np.zeros(len(gram_SS))
     for term in range(len(gram_SS)):
         rest = gram_SS[term:, term] - shares_SS[term:] @ (squares_S * shares_SS[term])
-        if rest[0] < limit and gram_SS[term, term] > 1e-5:
+        if rest[0] < limit and gram_SS[term, term] > rounding:
             factors_S = (np.arange(len(gram_SS)) == term).astype(np.int64)
             left_S = shares_SS[term].copy()
             while len(far := np.flatnonzero(np.abs(left_S) > 0.501)):
@@ -106,6 +107,6 @@ def _nearly_zero(gram_SS: Array, min_rows: int) -> Iterator[Array]:
                 left_S += factors_S[far[-1]] * shares_SS[far[-1]]
             if rest[0] + squares_S @ left_S**2 < limit and np.abs(factors_S).max() <= _MAX_FACTOR:
                 yield factors_S
-        if rest[0] > 1e-5:
+        if rest[0] > rounding:
             squares_S[term] = rest[0]
             shares_SS[term:, term] = rest / rest[0]

@@ -308,7 +308,7 @@ def _change_of_numbers(name: str, cohort: Cohort, terms: Terms, scale: Scale) ->
         )
     if column.count_G[0] < cohort.num_rows and not terms.numbers[name]:
         done.append("its gaps counted as " + ("the mean" if scale.fill is None else f"{scale.fill:g}"))
-    needs_consent = name in terms.codes or scale.fill is not None
+    needs_consent = name in terms.codes or scale.fill is not None or not column.has_few_gaps
     return Change(f"has {', and '.join(done)}", _why(name, cohort, terms), needs_consent) if done else None
 
 

@@ -138,9 +138,7 @@ class Sample:
                 variances = {"gaussian": np.ones(len(self)), "poisson": means_N}
                 hessian_PP = gram(terms_ND, variances.get(self.family, means_N * means_NK[:, 0]))
             value = float(self.losses(linear_NK).sum())
-            return Quadratic(
-                parameters_P, value, (self._residuals(means_NK).T @ terms_ND).ravel(), hessian_PP
-            )
+            return Quadratic(parameters_P, value, (self.residuals(means_NK).T @ terms_ND).ravel(), hessian_PP)
 
     def gradients_by_group(self, parameters_P: Array, group_N: Array) -> Array:
         """The gradients_GP of the loss of each of G groups, given the index of each row's group."""
@@ -148,11 +146,11 @@ class Sample:
         if self.family == "cox":
             shares = _RiskSets(self, linear_NK[:, 0]).gradients_by_row()
         else:
-            residuals_NK = self._residuals(means_of(self.family, linear_NK))
+            residuals_NK = self.residuals(means_of(self.family, linear_NK))
             shares = (residual_N * term_N for residual_N in residuals_NK.T for term_N in self.terms_ND.T)
         return np.column_stack([np.bincount(group_N, share_N) for share_N in shares])
 
-    def _residuals(self, means_NK: Array) -> Array:
+    def residuals(self, means_NK: Array) -> Array:
         """The derivatives_NK of each row's loss by its linear predictors."""
         residuals_NK: Array
         if self.family == "multinomial":

@@ -72,8 +72,14 @@ class Fit:
     """The penalty and the loss of the other sites' rows, as far as the last sum shows it."""
 
 
-def fit_regression(sample: Sample, problem: Problem, name: str = "newton") -> Summing[Fit]:
-    """Fit the rows of all sites, of which this one adds `sample`, by sums of this `name`.
+def fit_regression(
+    sample: Sample,
+    problem: Problem,
+    name: str = "newton",
+    check: Callable[[str, Array], Summing[None]] | None = None,
+) -> Summing[Fit]:
+    """Fit the rows of all sites, of which this one adds `sample`, by sums of this `name`. Once the loss has halved, each
+    sum's name and point_P go through the `check` first.
 
     Raises DataError if the outcomes are completely separated, or the steps do not converge.
     """
@@ -84,7 +90,10 @@ def fit_regression(sample: Sample, problem: Problem, name: str = "newton") -> Su
     anchor = Quadratic.around(point_P, np.diag(problem.intercept_precision * sample.is_intercept_P))
     best: Quadratic | None = None
     last_P = np.zeros_like(point_P)
+    first_loss = 0.0
     for number in range(_MAX_STEPS):
+        if check and best and best.value < first_loss / 2:
+            yield from check(f"{name}-{number}", point_P)
         own, total, pearson = yield from _sum_at(
             f"{name}-{number}", sample, point_P, problem.has_site_intercepts
         )
@@ -98,6 +107,7 @@ def fit_regression(sample: Sample, problem: Problem, name: str = "newton") -> Su
             aliases = _find_aliases(loss.hessian_PP, is_free_P[: sample.terms_ND.shape[1]])
             is_free_P = is_free_P & ~np.isin(np.arange(len(point_P)) % sample.terms_ND.shape[1], [*aliases])
         best = loss
+        first_loss = first_loss or loss.value
         if is_tuning:
             penalty = _choose_penalty(best, problem, sample, is_free_P)
         objective = _restricted(best + ridge * penalty, is_free_P)
@@ -183,10 +193,8 @@ def _common_intercepts(name: str, sample: Sample, point_P: Array, problem: Probl
     return fit.parameters_P
 
 
-def _sum_at(
-    name: str, sample: Sample, point_P: Array, has_site_intercepts: bool
-) -> Summing[tuple[Quadratic, Quadratic, float]]:
-    """The site's own loss, the total, and Pearson's statistic. If the loss of a site overflows, the total is infinite."""
+def part_at(sample: Sample, point_P: Array, has_site_intercepts: bool) -> tuple[Quadratic, float]:
+    """The loss that a site adds, and its part of Pearson's statistic."""
     is_own_P = sample.is_intercept_P & has_site_intercepts
     own_P = with_own_intercepts(sample, point_P) if has_site_intercepts else point_P
     own = sample.expand(own_P)
@@ -198,7 +206,15 @@ def _sum_at(
             own = Quadratic(
                 point_P, own.value, gradient_P, own.hessian_PP - follows_PK @ own.hessian_PP[is_own_P]
             )
-        parts: list[ArrayLike] = [[own.value, min(pearson, 1e12)], own.gradient_P, upper(own.hessian_PP)]
+    return own, pearson
+
+
+def _sum_at(
+    name: str, sample: Sample, point_P: Array, has_site_intercepts: bool
+) -> Summing[tuple[Quadratic, Quadratic, float]]:
+    """The site's own loss, the total, and Pearson's statistic. If the loss of a site overflows, the total is infinite."""
+    own, pearson = part_at(sample, point_P, has_site_intercepts)
+    parts: list[ArrayLike] = [[own.value, min(pearson, 1e12)], own.gradient_P, upper(own.hessian_PP)]
     overflows = not fits(*parts)
     if overflows:
         parts = [np.zeros_like(part) for part in parts]

@@ -15,7 +15,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
@@ -50,12 +50,18 @@ class _Set:
 
 
 def clear_small_cells(
-    own: Columns, cohort: Cohort, terms: Terms, family: str, label: str, stratum_N: Array | None
+    own: Columns,
+    cohort: Cohort,
+    terms: Terms,
+    family: str,
+    label: str,
+    stratum_N: Array | None,
+    first_hessian: Callable[[Array], Array],
 ) -> Summing[None]:
     """Change `terms` until no cell is few. This site adds the rows `own`; `label` counts if it is a column of numbers.
 
     If each site has a baseline of its own, `stratum_N` says which rows have a bearing on the slopes. Raises DataError if
-    too few such rows have an outcome.
+    too few such rows have an outcome. See `find_combinations` for the `first_hessian`.
     """
     if cohort.min_rows == 1:
         return
@@ -73,7 +79,9 @@ def clear_small_cells(
             f"pairs-{number}", own, cohort, sets, stratum_N, shows_parts
         )
         if not is_few_SS.any():
-            for places in (yield from _few_combinations(number, own, cohort, sets, stratum_N, shows_parts)):
+            for places in (
+                yield from _few_combinations(number, own, cohort, sets, stratum_N, shows_parts, first_hessian)
+            ):
                 if not is_few_SS[places].any():
                     of_terms = [at for at in places if sets[at].kind is not _Kind.OUTCOME]
                     least = min(of_terms, key=lambda at: (not sets[at].is_gap, size_S[at]))
@@ -125,14 +133,16 @@ def _few_combinations(
     sets: Sequence[_Set],
     stratum_N: Array | None,
     shows_parts: bool,
+    first_hessian: Callable[[Array], Array],
 ) -> Summing[list[list[int]]]:
     """The places of the `sets` in each combination that is few."""
-    places = [place for place, each in enumerate(sets) if each.is_coded]
-    coded = [(sets[place].column, sets[place].is_in_N) for place in places]
-    for is_pooled in (False, True):
-        name = f"combinations-{'pooled' if is_pooled else 'own'}-{number}"
+    coded = [place for place, each in enumerate(sets) if each.is_coded]
+    in_hessian = [at for at in coded if sets[at].kind is not _Kind.OUTCOME and not sets[at].has_values]
+    for search, places, hessian in (("own", coded, None), ("pooled", in_hessian, first_hessian)):
+        name = f"combinations-{search}-{number}"
+        chosen = [(sets[place].column, sets[place].is_in_N) for place in places]
         found, people_RG = yield from find_combinations(
-            name, own, coded, cohort.min_rows, is_pooled=is_pooled, stratum_N=stratum_N
+            name, own, chosen, cohort.min_rows, stratum_N, hessian
         )
         verdict = yield from cohort.thresholds.judge(name, people_RG[:, 0])
         is_few_R = verdict.is_few_at_a_site_C if shows_parts else verdict.is_few_C

@@ -6,14 +6,15 @@ import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.cohort import Cohort, Columns
 from p2pcodistill.training.regression.design import Change, Design, Terms, design_of
-from p2pcodistill.training.regression.likelihood import Sample
-from p2pcodistill.training.regression.newton import Fit, Problem, fit_regression
+from p2pcodistill.training.regression.likelihood import Sample, means_of
+from p2pcodistill.training.regression.newton import Fit, Problem, fit_regression, part_at, with_own_intercepts
 from p2pcodistill.training.regression.pooling import Pooling, pool
 from p2pcodistill.training.regression.small_cells import clear_small_cells
 from p2pcodistill.training.regression.standard_errors import Errors, clustered_errors, independent_errors
@@ -23,6 +24,8 @@ from p2pcodistill.training.regression.thresholds import ROWS_PER_PARAMETER
 MAX_PARAMETERS = 1000
 _NEAR = 3.0
 """The penalised fit starts from the unpenalised one, and needs fewer sums, if no parameter of that lies farther out."""
+_MIN_RESIDUAL = 0.02
+"""A row whose class is predicted more closely has next to no weight in the gradient and the Hessian."""
 LONE_PRECISION = 0.01
 """Keeps an intercept finite if a class has no rows."""
 
@@ -81,12 +84,8 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
     _require_outcomes(cohort, question)
     design, changes = yield from _choose_design(own, cohort, question)
     is_used_P = np.tile([term.unit > 0 for term in design.terms], question.num_outputs).astype(bool)
-    start_KD = np.zeros((question.num_outputs, len(design.terms)))
-    mean = 0.0 if question.family != "poisson" else cohort.numbers[question.label].mean_and_deviation()[0][0]
-    exposure = 1.0 if question.time is None else cohort.numbers[question.time].mean_and_deviation()[0][0]
-    start_KD[:, 0] = null_intercepts(question.family, cohort.count_G[1:].clip(0.5), mean, exposure)
     problem = Problem(
-        start_KD.ravel(),
+        _start_of(cohort, question, len(design.terms)),
         design.ridge(question.num_outputs),
         is_used_P,
         cohort.num_rows,
@@ -97,8 +96,9 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
     )
     sample = question.sample(design, own)
     unpenalised, errors, failure = None, None, ""
+    check = partial(_require_overlap, own, cohort, question, sample)
     try:
-        fit = unpenalised = yield from fit_regression(sample, replace(problem, penalty=0.0))
+        fit = unpenalised = yield from fit_regression(sample, replace(problem, penalty=0.0), check=check)
     except DataError as error:
         if question.penalty == 0:
             raise
@@ -126,6 +126,34 @@ def null_intercepts(family: str, class_counts: Array, mean: float, exposure: flo
     return math.log(max(mean, 1e-3) / (exposure if exposure > 0 else 1.0)) if family == "poisson" else 0.0
 
 
+def _start_of(cohort: Cohort, question: Question, num_terms: int) -> Array:
+    """The parameters_P of Newton's first sum."""
+    start_KD = np.zeros((question.num_outputs, num_terms))
+    mean = 0.0 if question.family != "poisson" else cohort.numbers[question.label].mean_and_deviation()[0][0]
+    exposure = 1.0 if question.time is None else cohort.numbers[question.time].mean_and_deviation()[0][0]
+    start_KD[:, 0] = null_intercepts(question.family, cohort.count_G[1:].clip(0.5), mean, exposure)
+    return start_KD.ravel()
+
+
+def _require_overlap(
+    own: Columns, cohort: Cohort, question: Question, sample: Sample, name: str, point_P: Array
+) -> Summing[None]:
+    """If the terms nearly separate the classes, the totals at `point_P` only have the people on the border."""
+    if question.family not in ("binomial", "multinomial") or 1 in (cohort.num_sites, cohort.min_rows):
+        return
+    if question.has_site_intercepts:
+        point_P = with_own_intercepts(sample, point_P)
+    residuals_NK = sample.residuals(means_of(sample.family, sample.linear(point_P)))
+    by_class = [residuals_NK.sum(axis=1), *residuals_NK.T]
+    people = np.array([own.people_in(np.abs(each_N) > _MIN_RESIDUAL) for each_N in by_class])
+    if not (yield from cohort.thresholds.has_enough(f"{name}-border", people, subtracts=True)).all():
+        raise DataError(
+            "the columns separate the outcomes completely, or so nearly that a maximum-likelihood fit would show fewer "
+            f"than {cohort.min_rows} people (sums.min_rows): leave out a column that gives the outcome away, or remove "
+            "task.penalty = 0"
+        )
+
+
 def _choose_design(
     own: Columns, cohort: Cohort, question: Question
 ) -> Summing[tuple[Design, dict[str, Change]]]:
@@ -137,7 +165,17 @@ def _choose_design(
     )
     design, changes = design_of(cohort, family, question.numbers, label, question.references, terms)
     if question.is_shared and _num_parameters(design, cohort, question) <= MAX_PARAMETERS:
-        yield from clear_small_cells(own, cohort, terms, family, label, _stratum_of(own, question))
+        sample = question.sample(design.model_copy(update={"numbers": {}, "categories": {}}), own)
+
+        def first_hessian(terms_ND: Array) -> Array:
+            size = terms_ND.shape[1]
+            start_P = _start_of(cohort, question, size)
+            part, _ = part_at(replace(sample, terms_ND=terms_ND), start_P, question.has_site_intercepts)
+            return part.hessian_PP[:size, :size]
+
+        yield from clear_small_cells(
+            own, cohort, terms, family, label, _stratum_of(own, question), first_hessian
+        )
         design, changes = design_of(cohort, family, question.numbers, label, question.references, terms)
     refused = [
         name for name, each in changes.items() if each.needs_consent and name not in question.may_change
@@ -148,8 +186,9 @@ def _choose_design(
         relax = 'try thresholds = "terms" or a lower min_rows' if has_pairs else "lower min_rows"
         raise DataError(
             f"nothing is fitted, since sums.min_rows would change the model. To allow that, all sites add may_change = "
-            f"{columns} to [sums]; to keep the model, they {relax} there. People are also counted without each site in "
-            "turn. The changes: "
+            f"{columns} to [sums]; to keep the model, they {relax} there. Do not drop or edit the few rows, "
+            "not even for a new run: the difference of the totals would show them. People are also counted without each "
+            "site in turn. The changes: "
             + "; ".join(f"{name!r} {changes[name].what}, since {changes[name].why}" for name in refused)
         )
     _require_size(design, cohort, question)

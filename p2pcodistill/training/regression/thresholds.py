@@ -83,9 +83,13 @@ class Thresholds:
             is_few_C[is_open_C] = yield from self._is_among(name, counts_CB, np.arange(1, least))
         return Verdict(is_few_C, (num_enough_C == 0) & (flags_C == 0), size_C, flags_C > 0)
 
-    def has_enough(self, name: str, counts_C: Array) -> Summing[Array]:
-        """Which cells have `min_rows` people at all sites together. Nobody learns whether the other cells have any."""
-        is_short_C = yield from self._is_among(name, counts_C[:, None], np.arange(self.min_rows))
+    def has_enough(self, name: str, counts_C: Array, *, subtracts: bool = False) -> Summing[Array]:
+        """Which cells have `min_rows` people at all sites together, even if any member `subtracts` its own. Nobody learns
+        whether the other cells have any."""
+        is_counted_B = np.arange(self.num_sites) != self.place if subtracts else True
+        is_short_C = yield from self._is_among(
+            name, counts_C[:, None] * is_counted_B, np.arange(self.min_rows)
+        )
         return np.logical_not(is_short_C)
 
     def _is_among(self, name: str, counts_CB: Array, small_T: Array) -> Summing[Array]:

@@ -83,7 +83,7 @@ def followed(totals: Totals, own: pd.DataFrame) -> tuple[list[Array], list[Array
             sums = [cohort.numbers[name].sum_G[group] - mine[name].sum() for name in SECRETS]
             moments.append(np.array([cohort.count_G[group] - len(mine), *sums]))
         follow(study(nothing, cohort, question))
-        (design,), share = designs, cohort.count_G[2] / cohort.num_rows
+        design, share = designs[-1], cohort.count_G[2] / cohort.num_rows
         size, terms_ND = len(design.terms), design.matrix(rows)
         half = totals["newton-0"][3 + size :][: size * (size + 1) // 2]
         gram_DD = symmetric(half, size) / (share * (1 - share)) - terms_ND.T @ terms_ND

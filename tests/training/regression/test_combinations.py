@@ -9,7 +9,7 @@ from lockstep import columns_of, studies_of
 from training.regression.test_cohort import table_at
 
 from p2pcodistill.training.regression.cohort import describe_cohort
-from p2pcodistill.training.regression.summing import Part, alone
+from p2pcodistill.training.regression.summing import Part, alone, symmetric
 
 BOXES = ["box0", "box1", "box2", "box3"]
 
@@ -73,10 +73,12 @@ def test_no_combination_picks_out_a_few_people(kind: str) -> None:
     assert largest_leverage(frame) < limit <= largest_leverage(frame, min_rows=1)
 
 
-def test_a_combination_that_no_site_can_see_by_itself_is_found() -> None:
+@pytest.mark.parametrize("num_visits", [1, 30])
+def test_a_combination_that_no_site_can_see_by_itself_is_found(num_visits: int) -> None:
     frame = boxes(num_sites=20, size=9)
     frame.loc[179, BOXES] = 0
-    assert largest_leverage(frame) < 0.25
+    frame = frame.loc[[*range(179), *[179] * num_visits]].reset_index(names="person")
+    assert largest_leverage(frame) < (0.25 if num_visits == 1 else 0.99)
 
 
 def test_with_strata_a_combination_may_have_another_constant_at_each_site() -> None:
@@ -130,3 +132,20 @@ def test_a_column_gives_way_to_a_label_that_it_nearly_equals() -> None:
     frame = boxes()
     frame["(Label)"] = (frame["sex"] + (frame.index == 449)) % 2
     assert [*alone(describe_cohort(columns_of(frame), [], 5)).withheld] == ["sex"]
+
+
+@pytest.mark.parametrize(("family", "is_adjusted"), [("binomial", False), ("binomial", True), ("cox", False)])
+def test_the_search_sums_no_table_but_a_block_of_the_first_hessian(family: str, is_adjusted: bool) -> None:
+    frame = boxes()[["site", "y", "box0", "sex"]].assign(person=lambda f: np.sqrt(f.index * 20).astype(int))
+    frame = frame.assign(time=1.0 + frame.index % 7) if family == "cox" else frame
+    log = list[Part]()
+    terms = studies_of(frame, family, log=log, has_site_intercepts=is_adjusted)["0"].design.terms
+    totals = {part.name: part.values for part in log}
+    hessian = symmetric(totals["newton-0"][3 + len(terms) :], len(terms))
+    hessian = np.pad(hessian, (3 - len(terms), 0))
+    one, *units = np.eye(3)
+    box, sex = (term.centre * one + term.unit * unit for term, unit in zip(terms[-2:], units, strict=True))
+    sets = np.array([one, box, one - box, sex, one - sex])
+    assert np.sort(symmetric(totals["combinations-pooled-0-table"], 5), None) == pytest.approx(
+        np.sort(sets @ hessian @ sets.T, None), abs=1e-6
+    )

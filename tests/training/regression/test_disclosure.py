@@ -14,6 +14,7 @@ from training.regression.curious import random_table, recovered
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.cohort import OTHER, Cohort, describe_cohort
 from p2pcodistill.training.regression.design import Design, design_of
+from p2pcodistill.training.regression.likelihood import Quadratic, Sample
 from p2pcodistill.training.regression.study import Study
 from p2pcodistill.training.regression.summing import Part
 from p2pcodistill.training.regression.thresholds import Thresholds
@@ -156,3 +157,34 @@ def test_a_stored_design_with_codes_gives_the_same_terms() -> None:
     )
     rows = columns_of(pd.DataFrame({"site": 0, "ecog": [0, 1, 3, np.nan]}))
     assert design.matrix(rows).ravel().tolist() == [-1, 1, 1, 0]
+
+
+@pytest.mark.parametrize("at_berlin", [[0, 1], [*range(12)]])
+def test_near_separation_leaves_nobody_alone_in_a_hessian(
+    at_berlin: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    frame = plain_table().drop(columns="ward")
+    frame["y"] = (frame["age"] > 60.5).astype(int)
+    frame.loc[[*at_berlin, 250], "age"] = 60.5
+    frame.loc[[0, 1], "y"] = 0, 1
+    points = []
+    expand = Sample.expand
+
+    def note(sample: Sample, point_P: np.ndarray) -> Quadratic:
+        points.append(point_P.copy())
+        return expand(sample, point_P)
+
+    monkeypatch.setattr(Sample, "expand", note)
+    for min_rows in (5, 1):
+        found = study_of(frame, min_rows=min_rows)
+        odds = np.exp(-np.abs(found.design.matrix(columns_of(frame[100:], 2)) @ np.transpose(points)))
+        weights = odds / (1 + odds) ** 2
+        share = (weights / weights.sum(axis=0)).max()
+        assert (share < 0.6 and "min_rows" in found.failure) if min_rows > 1 else share > 0.999
+
+
+def test_many_gaps_do_not_lose_their_term_unasked() -> None:
+    frame = plain_table()
+    frame.loc[[*range(0, 300, 4), 251], "age"] = np.nan  # only one of them has died
+    with pytest.raises(DataError, match="'age' has its gaps counted as the mean"):
+        study_of(frame, may_change=())

@@ -38,6 +38,11 @@ def test_all_stop_before_a_changed_fit_and_mark_it_once_they_have_allowed_it(tmp
     assert [*map(str, failures.values())] == [Naming('may_change = ["arm", "ecog"]', "min_rows")] * 3
     assert not any("newton" in event.title for _, event in sites.events["sum-taken"])
 
+    sites.frame = frame[:-1]  # the columns have been summed with this patient
+    run_again(sites)
+    assert str(failures["tokyo"]) == Naming("difference", "restore")
+
+    sites.frame = frame
     sites.tables["sums"] = SumsConfig(may_change=("arm", "ECOG"))
     run_again(sites)
     model = tmp_path / "lima/model"
@@ -94,6 +99,7 @@ def test_a_run_makes_the_sums_that_the_page_lists_and_no_others(
 ) -> None:
     monkeypatch.setattr("p2pcodistill.training.regression.forest.draw_forest", lambda *_arguments: None)
     frame = visits_of_patients().assign(day=lambda f: 20240101 + f.index % 28)
+    frame["day"] += 22 * frame["died"]  # which nearly separates the outcomes
     frame.loc[frame["id"] < 3, "ward"] = "south"
     frame.loc[::3, "dose"] = frame.loc[::4, "age"] = np.nan
     task = {
