@@ -34,6 +34,7 @@ pytestmark = pytest.mark.filterwarnings(
     "ignore:.*resuming from a checkpoint",
     "ignore:.*`srun` command is available",
 )
+FIXED = EACH_STEP.model_copy(update={"weight": 1.0})
 
 
 class Classifier(lightning.LightningModule):
@@ -123,7 +124,7 @@ def test_the_module_learns_from_its_teacher(tmp_path: Path, monkeypatch: pytest.
         if exchange.ready is not None:
             exchange.offer(1)
         torch.manual_seed(0)
-        biases.append(fit(exchange, tmp_path / name, monkeypatch, max_steps=8).layer.bias[3])
+        biases.append(fit(exchange, tmp_path / name, monkeypatch, max_steps=8, config=FIXED).layer.bias[3])
     assert biases[1] > biases[0] + 0.02
 
 
@@ -135,7 +136,7 @@ def test_the_callback_takes_the_keywords_of_join(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(
         Classifier, "configure_optimizers", lambda self: torch.optim.SGD(self.parameters(), lr=0.0)
     )
-    model = fit(exchange, tmp_path, monkeypatch, callback, max_steps=4)
+    model = fit(exchange, tmp_path, monkeypatch, callback, max_steps=4, config=FIXED)
     expected = functional.mse_loss(model(torch.eye(3)), teacher(torch.eye(3))).item()
     measured = [event for event in exchange.events if isinstance(event, StepMeasured)]
     assert measured[-1].distillation_loss == pytest.approx(expected, rel=1e-2)

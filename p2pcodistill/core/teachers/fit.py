@@ -203,7 +203,9 @@ class TeacherFit:
         if step < self._due_step or not self._usable or self._gate.outputs.kind == "none":
             return
         ranks = self._context.ranks
-        is_validating = self.is_served or self._validation_step >= max(0, step - VALID_STEPS)
+        # One before the first update, such as Lightning's sanity check, does not show that validations are frequent.
+        valid_steps = VALID_STEPS if self._validation_step else INTERVAL_STEPS
+        is_validating = self.is_served or self._validation_step >= max(0, step - valid_steps)
         counts = torch.tensor(
             [
                 len(self._samples[True]),

@@ -119,7 +119,7 @@ def test_an_equal_teacher_gets_one_a_better_one_more_and_a_wrong_one_nothing(
 def test_nobody_teaches_unmeasured_in_a_loop_that_validates() -> None:
     site = Site(model(2), {"a": model(3)}).train(9)
     assert site.codistiller.teacher_versions and not site.codistiller.teacher_weights
-    assert site.train(120, validates=False).codistiller.teacher_weights, "it does not wait for ever"
+    assert site.train(40, validates=False).codistiller.teacher_weights, "it does not wait for ever"
 
 
 def test_a_weaker_teacher_counts_less_while_the_data_are_new() -> None:
