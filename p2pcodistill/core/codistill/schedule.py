@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 import numbers
 import warnings
@@ -11,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
 from torch import Tensor
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau, SequentialLR
 
 from p2pcodistill.core.strategies.optimizers import Optimizers
@@ -50,51 +50,61 @@ def follower_of(
 
 
 class PeakRates:
-    """The learning rates that these optimizers were made with. Create it at `join`.
+    """The learning rates that these optimizers had before a state was loaded into them. Create it at `join`.
 
-    Loading a state overwrites them with decayed ones. The key `initial_lr` would tell the peak, but a run that sets its
-    rates by hand has none, and `torch.distributed.checkpoint` does not load it into a new optimizer.
+    Loading overwrites them with decayed ones. The key `initial_lr` would tell the peak, but a run that sets its rates by
+    hand has none, and `torch.distributed.checkpoint` does not load it into a new optimizer. A rate that the script sets
+    after loading is meant as the peak. Before `join`, the two cannot be told apart.
     """
 
     def __init__(self, optimizers: Optimizers | None) -> None:
-        self._peaks = [(each, _rates_made_with(each)) for each in (optimizers.each if optimizers else ())]
+        unwrapped = (getattr(each, "optimizer", each) for each in (optimizers.each if optimizers else ()))
+        self._optimizers = [each for each in unwrapped if hasattr(each, "_optimizer_state_dict_pre_hooks")]
+        self._loaded_early = [*filter(_is_loaded, self._optimizers)]
+        self._before: dict[Optimizer, list[float]] = {}
+        self._loaded: dict[Optimizer, list[tuple[object, float]]] = {}
+        for optimizer in self._optimizers:
+            optimizer.register_load_state_dict_pre_hook(self._before_load)
+            optimizer.register_load_state_dict_post_hook(self._after_load)
+
+    def _before_load(self, optimizer: Optimizer, _state: object) -> None:
+        self._before[optimizer] = self._peaks(optimizer)
+
+    def _after_load(self, optimizer: Optimizer) -> None:
+        self._loaded[optimizer] = [(group.get("lr"), _rate_of(group)) for group in optimizer.param_groups]
+
+    def _peaks(self, optimizer: Optimizer) -> list[float]:
+        peaks = [*map(_rate_of, optimizer.param_groups)]
+        for index, (loaded, rate) in enumerate(self._loaded.get(optimizer, ())):
+            if optimizer.param_groups[index].get("lr") is loaded and peaks[index] == rate:
+                peaks[index] = self._before[optimizer][index] or rate
+        return peaks
 
     def recover(self) -> str | None:
-        """Give the groups of loaded optimizers an `initial_lr`. Returns what the user has to be told of that."""
+        """Give each group an `initial_lr`. Returns what the user has to be told of that."""
         told = []
-        for optimizer, peaks in self._peaks:
-            for index, group in enumerate(optimizer.param_groups if _is_loaded(optimizer) else ()):
-                if "initial_lr" not in group:
-                    rate = float(group["lr"])
-                    group["initial_lr"] = peak = peaks.get(index, rate)
-                    if index not in peaks:
-                        told.append(f"its present learning rate of {rate:g}, which may have decayed")
-                    elif peak != rate:
-                        told.append(
-                            f"the learning rate of {peak:g} that it was made with, and not its present {rate:g}"
-                        )
+        for optimizer in self._optimizers:
+            for group, peak in zip(optimizer.param_groups, self._peaks(optimizer), strict=True):
+                if "initial_lr" in group:
+                    continue
+                group["initial_lr"] = peak
+                if peak != (rate := _rate_of(group)):
+                    told.append(
+                        f"the learning rate of {peak:g} that it had before, and not the loaded {rate:g}"
+                    )
+                elif optimizer in self._loaded_early and rate != _rate_of(optimizer.defaults):
+                    told.append(f"its present learning rate of {rate:g}, which may have decayed")
         advice = 'To choose the peak yourself, set "initial_lr" in each of its param_groups'
         return f"the optimizer has been loaded, and the schedule scales {told[0]}. {advice}" if told else None
 
 
-def _is_loaded(optimizer: Any) -> bool:
+def _rate_of(group: dict[str, Any]) -> float:
+    return float(group.get("lr") or 0.0)
+
+
+def _is_loaded(optimizer: Optimizer) -> bool:
     """Whether it has a past. Plain SGD keeps no state, but `state_dict` moves the key `params` to the end of a group."""
-    return bool(getattr(optimizer, "state", None)) or any(
-        [*group][-1] == "params" for group in optimizer.param_groups
-    )
-
-
-def _rates_made_with(optimizer: Any) -> dict[int, float]:
-    """By the index of the group; empty if a loaded state has erased them."""
-    rates = {index: float(group.get("lr") or 0.0) for index, group in enumerate(optimizer.param_groups)}
-    default = float(getattr(optimizer, "defaults", {}).get("lr") or 0.0)
-    if not _is_loaded(optimizer) or default in rates.values():
-        return rates
-    # `defaults` outlast a load. They say nothing if the groups have rates of their own, or the script has passed none.
-    argument = inspect.signature(type(optimizer)).parameters.get("lr")
-    is_passed = argument is not None and argument.default != default
-    is_common = len({*rates.values()}) == 1 and rates[0] < default
-    return dict.fromkeys(rates, default) if is_passed and is_common else {}
+    return bool(optimizer.state) or any([*group][-1] == "params" for group in optimizer.param_groups)
 
 
 def check_scheduler(scheduler: Any) -> None:

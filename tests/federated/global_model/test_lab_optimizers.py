@@ -22,12 +22,12 @@ def peaks_of(codistiller, optimizer):
 
 
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.SGD])
-def test_the_peak_is_the_rate_that_a_loaded_optimizer_was_made_with(kind):
+def test_a_rate_from_before_join_is_kept_because_the_script_may_have_chosen_it(kind):
     model = nn.Linear(2, 2)
     optimizer = kind(model.parameters(), lr=0.3)
     optimizer.load_state_dict(kind(model.parameters(), lr=0.03).state_dict())
-    with pytest.warns(UserWarning, match="0.3 that it was made with"):
-        assert peaks_of(p2pcodistill.join(model, optimizer, num_steps=9), optimizer) == [0.3]
+    with pytest.warns(UserWarning, match="0.03, which may have decayed"):
+        assert peaks_of(p2pcodistill.join(model, optimizer, num_steps=9), optimizer) == [0.03]
 
 
 def test_groups_keep_their_peaks_through_a_distributed_checkpoint_after_join():
@@ -35,17 +35,18 @@ def test_groups_keep_their_peaks_through_a_distributed_checkpoint_after_join():
     optimizer = two_groups(model, 0.3, 0.1)
     codistiller = p2pcodistill.join(model, optimizer, num_steps=9)
     set_optimizer_state_dict(model, optimizer, get_optimizer_state_dict(model, two_groups(model, 0.03, 0.01)))
-    with pytest.warns(UserWarning, match="made with"):
+    with pytest.warns(UserWarning, match="had before"):
         assert peaks_of(codistiller, optimizer) == [0.3, 0.1]
 
 
-@pytest.mark.parametrize("rates", [[3e-5, 1e-5], [1e-5, 1e-5]])
-def test_peaks_that_a_load_has_erased_are_not_guessed(rates):
+def test_a_rate_that_the_script_sets_after_loading_is_the_peak():
     model = nn.Linear(2, 2)
-    optimizer = two_groups(model, 1e-4, 1e-4)
-    optimizer.load_state_dict(two_groups(model, *rates).state_dict())
-    with pytest.warns(UserWarning, match="may have decayed"):
-        assert peaks_of(p2pcodistill.join(model, optimizer, num_steps=9), optimizer) == rates
+    optimizer = two_groups(model, 0.3, 0.1)
+    codistiller = p2pcodistill.join(model, optimizer, num_steps=9)
+    optimizer.load_state_dict(two_groups(model, 0.03, float("0.01")).state_dict())
+    for group in optimizer.param_groups:
+        group["lr"] = 0.01
+    assert peaks_of(codistiller, optimizer) == [0.01, 0.01]
 
 
 def test_a_rate_that_the_script_sets_in_a_new_optimizer_is_the_peak():
