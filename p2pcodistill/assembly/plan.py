@@ -26,7 +26,7 @@ from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.config.strict import StrictModel, defaults_of, parse_model
 from p2pcodistill.core.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
 from p2pcodistill.core.node.plan import CorePlan, WorkersDescription
-from p2pcodistill.core.runfolder import CONFIG_FILE, RunFolder, RunPaths, recorded_number, stage_of
+from p2pcodistill.core.runfolder import CONFIG_FILE, RunFolder, RunPaths, stage_of
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig, Rollback
 from p2pcodistill.federated.privacy.config import ledger_of, privacy_spec_of
@@ -34,7 +34,6 @@ from p2pcodistill.federated.privacy.ledger import read_current, require_plan
 from p2pcodistill.federated.sums.config import has_head, with_sums
 from p2pcodistill.training.config import TaskConfig
 
-_TASK_REVISION = 2
 _INTERVALS = (
     "report_interval_steps",
     "evaluation_interval_steps",
@@ -63,8 +62,6 @@ class RunDescription(StrictModel):
     """A name for each revocation, so that commands can tell which checkpoints hold a revoked member's work."""
     head_from_sums: bool = False
     """Whether `[sums]` gives the model its start."""
-    task_revision: int = 1
-    """How the task's keys are read: 1 up to 0.3.0. A run keeps its revision, and with it its model's shape and its split."""
     task: TaskConfig
     training: TrainingConfig
     codistillation: CodistillationConfig
@@ -94,10 +91,8 @@ class SitePlan(CorePlan[NodeConfig]):
         """This site's task, with absolute paths."""
         if config.uses_task:
             self.model_digest = digest_model(self.task)
-        self._task_revision = recorded_number(self.run_folder, "task_revision") or _TASK_REVISION
-        self.task = self.task.as_of(self._task_revision)
         self.teacher_tasks = {
-            peer.name: self._task_of(peer).as_of(self._task_revision)
+            peer.name: self._task_of(peer)
             for peer in config.peers
             if peer.task is not None and peer.name in self.teachers
         }
@@ -238,7 +233,6 @@ class SitePlan(CorePlan[NodeConfig]):
             "privacy": False,
             "stage": 1,
             "head_from_sums": False,
-            "task_revision": 1,
         }
         tolerance["may_change"] += [f"training.{key}" for key in _INTERVALS]
         tolerance["may_change"] += ["rollback", "checkpoint", "withdrawals"]
@@ -261,7 +255,6 @@ class SitePlan(CorePlan[NodeConfig]):
             checkpoint=config.global_model.checkpoint if config.global_model else None,
             withdrawals=self.roster.withdrawn if config.global_model else (),
             head_from_sums=has_head(config),
-            task_revision=self._task_revision,
             task=config.task,
             training=config.training,
         )

@@ -269,13 +269,8 @@ def fixed_weight_of(path: Path) -> float | None:
 
 def stage_of(path: Path) -> int:
     """The stage of the global model in which the folder `path` was last used; 0 if it does not say."""
-    return recorded_number(path, "stage")
-
-
-def recorded_number(path: Path, key: str) -> int:
-    """A number in the description of the run folder `path`: 1 if an older release has left it out, 0 without a run."""
     try:
-        return int(json.loads((path / CONFIG_FILE).read_bytes()).get(key, 1))
+        return int(json.loads((path / CONFIG_FILE).read_bytes()).get("stage", 1))
     except (OSError, ValueError, TypeError, AttributeError):
         return 0
 

@@ -62,12 +62,8 @@ def test_what_a_peers_task_cannot_say_is_told(
         plan_with(peer_task, tmp_path, **tables)
 
 
-@pytest.mark.parametrize(
-    ("is_old", "vocab_size", "num_held_out"), [(True, None, 32_768), (False, 320, 65_536)]
-)
-def test_a_run_of_0_3_0_keeps_its_embedding_and_its_split(
-    tmp_path: Path, is_old: bool, vocab_size: int | None, num_held_out: int
-) -> None:
+@pytest.mark.parametrize("is_old", [True, False], ids=["resumed", "newcomer"])
+def test_a_run_of_0_3_0_keeps_its_embedding_and_its_split(tmp_path: Path, is_old: bool) -> None:
     stored = Path(__file__).with_name("stored-padded-config.json").read_text()
     table = {key: json.loads(stored)[key] for key in ("name", "task", "training")} | {"run_folder": "run"}
     del table["task"]["max_held_out_bytes"]
@@ -78,8 +74,8 @@ def test_a_run_of_0_3_0_keeps_its_embedding_and_its_split(
     for _ in range(2):
         plan = SitePlan(parse_model(NodeConfig, table, source="lab.toml"), base_folder=tmp_path)
         plan.open_run_folder().close()
-        assert plan.task.architecture_options.get("vocab_size") == vocab_size
-        assert plan.task.max_held_out_bytes == num_held_out
+        assert not plan.task.keeps_vocab_size
+        assert plan.task.max_held_out_bytes == 32_768
 
 
 @pytest.mark.parametrize(

@@ -171,10 +171,6 @@ class DataSource(StrictModel):
     def require_fitting(self, tables: Any) -> None:
         """Raise ConfigError if the other `tables` of the file do not suit this task."""
 
-    def as_of(self, revision: int) -> Self:
-        """This task as a run of that `task_revision` reads its keys; see `assembly.plan.RunDescription`."""
-        return self
-
     def of_member(self, index: int, num_members: int) -> Self:
         """This task for member `index` of `num_members`, which gets its share of the data unless it lists data or shards."""
         if self.data or self.shards:

@@ -16,8 +16,6 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.config.base import DataSource, entry_in, for_fine_tuning, model_in
 from p2pcodistill.training.config.table_format import TableFormat
 
-_MIN_HELD_OUT_WINDOWS = 128
-
 
 class LanguageModelConfig(DataSource):
     """The language-model task; by default, a byte-level LSTM."""
@@ -45,7 +43,9 @@ class LanguageModelConfig(DataSource):
     architecture: str | None = None
     """For `hugging-face`: a model type of the `transformers` library, such as `gpt2`, or a `config.json` file."""
     architecture_options: dict[str, Any] = Field(default_factory=dict)
-    """Changes to that architecture's configuration, such as `{ n_layer = 4 }`. A `vocab_size` pads the embedding."""
+    """Changes to that architecture's configuration, such as `{ n_layer = 4 }`."""
+    keeps_vocab_size: bool = False
+    """Whether the architecture's `vocab_size` pads the embedding. Otherwise, the number of tokens replaces it."""
     pretrained: str | None = None
     """Fine-tune this causal language model instead: its name on the Hugging Face hub, or a folder. Its tokenizer comes with
     it."""
@@ -72,7 +72,7 @@ class LanguageModelConfig(DataSource):
     max_data_bytes: PositiveInt | None = None
     """Train on at most this much text."""
     max_held_out_bytes: PositiveInt = 32_768
-    """Evaluate on at most this much text, or on this many token ids. The default grows to 128 times `window_tokens`."""
+    """Evaluate on at most this much text, or on this many token ids."""
     embedding_size: PositiveInt = 64
     """Width of the LSTMs' token embeddings; those of a transformer have `hidden_size`."""
     hidden_size: PositiveInt = 256
@@ -149,21 +149,13 @@ class LanguageModelConfig(DataSource):
             raise ConfigError("tokenizer and vocabulary both say what the tokens are: remove one of them")
         if self.architecture_options and self.architecture is None:
             raise ConfigError("architecture_options need architecture: set it, or remove them")
+        if self.keeps_vocab_size and self.architecture is None:
+            raise ConfigError("keeps_vocab_size needs architecture: set it, or remove the key")
         if self.model == "transformer" and self.hidden_size % self.num_heads:
             raise ConfigError(
                 f"hidden_size ({self.hidden_size}) must be a multiple of num_heads ({self.num_heads})"
             )
         return self
-
-    def as_of(self, revision: int) -> Self:
-        """See `DataSource`. Revision 1 disregards `vocab_size`, and holds out the same amount for any window."""
-        if revision == 1 and "vocab_size" in self.architecture_options:
-            options = {key: value for key, value in self.architecture_options.items() if key != "vocab_size"}
-            return self.model_copy(update={"architecture_options": options})
-        if revision == 1 or "max_held_out_bytes" in self.model_fields_set:
-            return self
-        scaled = max(self.max_held_out_bytes, _MIN_HELD_OUT_WINDOWS * self.window_tokens)
-        return self.model_copy(update={"max_held_out_bytes": scaled})
 
     def located_in(self, base_folder: Path) -> Self:
         """This task with absolute paths, where relative ones start from `base_folder`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from pathlib import Path
 
@@ -23,8 +24,23 @@ from p2pcodistill.training.tasks.language_model.text import text_files
 from p2pcodistill.training.tasks.language_model.token_files import find_site_shards
 
 _SHOWN_CHARS = 120
+_MIN_HELD_OUT_WINDOWS = 64
 
-check_data = require_text_files
+_logger = logging.getLogger("p2pcodistill")
+
+
+def check_data(task: LanguageModelConfig, *, batch_size: int, num_ranks: int) -> None:
+    """See `require_text_files`. The amount that is held out cannot grow by itself: sites that share a corpus would split
+    it differently from those of 0.3.0."""
+    require_text_files(task, batch_size=batch_size, num_ranks=num_ranks)
+    num_windows = task.max_held_out_bytes // task.window_tokens
+    if num_windows < _MIN_HELD_OUT_WINDOWS and "max_held_out_bytes" not in task.model_fields_set:
+        _logger.warning(
+            "validation has at most %d windows, so its loss is noisy: for a new run, set task.max_held_out_bytes = %d "
+            "at all sites",
+            num_windows,
+            8 * _MIN_HELD_OUT_WINDOWS * task.window_tokens,
+        )
 
 
 def describe_data(task: LanguageModelConfig, *, batch_size: int, num_ranks: int) -> str:

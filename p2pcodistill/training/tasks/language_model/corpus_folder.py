@@ -11,6 +11,7 @@ from pathlib import Path
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.folders import files_in, unreadable
+from p2pcodistill.training.data.plain_text import NotText, is_documentation, text_size, why_not_text
 from p2pcodistill.training.data.unpacking import PACKED_SUFFIXES, unpacked_name
 
 _BY_NAME = {
@@ -35,6 +36,10 @@ _UNREAD_FORMATS = {
     "MosaicML's streaming format (MDS)": re.compile(r"shard\.\d+\.mds(\.\w+)?"),
     "LitData": re.compile(r"chunk-\d+-\d+(\.[\w:]+)?\.bin"),
 }
+_CONVERTED = re.compile(r".*\.(ds|arrow|feather|mds(\.\w+)?)", re.IGNORECASE)
+MIN_SHARD_RATIO = 10
+"""Text beside shards is passed over if they are this many times as large."""
+_MIN_CORPUS_BYTES = 1 << 12
 _LFS_POINTER = b"version https://git-lfs"
 _MAX_POINTER_BYTES = 1024
 _MAX_STATE_BYTES = 1 << 24
@@ -51,7 +56,6 @@ def list_corpus(path: Path, *, without: Collection[str] = ()) -> tuple[list[Path
         _refuse_unread_formats([path])
         return [path], {}
     files = files_in(path, without=without)
-    _refuse_unread_formats(files)
     beside = set(files)
     try:
         states = {
@@ -63,7 +67,33 @@ def list_corpus(path: Path, *, without: Collection[str] = ()) -> tuple[list[Path
         left_out = {file: why for file in files if (why := _why_no_data(file, beside, listed))}
     except OSError as error:
         raise unreadable(error) from None
-    return [file for file in files if file not in left_out], left_out
+    left_out |= _converted_beside_text(
+        [file for file in files if file not in left_out], has_metadata=bool(left_out)
+    )
+    data = [file for file in files if file not in left_out]
+    _refuse_unread_formats(data)
+    return data, left_out
+
+
+def _converted_beside_text(files: Sequence[Path], *, has_metadata: bool) -> dict[Path, str]:
+    """A folder with a corpus, and with what a tool has made of it, stands for the corpus, as it did in 0.3.0. Beside a
+    tool's metadata, text that is far smaller is rather a log or a list of files."""
+    converted = {file for file in files if _CONVERTED.fullmatch(file.name)}
+    if not converted:
+        return {}
+    converted |= {file.with_name("index.json") for file in converted}.intersection(files)
+    others = [
+        file
+        for file in files
+        if file not in converted
+        and not is_documentation(file)
+        and (file.suffix in (".bin", ".npy") or why_not_text(file) in (None, NotText.TABLE))
+    ]
+    num_bytes = sum(map(text_size, others))
+    is_minor = MIN_SHARD_RATIO * num_bytes <= sum(file.stat().st_size for file in converted)
+    if is_minor and (has_metadata or num_bytes < _MIN_CORPUS_BYTES):
+        return {}
+    return dict.fromkeys(sorted(converted), "beside data of another kind; name it to train on it")
 
 
 def words_in(file: Path, root: Path) -> frozenset[str]:

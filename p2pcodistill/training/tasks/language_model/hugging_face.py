@@ -93,16 +93,22 @@ def make_hugging_face_model(config: LanguageModelConfig, num_tokens: int) -> Hug
 
 
 def _embedding_rows(config: LanguageModelConfig, stated: Any, num_tokens: int) -> int:
-    """A larger `vocab_size` in the options pads the embedding. The one in a config.json may be of another tokenizer."""
-    num_rows: int = max(num_tokens, config.architecture_options.get("vocab_size", 0))
-    if stated not in (None, num_rows):
+    """Padding has to be asked for: sites of 0.3.0 disregard the `stated` size, and their model has to fit."""
+    if config.keeps_vocab_size:
+        if not isinstance(stated, int) or stated < num_tokens:
+            raise ConfigError(
+                f"task.keeps_vocab_size needs a vocab_size of at least the {num_tokens} tokens: set one in "
+                "task.architecture_options"
+            )
+        return stated
+    if stated not in (None, num_tokens):
         _logger.warning(
             "the architecture's vocab_size (%r) is replaced by the number of tokens (%d): check task.tokenizer, or pad "
-            "the embedding with a larger vocab_size in task.architecture_options",
+            "the embedding of a new run with task.keeps_vocab_size = true at all sites",
             stated,
             num_tokens,
         )
-    return num_rows
+    return num_tokens
 
 
 @torch.no_grad()

@@ -16,6 +16,7 @@ from p2pcodistill.training.data.left_out import warn_of_left_out
 from p2pcodistill.training.data.plain_text import NotText, is_documentation, text_size, why_not_text
 from p2pcodistill.training.tasks.language_model.corpus_folder import (
     HELD_OUT_WORDS,
+    MIN_SHARD_RATIO,
     VALIDATION_WORDS,
     list_corpus,
     words_in,
@@ -26,8 +27,6 @@ ARROW_SUFFIXES = (".arrow", ".feather")
 _ID_COLUMNS = ("input_ids", "token_ids", "tokens")
 _OTHER_ARRAYS = re.compile(rb"PK\x03\x04|\x80\x02\x8a\x0a|\x93NUMPY.{4,6}\{'descr': '.[^iu]", re.DOTALL)
 """How `torch.save` begins a file, which may end in `.bin`, too, and how numpy begins an array without integers."""
-_MIN_RATIO = 10
-"""Text beside shards is passed over if they are this many times as large."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +92,7 @@ def _shards_in(paths: Sequence[Path], column: str) -> dict[Path, frozenset[str]]
     shard_bytes, text_bytes = sum(map(text_size, shards)), sum(map(text_size, texts))
     if text_bytes >= max(1, shard_bytes) and named.isdisjoint(shards):
         return {}  # the shards are left out like other files
-    if text_bytes * _MIN_RATIO > shard_bytes or not named.isdisjoint(texts):
+    if text_bytes * MIN_SHARD_RATIO > shard_bytes or not named.isdisjoint(texts):
         raise DataError(f"{min(shards)} holds token ids and {min(texts)} does not: name files of one kind")
     warn_of_left_out(
         ", ".join(map(str, paths)),

@@ -16,6 +16,7 @@ from p2pcodistill.errors import DataError
 from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.data.plain_text import holds_rows
 from p2pcodistill.training.tasks.data_summary import example_of, summarise_data
+from p2pcodistill.training.tasks.language_model.check import check_data
 from p2pcodistill.training.tasks.language_model.site_text import load_site_text
 
 TEXTS = [f"Page {index} tells of the sea.\n" for index in range(200)]
@@ -54,6 +55,9 @@ def test_json_lines_are_rows_wherever_the_sample_ends(tmp_path: Path, end: str) 
             "run/logs/task_00000.log": "done",
         },
         {"attributes/quality/a.json": '{"id": 1}\n{"id": 2}\n'},
+        {"ids/0.ds": "\0" * 4 * len(LINES), "ids/0.ds.metadata": "ours|2"},
+        {"copy.arrow": "\0" * 40 * len(LINES)},
+        {"mds/shard.00000.mds": "\0" * len(LINES), "mds/index.json": "{}"},
         {"documents/a.json.gz": LINES},
         {"documents/b.json": "version https://git-lfs.github.com/spec/v1\n"},
         {"vocab.json": json.dumps(dict.fromkeys(map(str, range(2000)), 1)), "merges.txt": "a b\n" * 9000},
@@ -66,6 +70,15 @@ def test_what_lies_beside_text_is_left_out_by_name(tmp_path: Path, beside: dict[
     _, left_out = summarise_data(task, **SIZES)
     assert all(Path(name).name in left_out for name in beside)
     assert example_of(task)[0].endswith(repr(TEXTS[0]))
+
+
+def test_long_windows_with_little_validation_are_warned_of(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    data = (fill(tmp_path, {"a.json": LINES}),)
+    for keys in ({}, {"max_held_out_bytes": 32_768}):
+        check_data(LanguageModelConfig(data=data, window_tokens=2048, **keys), batch_size=1, num_ranks=1)
+    assert caplog.messages == [Naming("16 windows", "task.max_held_out_bytes")]
 
 
 def test_a_shard_with_a_damaged_first_line_is_no_plain_text(tmp_path: Path) -> None:

@@ -134,13 +134,16 @@ def test_a_missing_library_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
         make_hugging_face_model(config_of("gpt2"), 300)
 
 
-@pytest.mark.parametrize(("stated", "num_rows"), [(320, 320), (100, 300)])
+@pytest.mark.parametrize(("keeps", "num_rows"), [(True, 320), (False, 300)])
 def test_a_vocab_size_is_kept_or_its_change_is_told(
-    stated: int, num_rows: int, caplog: pytest.LogCaptureFixture
+    keeps: bool, num_rows: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    model = make_hugging_face_model(config_of("llama", vocab_size=stated, **OPTIONS["llama"]), 300)
+    config = config_of("llama", vocab_size=320, **OPTIONS["llama"])
+    with pytest.raises(ConfigError, match="at least the 400 tokens"):
+        make_hugging_face_model(config.model_copy(update={"keeps_vocab_size": True}), 400)
+    model = make_hugging_face_model(config.model_copy(update={"keeps_vocab_size": keeps}), 300)
     assert model.network.lm_head.out_features == num_rows
-    assert ("vocab_size" in caplog.text) == (stated != num_rows)
+    assert ("vocab_size" in caplog.text) != keeps
 
 
 def test_the_loop_has_the_gradient_of_the_librarys_loss_with_its_router(tmp_path: Path) -> None:
