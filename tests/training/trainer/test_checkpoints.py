@@ -51,6 +51,13 @@ def loaded_step(checkpoints: TrainingCheckpoints) -> int | None:
     return checkpoint.step
 
 
+def test_a_stored_checkpoint_of_three_ranks_has_the_whole_optimizer(tmp_path: Path) -> None:
+    shutil.unpack_archive(Path(__file__).with_name("stored-split-optimizer.zip"), tmp_path)
+    assert len([*tmp_path.glob("*/optimizer-?.pt")]) == 2
+    moments = TrainingCheckpoints(tmp_path, None).load().shared["optimizer"]["state"]
+    torch.testing.assert_close(moments, {index: {"exp_avg": torch.ones(index + 1)} for index in range(5)})
+
+
 def test_checkpoints_at_the_kept_interval_stay(tmp_path: Path) -> None:
     checkpoints = TrainingCheckpoints(tmp_path, None, kept_interval_steps=20)
     save(checkpoints, *range(10, 80, 10))
