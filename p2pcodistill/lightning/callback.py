@@ -126,7 +126,7 @@ class Codistillation(Callback):  # type: ignore[misc]
             )
         if self._step > 0:
             # A checkpoint that was made without codistillation only tells the step.
-            codistiller.load_state_dict({**self.state_dict(), "num_steps": self._step, **self._saved})
+            codistiller.load_state_dict(self._saved or self.state_dict() | {"num_steps": self._step})
             self._saved = {}  # several times as large as the model, on every rank
         self._updates = Updates(codistiller, min(self._step, codistiller.num_steps), num_steps)
 

@@ -138,6 +138,7 @@ def test_a_trainer_starts_from_a_checkpoint_that_was_made_without_the_run(
     )  # whose learning rate has decayed to 0
     assert not are_equal(before.model.state_dict(), classifier().state_dict())
     assert are_equal(trainer.model.state_dict(), before.model.state_dict())
+    assert members.metadata_in("berlin").done_share == 1
 
 
 def test_a_late_site_with_trl_and_autocast_learns_from_the_model_as_it_found_it(

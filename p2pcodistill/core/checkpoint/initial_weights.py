@@ -38,6 +38,7 @@ class Start:
     def __init__(self, state: Snapshot) -> None:
         self._samples = _sample(state)
         self._adopted: Tensor | None = None
+        self._joined: Tensor | None = None
 
     def take_over(self, repeat: Callable[[Tensor], None]) -> None:
         """Take over the start of rank 0, whose numbers `repeat` puts in the place of a rank's own: only that model's weights
@@ -51,6 +52,22 @@ class Start:
     def adopt(self, told: Tensor | None) -> None:
         """The model now has the weights of a site that tells this of its start."""
         self._adopted = told
+
+    def move_to(self, state: Snapshot) -> None:
+        """A script has loaded these weights after `join`. They may be its own training checkpoint, so the site still tells
+        the start that it has joined with, until `reconsider` finds no use for that."""
+        self._adopted = self._joined = self.describe()
+        self._samples = _sample(state)
+
+    def reconsider(self, told: Tensor | None) -> None:
+        """A teacher has `told` its start. After `move_to`, keep the earlier one for good if any teacher shares it, and
+        tell that of the loaded weights while none does."""
+        if self._joined is not None and told is not None:
+            self._adopted = self._joined
+            if self.is_same(told):
+                self._joined = None
+            else:
+                self._adopted = None
 
     def limit_error(self, snapshot: Snapshot) -> Snapshot:
         """`snapshot`, of which students' copies will hold most of the change since the start."""
@@ -88,13 +105,14 @@ class Start:
 
     def state_dict(self) -> dict[str, Any]:
         """Plain tensors, for a training checkpoint."""
-        return {"samples": dict(self._samples), "adopted": self._adopted}
+        return {"samples": dict(self._samples), "adopted": self._adopted, "joined": self._joined}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Take over the start of the run that is resumed."""
         if saved["samples"].keys() == self._samples.keys():
             self._samples = {name: saved["samples"][name].cpu() for name in self._samples}
-            self._adopted = saved["adopted"]
+            self._adopted = saved.get("adopted")
+            self._joined = saved.get("joined")
 
 
 def tells_last(told: Tensor | None) -> bool:

@@ -445,7 +445,7 @@ class CoreCodistiller:
                 "the weights have changed after codistiller.wait or updates had taken them as the start, and before the "
                 "first update: load weights before that call, or before a trainer's on_train_begin or on_train_start"
             )
-            if self._ranks.min_max(late.were_replaced)[1]:
+            if self._ranks.min_max(late.were_replaced)[1] and self._collaboration.distorts_late_start:
                 raise ConfigError(why)
             self._warn(why)
 

@@ -71,6 +71,11 @@ class Collaboration:
         """Training begins: from the model's present weights if it `has_changed` since `setup`."""
         self.has_start = True
 
+    @property
+    def distorts_late_start(self) -> bool:
+        """Whether initial weights that are loaded after `fix_start` give a wrong model. They count as training."""
+        return False
+
     def start_from_teacher(self, step: int, *, last_step: int) -> int | None:
         """Give the student a teacher's weights, if there are any yet. Returns the step to count on from."""
         return None

@@ -201,7 +201,7 @@ class WithTeachers(Collaboration):
         """See `Collaboration`."""
         self.has_start = True
         if has_changed:
-            self.start.load_state_dict(Start(self._bank.student.read()).state_dict())
+            self.start.move_to(self._bank.student.read())
             self.start.take_over(self._ranks.broadcast)
 
     def start_from_teacher(self, step: int, *, last_step: int) -> int | None:
@@ -248,6 +248,7 @@ class WithTeachers(Collaboration):
 
     def state_dict(self, *, sharded: bool) -> dict[str, Any]:
         """See `Collaboration`."""
+        start = self.start.state_dict()
         return {
             "teachers": self._bank.state_dict(),
             "counters": self._bank.counters(),
@@ -257,7 +258,9 @@ class WithTeachers(Collaboration):
             "held_out_loss": self._gate.held_out_loss,
             "noted_held_out_loss": self.rounds.held_out_loss,  # of this rank alone, until the next round
             "average": None if self._publisher is None else self._publisher.state_dict(),
-            "start": self.start.state_dict() if self.has_start else None,
+            # Apart, because `torch.distributed.checkpoint` loads no tensor in the place of None.
+            "start": {"samples": start.pop("samples")},
+            "told_start": start if self.has_start else None,
         }
 
     def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
@@ -274,8 +277,8 @@ class WithTeachers(Collaboration):
         self.rounds.held_out_loss = state.get("noted_held_out_loss", self._gate.held_out_loss)
         if self._publisher is not None:
             self._publisher.load_state_dict(state.get("average"))
-        if (start := state.get("start")) is not None:
-            self.start.load_state_dict(start)
+        if (start := state.get("start")) is not None and (told := state.get("told_start", {})) is not None:
+            self.start.load_state_dict(start | told)
             self.has_start = True
         if teachers:
             self.rounds.find_teachers(state["num_steps"])

@@ -114,6 +114,8 @@ class GlobalModel(Collaboration):
         """Whether the last exchange has left out fragments that have unsynced updates."""
         self._data_digest = self._trained_digest = ""
         self._interval = Interval()
+        self._first_step = 0
+        """Of the training checkpoint from outside the run with which the loop has begun. The member counts from there."""
 
     @property
     def wants_class_counts(self) -> bool:
@@ -203,6 +205,10 @@ class GlobalModel(Collaboration):
                     joined_with, self._link, self._roster.site, self._layout, self._weights.held, self._owners
                 )
 
+    @property
+    def distorts_late_start(self) -> bool:
+        return self._config.has_outer_optimizer and not self._orders.step
+
     def read_start(self) -> None:
         """Before the launch, on every rank: the model's present weights are the start, unless one was resumed."""
         assert self._coordinator is None, "nothing has been built on the start yet"
@@ -227,7 +233,7 @@ class GlobalModel(Collaboration):
 
     @property
     def published_steps(self) -> int:
-        return self._orders.step
+        return self._first_step + self._orders.step
 
     @property
     def progress(self) -> float | None:
@@ -242,6 +248,7 @@ class GlobalModel(Collaboration):
         if self._budget_tokens and num_tokens is None:
             raise ConfigError(UNCOUNTED_TOKENS)
         start_s = time.perf_counter()
+        step -= self._first_step
         self._num_updates += 1
         self._saving.advance()
         self._has_shown_global_model = False
@@ -262,7 +269,7 @@ class GlobalModel(Collaboration):
 
     def _turns_ending_at(self, step: int) -> frozenset[int]:
         """The turns are spread evenly over an interval. With a budget, the member says when one ends."""
-        if self._budget_tokens or step == self._num_steps:
+        if self._budget_tokens or self._first_step + step == self._num_steps:
             return frozenset()
         num_turns = self._owners.num_turns
         interval_steps = self._context.config.exchange_interval_steps
@@ -411,7 +418,7 @@ class GlobalModel(Collaboration):
         alias = self._roster.alias(self._roster.site)
         metadata = Metadata(
             step=0 if checkpoint is None else checkpoint.step_in(config.stage, alias),
-            num_steps=self._num_steps,
+            num_steps=max(0, self._num_steps - self._first_step),
             interval_steps=context.config.exchange_interval_steps,
             weight=self._weight,
             class_rarities=b"" if counts is None else class_rarities(counts),
@@ -687,7 +694,8 @@ class GlobalModel(Collaboration):
             and (self.has_start or self._start.fitted_to is not None)
         )
         described = self._describe(sharded=sharded) if has_state else None
-        return self._saving.save(described, has_ended=self._has_published_last, sharded=sharded)
+        saved = self._saving.save(described, has_ended=self._has_published_last, sharded=sharded)
+        return saved | {"first_step": self._first_step}
 
     def _describe(self, *, sharded: bool) -> dict[str, Any]:
         """On rank 0: plain data and spread vectors."""
@@ -781,6 +789,10 @@ class GlobalModel(Collaboration):
             self._gone = saved.get("gone", [])
             self._trained_digest = saved.get("data_digest", "")
         self.has_start |= bool(self._broadcast([self._start.is_resumed])[0])
+        if self.has_start:
+            self._first_step = state.get("first_step", 0)
+        elif state["num_steps"] < self._num_steps:
+            self._first_step = state["num_steps"]
         self._has_begun = False
         self._due = frozenset()
         self._orders.is_held = True

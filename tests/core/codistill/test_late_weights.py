@@ -25,14 +25,14 @@ def build(seed: int, max_norm: float | None = None) -> nn.Module:
     return nn.Sequential(nn.Embedding(40, 8, max_norm=max_norm), nn.Linear(8, 8))
 
 
-def join(model: nn.Module, board: MemoryBoard | None = None, *, is_global: bool = True) -> Any:
+def join(model: nn.Module, board: MemoryBoard | None = None, *, is_global: bool = True, **table: Any) -> Any:
     return make_codistiller(
         model,
         CodistillationConfig(exchange_interval_steps=2),
         exchange=(board or MemoryBoard()).exchange("a", "ab" if is_global else "b"),
         teachers=[{"b": 1.0}],
         site="a",
-        global_model=GlobalModelConfig(wait_s=0.0) if is_global else None,
+        global_model=GlobalModelConfig(wait_s=0.0, **table) if is_global else None,
         weight=1,
     )
 
@@ -102,16 +102,27 @@ def test_loading_after_join_gives_the_bits_of_loading_before(change: Callable, l
     assert torch.equal(train(is_late=True), train(is_late=False))
 
 
-def test_a_student_of_teachers_tells_the_loaded_start_and_keeps_its_update() -> None:
-    codistiller = join(model := build(0), is_global=False)
-    load(model)
-    update(model)
-    updated = flat(model)
-    codistiller.step()
-    assert codistiller.context.link.start.is_same(
-        join(build(1), is_global=False).context.link.start.describe()
-    )
-    assert torch.equal(flat(model), updated)
+@pytest.mark.parametrize("loads", ["its checkpoint", "a pretrained model"])
+def test_sites_that_load_weights_after_join_average_them(loads: str) -> None:
+    board = MemoryBoard()
+    sites = []
+    for index, (name, other) in enumerate(["ab", "ba"]):
+        joined, loaded = (9, index) if loads == "its checkpoint" else (index, 9)
+        codistiller = make_codistiller(
+            model := build(joined),
+            CodistillationConfig(exchange_interval_steps=2, burn_in_steps=0, averaging_share=0.5),
+            exchange=board.exchange(name, other),
+            teachers=[{other: 1.0}],
+            outputs="none",
+        )
+        model.load_state_dict(build(loaded).state_dict())
+        for _ in range(1 + index):
+            update(model)
+        sites.append((model, codistiller))
+    before = torch.dist(*(flat(model) for model, _ in sites))
+    for _, codistiller in 40 * sites:
+        codistiller.step()
+    assert torch.dist(*(flat(model) for model, _ in sites)) < 0.5 * before
 
 
 def test_neither_several_updates_nor_renormalised_embeddings_are_a_load() -> None:
@@ -122,8 +133,19 @@ def test_neither_several_updates_nor_renormalised_embeddings_are_a_load() -> Non
     assert torch.equal(flat(model), flat(build(0)))
 
 
-def test_loading_after_the_others_were_told_of_the_start_is_refused() -> None:
+def test_weights_that_are_loaded_after_waiting_count_as_training() -> None:
     codistiller = join(model := build(0))
+    codistiller.wait()
+    load(model)
+    update(model)
+    updated = flat(model)
+    codistiller.step()
+    codistiller.finish()
+    assert torch.allclose(flat(model), updated, atol=0.1)
+
+
+def test_an_outer_step_on_such_weights_is_refused() -> None:
+    codistiller = join(model := build(0), outer_optimizer="nesterov")
     codistiller.wait()
     load(model)
     update(model)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import pickle
+import shutil
 import sys
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from benchmarks.as_if_large import in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig
-from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.assembly.joining import join, make_codistiller
 from p2pcodistill.core.codistill.saved_state import unpack
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.errors import GroupError
@@ -131,7 +132,7 @@ def test_each_rank_writes_its_own_fragments_and_no_others(folder: Path, way: str
 
 
 def small_site(
-    *, is_global: bool, board: MemoryBoard | None = None, name: str = "a"
+    *, is_global: bool, board: MemoryBoard | None = None, name: str = "a", **options: Any
 ) -> tuple[nn.Module, Any]:
     model = nn.Linear(4, 2)
     nn.utils.vector_to_parameters(torch.arange(10.0), model.parameters())
@@ -145,6 +146,7 @@ def small_site(
         teachers=[{other: 1.0}],
         site=name,
         global_model=GlobalModelConfig(wait_s=0, outer_optimizer="nesterov") if is_global else None,
+        **options,
     )
 
 
@@ -159,6 +161,33 @@ def test_a_student_of_teachers_gets_all_its_state_back(tmp_path: Path) -> None:
     assert resumed.num_steps == 6 and [*resumed.teacher_versions] == ["b"]
     for key in ("average", "start"):
         torch.testing.assert_close(*(unpack(each.state_dict())[key] for each in (resumed, sites[0])))
+
+
+def test_steps_count_on_from_a_state_that_was_saved_outside_the_run() -> None:
+    board = MemoryBoard()
+    outside = join(nn.Linear(4, 2)).state_dict() | {"num_steps": 101}
+    _, first = small_site(is_global=True, board=board, num_steps=110)
+    first.load_state_dict(outside)
+    first.wait()
+    first.step()
+    own = first.state_dict()
+    for _ in range(3):
+        first.step()
+    for state in (own, outside):
+        _, resumed = small_site(is_global=True, board=board, num_steps=110)
+        resumed.load_state_dict(state)
+        assert resumed.skip_published_steps() == 105
+
+
+@pytest.mark.parametrize("kind", ["teachers", "alone"])
+def test_a_distributed_checkpoint_of_0_3_0_loads_as_it_is(kind: str, tmp_path: Path) -> None:
+    """It is from step 6 of a site that began with other weights."""
+    shutil.unpack_archive(Path(__file__).with_name("stored-dcp-0.3.0.zip"), tmp_path)
+    resumed = small_site(is_global=False)[1] if kind == "teachers" else join(nn.Linear(4, 2))
+    dcp.load({"codistiller": resumed}, checkpoint_id=tmp_path / kind)
+    assert (resumed.num_steps, resumed.num_tokens) == (6, 60)
+    assert kind == "alone" or (resumed.context.link.start.describe() == 7).all()
+    resumed.step()
 
 
 @pytest.mark.parametrize("is_converted", [False, True])

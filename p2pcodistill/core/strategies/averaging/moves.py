@@ -120,6 +120,7 @@ class WeightAveraging:
 
     def is_like(self, name: str, told: Tensor | None) -> bool:
         """Whether the teacher `name`, whose checkpoint tells this of its start, began with the same weights."""
+        self.start.reconsider(told)
         is_same = self.start.is_same(told)
         (self._unlike.discard if is_same else self._unlike.add)(name)
         return is_same
