@@ -49,21 +49,34 @@ def choose_checkpoint(folder: Path, asked: str | bool | None, site: str | None) 
     return None if site else asked
 
 
-def load_state(checkpoint: Path) -> dict[str, Any]:
-    """What `STATE_FILE` holds. Its tensors are only mapped: they are several times as large as the model, and most are for
+def load_codistiller(checkpoint: Path) -> dict[str, Any]:
+    """The codistiller's state, with the fragments of all ranks that have saved theirs."""
+    saved = load_state(checkpoint)
+    state: dict[str, Any] = saved["codistiller"]
+    for rank in range(1, saved.get("num_ranks", 1)):
+        state["fragments"] |= load_state(checkpoint, rank)["codistiller"]["fragments"]
+    return state
+
+
+def _file_of(rank: int) -> str:
+    return f"codistiller-{rank}.pt" if rank else STATE_FILE
+
+
+def load_state(checkpoint: Path, rank: int = 0) -> dict[str, Any]:
+    """What `rank` has saved. Its tensors are only mapped: they are several times as large as the model, and most are for
     rank 0 alone."""
     state: dict[str, Any] = torch.load(
-        checkpoint / STATE_FILE, map_location="cpu", weights_only=True, mmap=True
+        checkpoint / _file_of(rank), map_location="cpu", weights_only=True, mmap=True
     )
     return state
 
 
-def save_state(checkpoint: Path, state: dict[str, Any]) -> None:
-    """Write `STATE_FILE` as a new file, because the state that training has resumed from may be mapped from the old one."""
+def save_state(checkpoint: Path, state: dict[str, Any], rank: int = 0) -> None:
+    """Write a new file, because the state that training has resumed from may be mapped from the old one."""
     checkpoint.mkdir(parents=True, exist_ok=True)  # a sharded model is saved later
-    partial = checkpoint / f"{STATE_FILE}.part"
+    partial = checkpoint / f"{_file_of(rank)}.part"
     torch.save(state, partial)
-    partial.replace(checkpoint / STATE_FILE)
+    partial.replace(checkpoint / _file_of(rank))
 
 
 def _is_complete(checkpoint: Path) -> bool:

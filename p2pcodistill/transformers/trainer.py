@@ -32,7 +32,13 @@ from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.federated.global_model.description import describe_global_model
 from p2pcodistill.federated.own_model.own_model import OwnModel
 from p2pcodistill.transformers.budget import ENDLESS, Budget, TokenCount
-from p2pcodistill.transformers.checkpoints import STATE_FILE, choose_checkpoint, load_state, lock, save_state
+from p2pcodistill.transformers.checkpoints import (
+    STATE_FILE,
+    choose_checkpoint,
+    load_codistiller,
+    lock,
+    save_state,
+)
 from p2pcodistill.transformers.comparison import Comparison, Step, answer
 from p2pcodistill.transformers.ending import end_training
 from p2pcodistill.transformers.head import TrainerHead
@@ -319,9 +325,28 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         finished = None if self._codistiller is None else self._codistiller.global_model
         if finished is not None and not _internal_call and self.args.should_save:
             describe_global_model(Path(output_dir or self.args.output_dir), finished)
-        if _internal_call and output_dir is not None and self.args.should_save:
-            state = {"site": self.codistillation_site, "codistiller": self.codistiller.state_dict()}
-            save_state(Path(output_dir), state)
+        if _internal_call and output_dir is not None:
+            self._save_codistiller(Path(output_dir))
+
+    def _save_codistiller(self, checkpoint: Path) -> None:
+        """Where each rank saves its shards of the model, it also saves its fragments of the global model."""
+        is_split = (
+            self._saves_shards and self.codistiller.has_global_model and not self.args.save_on_each_node
+        )
+        if is_split or self.args.should_save:
+            state = {
+                "site": self.codistillation_site,
+                "codistiller": self.codistiller.state_dict(sharded=is_split),
+            }
+            if is_split:
+                state["num_ranks"] = self.args.world_size
+            save_state(checkpoint, state, self.args.process_index if is_split else 0)
+
+    @property
+    def _saves_shards(self) -> bool:
+        return self.is_fsdp_enabled and "FULL_STATE_DICT" not in str(
+            self.accelerator.state.fsdp_plugin.state_dict_type
+        )
 
     def save_weights(self, folder: str) -> None:
         """Save the model as it is now, without anything of the run."""
@@ -330,9 +355,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
 
     def _save_if_sharded(self, folder: str) -> None:
         """With sharded checkpoints, the trainer's `save_model` writes nothing. But no checkpoint has the global model."""
-        if self.is_fsdp_enabled and "FULL_STATE_DICT" not in str(
-            self.accelerator.state.fsdp_plugin.state_dict_type
-        ):
+        if self._saves_shards:
             weights = self.accelerator.get_state_dict(self.model)
             if self.args.should_save:
                 self._save(folder, state_dict=weights)
@@ -400,10 +423,10 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             if self.accelerator.num_processes > 1:  # fails at once if another rank has found a checkpoint
                 self.codistiller.load_state_dict(self.codistiller.state_dict())
             return
-        # One that was made without codistillation only tells the step.
-        state = self.codistiller.state_dict() | {"num_steps": self.state.global_step}
         if (self._checkpoint / STATE_FILE).exists():
-            state |= load_state(self._checkpoint)["codistiller"]
+            state = load_codistiller(self._checkpoint)
+        else:  # it was made without codistillation, and only tells the step
+            state = self.codistiller.state_dict() | {"num_steps": self.state.global_step}
         self.codistiller.load_state_dict(state)
         self._checkpoint = None  # with auto_find_batch_size, training may begin several times
 
@@ -486,6 +509,10 @@ class _LiveOptimizer:
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
+
+    @property
+    def optimizer(self) -> Any:
+        return self._trainer.optimizer
 
     @property
     def state(self) -> Any:

@@ -20,9 +20,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 from transformers import Trainer, TrainerCallback
 
+from benchmarks.as_if_large import in_fragments
 from p2pcodistill.core.distributed.shards import full_tensor, is_sharded
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.transformers import trainer as integration
+from p2pcodistill.transformers.checkpoints import load_state
 from tests.transformers.test_global_model import (
     BERLIN,
     TOKYO,
@@ -162,6 +164,9 @@ def rank_main(rank: int, folder: Path) -> None:
     for name, kind in kinds.items():
         found = train_two_sites(folder / "fsdp" / name, *kind, saves_as=name)
         torch.testing.assert_close(found, expected[name], rtol=0, atol=2e-3)
+    with in_fragments(60):
+        train_two_sites(folder / "cut", *kinds["SHARDED_STATE_DICT"], saves_as="SHARDED_STATE_DICT")
+    assert load_state(folder / "cut" / "tokyo" / "checkpoint-3", rank)["codistiller"]["fragments"]
     found = spend_a_budget(folder / "fsdp" / "budget", is_sharded=True)
     torch.testing.assert_close(found, during_run, rtol=0, atol=2e-3)
     members = Members(pytest.MonkeyPatch())
