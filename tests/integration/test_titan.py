@@ -74,9 +74,9 @@ def weights_in(checkpoint):
     return weights
 
 
-async def train_together(sites, flavor, num_steps, outer_optimizer):
+async def train_together(sites, flavor, num_steps):
     """The weights with which both sites end, after the site with two ranks has been killed."""
-    table = {"outer_optimizer": outer_optimizer, "initial_weights_from": "berlin"}
+    table = {"outer_optimizer": "orthogonal", "initial_weights_from": "berlin"}
     berlin, tokyo = sites.make(
         *PARTS[:2], global_model=table, codistillation={"exchange_interval_steps": INTERVAL_STEPS}
     )
@@ -109,7 +109,7 @@ async def train_together(sites, flavor, num_steps, outer_optimizer):
 
 
 async def test_both_sites_save_the_same_model(sites, folder):
-    assert "output.weight" in await train_together(sites, "tiny", 50, "orthogonal")
+    assert "output.weight" in await train_together(sites, "tiny", 50)
 
 
 @pytest.mark.soak
@@ -120,8 +120,7 @@ async def test_two_sites_end_below_torchtitan_alone_in_as_many_steps(sites, fold
     from torchtitan.models.llama3 import Transformer, llama3_args
 
     num_steps = 100
-    # In only ten exchanges, `orthogonal` ends far above a lone site.
-    together = await train_together(sites, "debugmodel", num_steps, "nesterov")
+    together = await train_together(sites, "debugmodel", num_steps)
     rank = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1"}
     lone = await asyncio.create_subprocess_exec(
         *(

@@ -8,6 +8,9 @@ Nesterov momentum is linear, so with `nesterov`, the sum of the sites' steps is 
 al. 2023). `orthogonal` orthogonalises each matrix, and each expert of a stack, as Muon does (Jordan et al. 2024). Each site
 does that to its own pseudo-gradient, so no two machines have to compute the same bits, and the global model stays a sum.
 
+Of a matrix that has moved in only a few directions, as early in training or with small batches, orthogonalising keeps
+next to nothing. The step then also has as much of the plain pseudo-gradient as it needs to get as far as averaging would.
+
 Gains and biases cannot be orthogonalised, and the long steps that suit matrices make them overshoot: a weight that
 settles within an interval diverges above a rate of 2 (1 + momentum) / (1 + 2 momentum). So `orthogonal` only averages them.
 """
@@ -90,13 +93,25 @@ class OuterOptimizer:
             if self._is_orthogonal and stacked is None:
                 step_T = direction_T.mul_(share)
             else:
-                for matrix in direction_T.view(stacked) if stacked else ():
-                    matrix.copy_(self._orthogonalised(matrix, name))
+                matrices = direction_T.view(stacked) if stacked else ()
+                shortfalls = [self._orthogonalise(matrix, name) for matrix in matrices]
                 velocity_T = self._velocity_N[place].mul_(self._momentum).add_(direction_T)
                 step_T = direction_T.add_(velocity_T, alpha=self._momentum).mul_(share * self._rate)
+                for index, shortfall in enumerate(shortfalls):
+                    if shortfall > 0:
+                        plain = progress_N[place].view(len(shortfalls), -1)[index]
+                        step_T.view(len(shortfalls), -1)[index].add_(plain, alpha=share * factor * shortfall)
             self._step_sizes[name] = rms(step_T)
             for piece in pieces(len(step_T)):
                 yield slice(place.start + piece.start, place.start + piece.stop), step_T[piece]
+
+    def _orthogonalise(self, matrix: Tensor, name: str) -> float:
+        """In place. Returns the share of `matrix` by which steps at a steady pace would then fall short of averaging."""
+        if not (before := inner_product(matrix, matrix)):
+            return 0.0
+        matrix.copy_(self._orthogonalised(matrix, name))
+        gain = self._rate / (1 - self._momentum)
+        return min(1.0, gain) - gain * inner_product(matrix, matrix) / before
 
     def _orthogonalised(self, matrix: Tensor, name: str) -> Tensor:
         """`orthogonalised` on the GPU of the parameter `name`, in a stream beside training; a host is slow at large

@@ -69,6 +69,15 @@ def test_experts_step_alone_convolutions_whole_and_gains_as_vectors(
     )
 
 
+def test_a_matrix_that_moves_in_one_direction_gets_as_far_as_by_averaging() -> None:
+    matrix = 1 + 0.1 * torch.randn(256, 64, generator=torch.Generator().manual_seed(0))
+    assert orthogonalised(matrix).mean() < 0.05
+    layout = Layout(ModelPart(torch.nn.ParameterDict({"weight": matrix})).read())
+    outer = OuterOptimizer(GlobalModelConfig(outer_optimizer="orthogonal"), layout)
+    means = [float(step_of(outer, matrix.flatten(), share=0.5).mean()) for _ in range(10)]
+    assert means[0] > 0.4 and means[-1] == pytest.approx(0.5, rel=0.1)
+
+
 def test_the_error_of_a_norm_does_not_grow_with_the_matrix() -> None:
     small, large = (torch.full((num_rows, 1024), 0.1) for num_rows in (1024, 16 * 1024))
     assert inner_product(large, large) == pytest.approx(16 * inner_product(small, small), rel=1e-6)
