@@ -393,8 +393,8 @@ class CoreCodistiller:
         )
 
     def step(self, *, is_last: bool = False, num_tokens: int | None = None) -> None:
-        """Call this after every update, on every rank. When it is time, it publishes a snapshot, votes, and swaps
-        teachers.
+        """Call this after every update, on every rank. When it is time, it publishes a snapshot and swaps teachers. With a
+        global model, it takes the outer step instead, changes the weights in place, and may wait.
 
         Args:
             is_last: Whether this update was the last. With an `averaging_share`, that saves `publish` a checkpoint that
@@ -425,6 +425,7 @@ class CoreCodistiller:
             start_s = time.perf_counter()
             self.wait()
             self.exchange_s += time.perf_counter() - start_s
+        self._stop_vote.before_script()
         if self._setup_checks is not None:
             self._setup_checks.before_update()
 

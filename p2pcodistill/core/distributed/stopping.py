@@ -10,7 +10,7 @@ from p2pcodistill.core.distributed.consensus import SLOW_STEP_S, Agreement
 from p2pcodistill.core.distributed.ranks import Ranks
 
 DISREGARD_S = 10.0
-"""A script that still makes steps this long after the agreed stop is ended by SIGTERM, as it would be without `join`."""
+"""A script that still makes steps this long after it could see the stop is ended by SIGTERM, as without `join`."""
 
 
 class StopVote:
@@ -31,17 +31,14 @@ class StopVote:
         self._has_stepped = False
         self._num_timed_steps = 0
         self._timed_from_s = clock()
-        self._carried_s: float | None = None
-
-    @property
-    def is_carried(self) -> bool:
+        self._shown_s: float | None = None
+        self.is_carried = False
         """The same on every rank."""
-        return self._carried_s is not None
 
     def after_step(self, step: int) -> None:
         """Quick steps are followed by a vote every `interval_steps`, which is concluded a step later, so that no rank waits
         for it. Slow steps are each followed by a whole vote: a scheduler allows some 30 s."""
-        if self._carried_s is not None and self._clock() - self._carried_s > DISREGARD_S:
+        if self._shown_s is not None and self._clock() - self._shown_s > DISREGARD_S:
             preemption.end_if_signalled()
         self._conclude()
         self._num_timed_steps += 1
@@ -54,6 +51,11 @@ class StopVote:
         if is_at_once:
             self._conclude()
         self._has_stepped = True
+
+    def before_script(self) -> None:
+        """A step returns to the script. Many loops look for the stop only then, however long ago it was carried."""
+        if self.is_carried and self._shown_s is None:
+            self._shown_s = self._clock()
 
     def poll(self) -> bool:
         """While the ranks wait for something else: take a whole vote. Returns whether it `is_carried`."""
@@ -69,7 +71,7 @@ class StopVote:
             # The lowest vote decides.
             self._agreement.propose([-self.wants_stop(), -preemption.is_signalled(), -is_slow])
         elif self.wants_stop():
-            self._carried_s = self._clock()
+            self.is_carried = True
 
     def _conclude(self) -> None:
         if self._agreement is None or (decision := self._agreement.conclude()) is None:
@@ -78,4 +80,4 @@ class StopVote:
         if is_signalled:
             preemption.note_signal()
         if wants_stop:
-            self._carried_s = self._clock()
+            self.is_carried = True

@@ -34,7 +34,7 @@ def sigterm_as_before() -> Iterator[None]:
 class Site:
     """Each step takes `step_s` by its clock."""
 
-    def __init__(self, *, is_global: bool, step_s: float = 0.1) -> None:
+    def __init__(self, *, is_global: bool, step_s: float = 0.1, waits: bool = True) -> None:
         self.board, self.model, self._step_s, self._now_s = MemoryBoard(), nn.Linear(3, 4), step_s, 0.0
         self.asked_step = math.inf
         exchange = self.board.exchange("berlin", ["berlin", "tokyo"])
@@ -53,7 +53,8 @@ class Site:
             clock=lambda: self._now_s,
         )
         preemption.listen()
-        self.codistiller.wait()
+        if waits:
+            self.codistiller.wait()
 
     def step(self) -> None:
         self._now_s += self._step_s
@@ -99,6 +100,19 @@ def test_a_script_that_disregards_the_stop_is_ended_by_the_signal(monkeypatch: p
     assert raised == []
     site.step()
     assert raised == [signal.SIG_DFL]
+
+
+def test_a_signal_during_a_wait_leaves_time_for_a_slow_update(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The `Trainer` and Lightning first look for the stop after an update, which may have to compile the model."""
+    site, raised = Site(is_global=True, step_s=60.0, waits=False), []
+    signal.raise_signal(signal.SIGTERM)
+    monkeypatch.setattr(signal, "raise_signal", raised.append)
+    site.codistiller.wait()
+    assert site.codistiller.stop_requested
+    site.step()
+    assert raised == []
+    site.step()
+    assert raised == [signal.SIGTERM]
 
 
 def workers_outlast_the_signal() -> None:
