@@ -294,9 +294,9 @@ class GlobalModel(Collaboration):
             vector_N = weights.paired(vectors.empty(owners.size))
             if coordinator is not None:
                 owners.each(coordinator.correction.without_progress().fill_turn, vector_N, turn)
-            weights.meet()
-            weights.read_less(vector_N, [turn])
-            weights.meet()
+            weights.barrier()
+            weights.read_minus(vector_N, [turn])
+            weights.barrier()
             if coordinator is not None:
                 sums += owners.each(direction_sums, vector_N, owners, turn)
         if coordinator is not None and coordinator.mismatches is not None:
@@ -470,41 +470,41 @@ class GlobalModel(Collaboration):
         weights = self._weights
         owners = self._owners
         vector_N = self._vector_N
-        is_called = turns is None and owners.is_spread and not self._part.is_sharded
-        is_together = self._reads_on_all_ranks and (not is_called)
+        via_rpc = turns is None and owners.is_spread and not self._part.is_sharded
+        is_collective = self._reads_on_all_ranks and not via_rpc
         turns = turns or owners.all_turns
         interval = self._interval
         self._interval = Interval()
         self._due = frozenset()
         self._has_rest = turns != owners.all_turns
         self._orders.is_busy |= in_background
-        if coordinator is None and not is_together:
+        if coordinator is None and not is_collective:
             return
 
         def read(method: Callable[[Tensor, frozenset[int]], T], chosen: frozenset[int]) -> T:
-            if is_called:
+            if via_rpc:
                 owners.each(_without_result, method, vector_N, chosen)
                 return method(vector_N, frozenset())
             result = method(vector_N, chosen)
-            weights.meet()
+            weights.barrier()
             return result
 
-        if is_called:
+        if via_rpc:
             owners.each(weights.await_update, self._num_updates)
         self._part.check_frozen()
         wants = [0, 0]
         if coordinator is not None:
             coordinator.collect()
-            tells_importance = coordinator.member.wants_importance and not (is_final or is_called)
+            tells_importance = coordinator.member.wants_importance and not (is_final or via_rpc)
             wants = [tells_importance, as_mask(coordinator.correction.excess & turns)]
-        wants_importance, mask = self._broadcast(wants) if is_together else wants
+        wants_importance, mask = self._broadcast(wants) if is_collective else wants
         exponents_N = None
         excess = from_mask(mask)
         if wants_importance and self._optimizers is not None:
             exponents_N = owners.pair(weights.new_vector(owners.size, torch.int8))
             weights.read_exponents(self._optimizers, exponents_N, turns)
         if excess:  # early frames; at the end, also what the other ranks cannot be asked to take any more
-            read(weights.read_less, excess)
+            read(weights.read_minus, excess)
         buffers = read(weights.read, turns - excess)
         if coordinator is not None:
             job = functools.partial(
@@ -521,14 +521,14 @@ class GlobalModel(Collaboration):
             else:
                 job()
         if excess:
-            if is_together:
-                weights.meet()
+            if is_collective:
+                weights.barrier()
             read(weights.read, excess)
             if coordinator is not None and not coordinator.member.has_diverged:
                 coordinator.correction.measure(excess)
 
     def _sync(self, *, waits: bool = False) -> None:
-        """Bring what has arrived into the weights of all ranks. Unless it `waits`, nothing has while the member is busy."""
+        """Apply pending outer steps on all ranks. This is skipped while the background thread works, unless it `waits`."""
         coordinator = self._coordinator
         ranks = self._context.ranks
         job = None
@@ -553,9 +553,9 @@ class GlobalModel(Collaboration):
                 self._interval = Interval()
                 self._has_rest = False
                 self._saved = None
-        if orders.subtracts:
+        if orders.subtracts:  # the buffer holds the copied weights minus the new global model
             weights.subtract(weights.from_owners(self._vector_N, orders.subtracts, as_shards=True))
-            weights.meet()
+            weights.barrier()
         if coordinator is not None and (orders.replaces or orders.subtracts):
             coordinator.correction.clear(self._owners.all_turns if orders.replaces else orders.subtracts)
         if orders.loads_teacher:
@@ -600,9 +600,9 @@ class GlobalModel(Collaboration):
         """On every rank: its weights as rank 0 knows them, `without` the contribution of one member."""
         if self._coordinator is not None:
             self._coordinator.correction.fill(without)
-        self._weights.meet()
+        self._weights.barrier()
         yield from self._weights.from_owners(self._vector_N)
-        self._weights.meet()
+        self._weights.barrier()
 
     def _broadcast(self, numbers: Sequence[float]) -> list[float]:
         """The numbers of rank 0."""
@@ -730,7 +730,7 @@ class GlobalModel(Collaboration):
         owners = self._owners
         interval = self._interval._asdict()
         if (unpublished := coordinator.member.unpublished) is not None:
-            return unpublished.interval._asdict() | {"progress": unpublished.progress_N}
+            return unpublished.interval._asdict() | {"progress": unpublished.pseudo_gradient_N}
         if not self._has_unsynced_updates:
             return None
         if coordinator.correction.replaces:  # training has diverged
@@ -760,9 +760,9 @@ class GlobalModel(Collaboration):
             pseudo_gradient_N = weights.paired(vectors.empty(self._owners.size))
             if saved is not None:
                 self._owners.each(_copy_into, pseudo_gradient_N, saved["aligned"])
-            weights.meet()
-            weights.read_less(pseudo_gradient_N)
-            weights.meet()
+            weights.barrier()
+            weights.read_minus(pseudo_gradient_N)
+            weights.barrier()
         weights.wait()
         if saved is None:
             return buffers, None

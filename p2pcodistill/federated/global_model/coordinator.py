@@ -157,8 +157,8 @@ class Coordinator:
         is_final: bool,
         measured_again: frozenset[int],
     ) -> None:
-        """Contribute the weights of these `turns`, which have been read into the correction. The correction does not
-        follow the global model in the turns that will be `measured_again`."""
+        """Subtract the global model from the copied weights of these `turns`, and pass this pseudo-gradient to the member.
+        The correction does not follow the global model in the turns that will be `measured_again`."""
         member = self.member
         correction = self.correction
         pseudo_gradient_N = correction.measure(turns)
@@ -180,7 +180,8 @@ class Coordinator:
     # --- orders ------------------------------------------------------------------------------------------------------
 
     def decide(self, interval: Interval, *, may_correct: bool, due: frozenset[int]) -> Orders:
-        """After `collect`. A site that is held is corrected once it goes on, except in the turns that are `due`."""
+        """After `collect`: which fragments the ranks update or sync now, and whether training pauses.
+        A site that is held is corrected once it goes on, except in the turns that are `due`."""
         member = self.member
         correction = self.correction
         resets_optimizer = member.fire(Trigger.OPTIMIZERS_RESET)

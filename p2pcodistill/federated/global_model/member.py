@@ -442,7 +442,7 @@ class Member:
             return False
         saved, self.unpublished = self.unpublished, None
         self._open_turns = turns = self.owners.all_turns
-        self.contribute(saved.progress_N, saved.interval, turns, saved.buffers, None, is_final=False)
+        self.contribute(saved.pseudo_gradient_N, saved.interval, turns, saved.buffers, None, is_final=False)
         self.pace.on_caught_up()
         if self.owners.num_turns > 1:  # later exchanges only replace one turn at a time
             self.partitions.set_aside()
@@ -512,6 +512,7 @@ class Member:
         if is_final:
             self.partitions.end()
         self.tell(is_final=is_final, work=work)
+        # This also subtracts the step from the buffer that `GlobalModel._sync` will subtract from the weights.
         self.news |= turns | self.known.put(self.roster.site, self.own)
         self.publish(is_exact=not added)
         self.pace.end_exchange(turns)
@@ -593,7 +594,7 @@ class Member:
             step, ledger = rebalanced(step, self.roster.site, own, others, steps, owners)
             metadata = metadata.with_history(rebalanced=ledger)
         amounts = owners.make(
-            _grown, owners, own.amounts, step, turns, metadata.num_exchanges // owners.num_turns
+            _with_step, owners, own.amounts, step, turns, metadata.num_exchanges // owners.num_turns
         )
         if not self._has_branched:
             digests = owners.each(_digest_of_turns, owners, amounts, turns)
@@ -674,7 +675,7 @@ class Member:
         return True
 
     def publish(self, *, is_exact: bool) -> None:
-        """Send the contribution as it is. Unless it `is_exact`, later frames make up for the coding error."""
+        """Send the contribution as it is. Unless it `is_exact`, error feedback puts the residual into later frames."""
         metadata = replace(self.own.metadata, serial=self.own.metadata.serial + 1)
         if metadata.work.budget_tokens and metadata.work.slow is None:
             metadata = replace(metadata, work=replace(metadata.work, slow=()))
@@ -720,7 +721,7 @@ def _largest(owners: Owners, vector_N: Tensor | Amounts, turns: Collection[int])
 
 
 @remote
-def _grown(
+def _with_step(
     owners: Owners, amounts: Amounts, step: Step, turns: Collection[int], num_intervals: int
 ) -> Amounts:
     """`amounts` with the `step` of these `turns` added, after so many intervals. Each fragment is rounded by itself, so its

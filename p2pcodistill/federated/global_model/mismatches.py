@@ -50,7 +50,7 @@ _MIN_INEXACT_WEIGHTS = 10_000
 _NUM_COMPARED_TOKENS = 512
 _MIN_VOCABULARY = 64
 _MIN_COMMON_SHARE = 0.25
-"""The least share of the output layer's progress that its rows have in common, if some tokens are far rarer than others."""
+"""The least share of the output layer's change that its rows have in common, if some tokens are far rarer than others."""
 _MIN_TOKEN_CORRELATION, _MIN_TOKEN_SIGMAS = 0.4, 2.5
 """Token ids fit if their levels correlate this well, or by this many standard errors."""
 _MIN_OUTWEIGHING_EXPONENT = 4
@@ -73,15 +73,15 @@ class Mismatches:
             return
         self._tell(num_steps=num_steps, direction=_direction_of(sums, self._member.owners))
 
-    def note_interval(self, progress_N: Tensor, interval: Interval, turns: Collection[int]) -> None:
-        """The site is about to contribute the progress of these `turns`."""
+    def note_interval(self, pseudo_gradient_N: Tensor, interval: Interval, turns: Collection[int]) -> None:
+        """The site is about to contribute the pseudo-gradient of these `turns`."""
         member, owners = self._member, self._member.owners
         num_exchanges = member.own.metadata.num_exchanges
         if num_exchanges >= owners.num_turns or not interval.num_steps or not member.roster.others:
             return
         self._tell()
         if owners.num_turns == 1:
-            self.note_direction(owners.each(direction_sums, progress_N, owners, 0), interval.num_steps)
+            self.note_direction(owners.each(direction_sums, pseudo_gradient_N, owners, 0), interval.num_steps)
         if member.config.tells_batch_size and member.wants_importance and interval.num_tokens:
             exponent = round(math.log2(interval.num_tokens / interval.num_steps))
             self._tell(batch_tokens=1 << max(0, exponent))
@@ -94,7 +94,7 @@ class Mismatches:
             and any(name in names and turn in turns for names, turn in fragments)
         ):
             num_tokens = interval.num_tokens * (1 + num_exchanges)
-            self._tell(token_levels=self._token_levels(name, progress_N, num_tokens))
+            self._tell(token_levels=self._token_levels(name, pseudo_gradient_N, num_tokens))
 
     @property
     def _first(self) -> FirstUpdates:
@@ -105,7 +105,7 @@ class Mismatches:
         work = replace(own.metadata.work, first=replace(self._first, **told))  # type: ignore[arg-type]
         self._member.own = replace(own, metadata=replace(own.metadata, work=work))
 
-    def _token_levels(self, name: str, progress_N: Tensor, num_tokens: int) -> str:
+    def _token_levels(self, name: str, pseudo_gradient_N: Tensor, num_tokens: int) -> str:
         """A new model first learns how frequent each token is. Empty if progress on so many tokens cannot show that."""
         origin = self._member.origin
         (num_ids, width), start = origin.layout.shapes[name], origin.layout.places[name].start
@@ -113,15 +113,17 @@ class Mismatches:
         first_id = 1280 if num_ids >= 4096 else 260 if num_ids >= 640 else 0
         last_id = min(num_ids, first_id + _NUM_COMPARED_TOKENS) // 4 * 4
         place = slice(start + first_id * width, start + last_id * width)
-        progress_VD = origin.owners.read(progress_N, place).view(-1, width).double()
+        pseudo_gradient_VD = origin.owners.read(pseudo_gradient_N, place).view(-1, width).double()
         # By Zipf's law, most of these tokens would not have come up.
         is_short = 0 < num_tokens < 3 * (first_id + last_id)
         if is_short or not _is_random(origin.owners.read(origin.weights_N, place).view(-1, width).double()):
             return ""
-        common_D = progress_VD.mean(0)
-        if not float(common_D.square().sum()) > _MIN_COMMON_SHARE * float(progress_VD.square().sum(1).mean()):
+        common_D = pseudo_gradient_VD.mean(0)
+        if not float(common_D.square().sum()) > _MIN_COMMON_SHARE * float(
+            pseudo_gradient_VD.square().sum(1).mean()
+        ):
             return ""
-        rarities_V = progress_VD @ common_D
+        rarities_V = pseudo_gradient_VD @ common_D
         low, high = float(rarities_V.quantile(0.02)), float(rarities_V.quantile(0.98))
         if not high - low > low - float(rarities_V.min()):  # hardly any tokens occur
             return ""
@@ -219,14 +221,14 @@ def _is_uncounted(metadata: Metadata) -> bool:
 
 
 @remote
-def direction_sums(progress_N: Tensor, owners: Owners, turn: int) -> list[float]:
+def direction_sums(pseudo_gradient_N: Tensor, owners: Owners, turn: int) -> list[float]:
     """At one rank: sums over every 31st weight of its fragments in one `turn`."""
     sums_K = torch.zeros(_NUM_DIRECTION_SUMS, dtype=torch.float32, device="cpu")
-    for progress_F in (
-        progress_N[place] for index, place in owners.places.items() if owners.turn_of[index] == turn
+    for pseudo_gradient_F in (
+        pseudo_gradient_N[place] for index, place in owners.places.items() if owners.turn_of[index] == turn
     ):
-        num_rows = len(progress_F) // len(sums_K)
-        sums_K += progress_F[: num_rows * len(sums_K)].view(num_rows, len(sums_K)).sum(0)
+        num_rows = len(pseudo_gradient_F) // len(sums_K)
+        sums_K += pseudo_gradient_F[: num_rows * len(sums_K)].view(num_rows, len(sums_K)).sum(0)
     return [*sums_K.tolist()]
 
 

@@ -31,7 +31,7 @@ from p2pcodistill.federated.global_model.matrices import as_matrices
 from p2pcodistill.federated.global_model.vectors import Amounts, pieces, rms, zeros
 
 CODING_ERROR_SHARE = 0.5
-"""The error (rms) that a frame may leave, relative to the step that it carries. The next frame makes up for it."""
+"""The error (rms) that a frame may leave, relative to its step. With error feedback, the next frame carries the residual."""
 _LAST_CODING_ERROR_SHARE = 0.1
 _NEWTON_SCHULZ = (3.4445, -4.775, 2.0315)
 """Muon's coefficients: five steps take all but the smallest singular values to between 0.7 and 1.2."""
@@ -61,8 +61,8 @@ def orthogonalised(matrix: Tensor) -> Tensor:
     for _ in range(_NUM_NEWTON_SCHULZ_STEPS):
         gram = wide @ wide.T
         wide = torch.addmm(wide, torch.addmm(gram, gram, gram, beta=cubic, alpha=quintic), wide, beta=linear)
-    even = (wide.T if is_tall else wide).contiguous()
-    return even.mul_(inner_product(even, matrix) / inner_product(even, even))
+    orthogonal = (wide.T if is_tall else wide).contiguous()
+    return orthogonal.mul_(inner_product(orthogonal, matrix) / inner_product(orthogonal, orthogonal))
 
 
 @remote
@@ -71,7 +71,7 @@ class OuterOptimizer:
 
     def __init__(self, config: GlobalModelConfig, layout: Layout) -> None:
         self._layout, self._is_orthogonal = layout, config.outer_optimizer == "orthogonal"
-        self._rate, self._momentum = config.outer_settings
+        self._learning_rate, self._momentum = config.outer_settings
         self._velocity_N = zeros(layout.num_weights, torch.float32)
         self.share = 1.0
         """The site's share in its last step."""
@@ -80,15 +80,15 @@ class OuterOptimizer:
         self._has_lacked_memory = False
 
     def step(
-        self, progress_N: Tensor, fragment: slice | None = None, *, share: float, factor: float
+        self, pseudo_gradient_N: Tensor, fragment: slice | None = None, *, share: float, factor: float
     ) -> Iterator[tuple[slice, Tensor]]:
-        """What the site adds to its contribution for `factor` times `progress_N`, in pieces, each with its place. Only the
-        tensors within the place of a `fragment` take the step."""
+        """What the site adds to its contribution for `factor` times `pseudo_gradient_N`, in pieces, each with its place.
+        Only the tensors within the place of a `fragment` take the step."""
         self.share = share
         for name, place in self._layout.places.items():
             if fragment is not None and not fragment.start <= place.start <= place.stop <= fragment.stop:
                 continue
-            direction_T = progress_N[place] * factor
+            direction_T = pseudo_gradient_N[place] * factor
             stacked = as_matrices(name, self._layout.shapes[name]) if self._is_orthogonal else None
             if self._is_orthogonal and stacked is None:
                 step_T = direction_T.mul_(share)
@@ -96,10 +96,10 @@ class OuterOptimizer:
                 matrices = direction_T.view(stacked) if stacked else ()
                 shortfalls = [self._orthogonalise(matrix, name) for matrix in matrices]
                 velocity_T = self._velocity_N[place].mul_(self._momentum).add_(direction_T)
-                step_T = direction_T.add_(velocity_T, alpha=self._momentum).mul_(share * self._rate)
+                step_T = direction_T.add_(velocity_T, alpha=self._momentum).mul_(share * self._learning_rate)
                 for index, shortfall in enumerate(shortfalls):
                     if shortfall > 0:
-                        plain = progress_N[place].view(len(shortfalls), -1)[index]
+                        plain = pseudo_gradient_N[place].view(len(shortfalls), -1)[index]
                         step_T.view(len(shortfalls), -1)[index].add_(plain, alpha=share * factor * shortfall)
             self._step_sizes[name] = rms(step_T)
             for piece in pieces(len(step_T)):
@@ -110,7 +110,7 @@ class OuterOptimizer:
         if not (before := inner_product(matrix, matrix)):
             return 0.0
         matrix.copy_(self._orthogonalised(matrix, name))
-        gain = self._rate / (1 - self._momentum)
+        gain = self._learning_rate / (1 - self._momentum)
         return min(1.0, gain) - gain * inner_product(matrix, matrix) / before
 
     def _orthogonalised(self, matrix: Tensor, name: str) -> Tensor:
@@ -159,5 +159,7 @@ class OuterOptimizer:
             if own.within(place).equals(saved.within(place)):  # its turn had not come again
                 continue
             for piece in pieces(place):
-                velocity_P = own[piece].float().sub_(saved[piece]).div_(num_lost * share * self._rate)
+                velocity_P = (
+                    own[piece].float().sub_(saved[piece]).div_(num_lost * share * self._learning_rate)
+                )
                 self._velocity_N[piece].lerp_(velocity_P, 1 - self._momentum**num_lost)

@@ -25,7 +25,7 @@ class Unpublished:
     """What a site had learnt in the `interval` between its last exchange and a training checkpoint, and before
     that in the fragments whose turn had not come."""
 
-    progress_N: Tensor
+    pseudo_gradient_N: Tensor
     interval: Interval
     buffers: Mapping[str, Tensor]
 

@@ -94,7 +94,7 @@ class _Claim(NamedTuple):
 
 @remote
 class Shares:
-    """The share of its own progress that a member adds to each weight. Where all members know the same, these add up to 1.
+    """The share of its pseudo-gradient that a member adds to each weight. Where all know the same, these add up to 1.
 
     `own` has the importance that was last told to the others. Whoever has told none is taken to have the same. Beside those
     that are `present`, members that are `gone` still count for the weights that stand out in their importance, such as those
@@ -115,9 +115,11 @@ class Shares:
         comparable = filter(self._compares_with, map(_Claim.of, gone))
         self._gone = [(other, _median_excess(self._own, other, owners)) for other in comparable]
 
-    def step(self, progress_N: Tensor, place: slice, *, factor: float) -> Iterator[tuple[slice, Tensor]]:
-        """The share of `factor` times `progress_N` within the `place` of a fragment, in pieces, each with its place."""
-        return ((piece, self[piece].mul_(factor).mul_(progress_N[piece])) for piece in pieces(place))
+    def step(
+        self, pseudo_gradient_N: Tensor, place: slice, *, factor: float
+    ) -> Iterator[tuple[slice, Tensor]]:
+        """The share of `factor` times `pseudo_gradient_N` within the `place` of a fragment, piece by piece."""
+        return ((piece, self[piece].mul_(factor).mul_(pseudo_gradient_N[piece])) for piece in pieces(place))
 
     def __getitem__(self, piece: slice) -> Tensor:
         """A new tensor with those of a piece."""

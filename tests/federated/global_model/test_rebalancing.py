@@ -34,7 +34,7 @@ def tug(num_rounds: int, takes_part: Callable[[int], bool]) -> tuple[float, floa
             )
             metadata = replace(own.metadata, num_exchanges=index + 1).with_history(rebalanced=ledger)
             held[name] = replace(
-                own, metadata=metadata, amounts=member._grown(owners, own.amounts, step, [0], index)
+                own, metadata=metadata, amounts=member._with_step(owners, own.amounts, step, [0], index)
             )
     a_N, b_N = (each.amounts.flat_N.float() for each in held.values())
     return rms(a_N) / STEP, rms(a_N + b_N) / STEP

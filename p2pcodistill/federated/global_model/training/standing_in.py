@@ -71,7 +71,7 @@ def global_model_in(
     if known is not None:
         known.owners.each(known.sum().fill, vector_N)
         buffers |= known.buffers()
-    weights.meet()
+    weights.barrier()
     for tensor in buffers.values():
         if tensor.numel():
             ranks.broadcast(tensor.reshape(-1).view(torch.uint8))

@@ -48,7 +48,7 @@ class StartWeights:
                 weights.paired(start_N)
                 if context.ranks.rank == 0:
                     weights.deal_own(start_N)
-                weights.meet()
+                weights.barrier()
         kept_N = weights.paired(kept(owners, start_N))
         if isinstance(kept_N, Tensor) and _belongs_on_disk(owners):
             why = f"they cannot be written to {owners.folder}"

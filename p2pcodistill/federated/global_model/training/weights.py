@@ -99,10 +99,10 @@ class Weights:
     def paired(self, value: T) -> T:
         """On all ranks: rank 0 may use their values as counterparts from now on."""
         self._owners.pair(value)
-        self.meet()
+        self.barrier()
         return value
 
-    def meet(self) -> None:
+    def barrier(self) -> None:
         """On all ranks, whenever a vector passes from their training threads to the calls of rank 0, or back."""
         if self._ranks is not None and self._owners.is_spread:
             self._ranks.barrier()
@@ -133,7 +133,7 @@ class Weights:
         return buffers
 
     @torch.no_grad()
-    def read_less(self, vector_N: Tensor, turns: Collection[int] | None = None) -> None:
+    def read_minus(self, vector_N: Tensor, turns: Collection[int] | None = None) -> None:
         """Replace `vector_N` by the weights less it. This waits for their devices."""
         self.wait()
         into = self.held.split(vector_N)
