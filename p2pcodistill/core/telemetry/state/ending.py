@@ -59,8 +59,8 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
     ):
         told = [
             f"{site} has trained as if alone, because nobody could teach it: the predictions of {', '.join(names)} did not "
-            "help on its data. If you expected them to, compare the sites' classes and vocabularies; to learn from them "
-            "anyway, set codistillation.weight"
+            "help on its data. That is normal for a site with plenty of data. Otherwise, compare the sites' classes and "
+            "vocabularies; to learn from them anyway, set codistillation.weight"
         ]
     return [*map(printable, told)]
 
@@ -207,8 +207,8 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
         )
     if teacher.announced is not None:
         return Shortfall(
-            f"{never}its first checkpoint had not arrived when training ended; train for longer, or see whether the link or "
-            f"the max_upload_mbit of {name} is too slow for it",
+            f"{never}its first checkpoint had not arrived when training ended; start the sites together, train for longer, "
+            f"or see whether the link or the max_upload_mbit of {name} is too slow for it",
             is_fault=False,
         )
     if name in state.known_peers or name in state.relays:
