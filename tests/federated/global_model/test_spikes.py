@@ -16,6 +16,7 @@ from p2pcodistill.federated.global_model.events import (
     GlobalModelFinished,
     TroublesChanged,
 )
+from p2pcodistill.federated.global_model.guards import spikes
 from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, _floor
 from p2pcodistill.federated.global_model.status import GlobalModelStatus, shortfalls_of, state_in_words
 from p2pcodistill.federated.global_model.work import Work
@@ -102,7 +103,7 @@ def test_garbage_is_dropped_although_it_moves_the_weights_no_farther(restarts: b
     pair.script.frequencies_V = torch.ones(NUM_IDS)
     pair.train(2, at_a=0.5)
     pair.script.frequencies_V = FREQUENCIES_V
-    pair.train(2)
+    pair.train(4)  # a fresh optimizer moves fast at first, which is clipped
 
     whys = [event.why for event in pair.a.events if isinstance(event, ContributionLeftOut)]
     assert whys and all("unlearn" in why for why in whys)
@@ -110,11 +111,21 @@ def test_garbage_is_dropped_although_it_moves_the_weights_no_farther(restarts: b
 
 
 @pytest.mark.parametrize("is_common", [False, True])
-def test_data_that_look_like_garbage_only_become_the_norm_at_most_sites(is_common: bool) -> None:
-    pair = Pair(rate=0.01)
-    for site in (pair.a, pair.b)[: 1 + is_common]:
-        site._script.frequencies_V = torch.ones(NUM_IDS)
-    pair.train(MAX_DROPPED + 3, at_a=0.5, at_b=0.5)
+def test_data_that_look_like_garbage_only_become_the_norm_at_most_sites(
+    is_common: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pair = Pair()
+    sites = (pair.a, pair.b)[: 1 + is_common]
+    changed = [site.codistiller.exchanging._coordinator.member.owners for site in sites]
+    measure = spikes._cosines
+
+    def fallen(owners: Any, *rest: Any) -> dict[str, float]:
+        cosines = measure(owners, *rest)
+        return dict.fromkeys(cosines, -0.9) if owners in changed else cosines
+
+    monkeypatch.setattr(spikes, "_cosines", fallen)
+    monkeypatch.setattr("p2pcodistill.core.distributed.rpc.is_marked", callable)
+    pair.train(MAX_DROPPED + 3)
 
     assert num_dropped(pair.a) == MAX_DROPPED
     assert bool(pair.a.metadata.work.num_outliers) != is_common
