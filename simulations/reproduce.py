@@ -64,12 +64,13 @@ CLAIMS = (
     "fine_tuning_links",
     "fine_tuning_random_start",
     "fine_tuning_unlike",
+    "fine_tuning_fitted",
     "shared_predictions",
     "shared_predictions_models",
     "shared_predictions_unlike",
 )
 """The scenarios, in the order in which they run."""
-WITH_OWN_DATA = ("fig3_photos", "table1_fine_tuning", "table1_banking77")
+WITH_OWN_DATA = ("fig3_photos", "table1_fine_tuning", "table1_banking77", "table1_banking77_fitted")
 """Scenarios with claims that only run if they are named: their first lines say which data to download for them."""
 
 
