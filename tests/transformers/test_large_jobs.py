@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ from transformers import TrainerCallback
 
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.transformers import ending
-from p2pcodistill.transformers.checkpoints import STATE_FILE, load_state, save_state
+from p2pcodistill.transformers.checkpoints import STATE_FILE, load_codistiller, load_state, save_state
 from tests.core.distributed.test_preemption import sigterm_as_before as sigterm_as_before
 from tests.transformers.test_global_model import BERLIN, Members, are_equal, make_trainer
 from tests.transformers.test_global_model import members as members
@@ -66,3 +67,9 @@ def test_a_saved_state_is_mapped_and_outlasts_a_newer_one_in_its_place(tmp_path:
     assert str(tmp_path / STATE_FILE) in [region.path for region in psutil.Process().memory_maps()]
     save_state(tmp_path, {})
     assert state["start"].all() and load_state(tmp_path) == {}
+
+
+def test_the_stored_states_of_two_ranks_have_all_fragments(tmp_path: Path) -> None:
+    shutil.unpack_archive(Path(__file__).with_name("stored-split-state.zip"), tmp_path)
+    assert sorted(load_state(tmp_path)["codistiller"]["fragments"]) == ["0", "2"]
+    assert sorted(load_codistiller(tmp_path)["fragments"]) == ["0", "1", "2", "3"]
