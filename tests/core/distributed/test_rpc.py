@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 
+import psutil
 import pytest
 import torch
 import torch.distributed as dist
@@ -36,6 +37,7 @@ def reverse(data: bytes) -> bytes:
 def freeze_rank_one() -> None:
     if dist.get_rank() == 1:
         os.kill(os.getpid(), signal.SIGSTOP)
+        threading.Event().wait()  # the signal may reach this thread only after it has answered
 
 
 @remote
@@ -150,6 +152,8 @@ def rank_takes_no_message(rank: int, calls: rpc.RankRpc, store: dist.Store) -> N
         threading.Event().wait()
     pid, rpc.MAX_SILENCE_S = int(store.get("pid")), 0.5
     os.kill(pid, signal.SIGSTOP)
+    while psutil.Process(pid).status() != psutil.STATUS_STOPPED:
+        os.sched_yield()
     with pytest.raises(MachineError, match="rank 1"):
         calls.each(reverse, bytes(16 << 20))
     calls.close()
