@@ -104,8 +104,9 @@ def train_two_sites(
     assert of_ranks[0] == of_ranks[1]
     again.save_model(str(folder / "model"))
     if again.args.should_save:
-        metadata = members.metadata_in("tokyo")
-        assert (metadata.step, metadata.has_importance) == (NUM_STEPS, True)
+        assert again.codistiller.global_model.steps["tokyo"] == NUM_STEPS
+        if folder.name != "cut":  # a series has no single snapshot
+            assert members.metadata_in("tokyo").has_importance
         assert (folder / "model" / GLOBAL_MODEL_FILE).exists()
         (path,) = (folder / "model").glob("*.safetensors")
         saved = load_file(path)
