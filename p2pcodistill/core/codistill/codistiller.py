@@ -320,7 +320,7 @@ class CoreCodistiller:
 
     @property
     def last_distillation_loss(self) -> Tensor | None:
-        """The psi of the last batch, unweighted and detached; None during burn-in and without teachers."""
+        """The distillation loss of the last batch, unweighted and detached; None during burn-in and without teachers."""
         return self._teaching.last_loss
 
     def loss(
@@ -331,7 +331,7 @@ class CoreCodistiller:
         *,
         mask: Tensor | None = None,
     ) -> Tensor:
-        """The term to add to the loss of this batch: weight * psi (Anil et al. 2018, Algorithm 1), a float32 scalar.
+        """The term to add to the loss of this batch: the weighted distillation loss, a float32 scalar.
 
         The teachers run here, under the current autocast. The first call also tries one out on the batch. With shared
         examples, the student runs on some of these here, and is compared with its teachers there instead.
