@@ -13,6 +13,7 @@ import pytest
 from integration.conftest import free_ports
 
 from p2pcodistill.cli.commands import main
+from p2pcodistill.consortium.site_file import set_key
 from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
 
 STORED = sorted((Path(__file__).parent / "stored").glob("*.tar.xz"))
@@ -63,6 +64,8 @@ async def test_members_of_an_earlier_version_finish_their_global_model_and_go_ba
     (weights,) = (exported / "model").glob("*.safetensors")
     assert weights.read_bytes() == (folder / "model" / weights.name).read_bytes()
     assert final.notes.val_loss == made[0].all("evaluated")[-1]["val_loss"]
+    # `continue` does not see a folder that only a flag names, and asks for this consent.
+    set_key(made[0].file, "global_model.serves_checkpoints", True)
     for site in made:
         assert main(["continue", str(site.file), "--from", earliest.digest, "--rate-factor", "0.5"]) == 0
         await site.start("--run-folder", str(site.run_folder))
