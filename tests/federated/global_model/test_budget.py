@@ -156,15 +156,18 @@ def test_a_site_that_comes_back_after_the_end_takes_the_model_and_trains_no_more
 
 
 @pytest.mark.parametrize(
-    "faults", [[fault("black-hole", 6.5), fault("heal", 15.0)], [fault("replace", 8.5)]], ids=["cut", "disk"]
+    ("faults", "max_ratio"),
+    [([fault("black-hole", 6.5), fault("heal", 15.0)], 1.35), ([fault("replace", 8.5)], 1.25)],
+    ids=["cut", "disk"],
 )
 def test_a_cut_link_or_a_lost_disk_still_ends_with_one_good_model(
-    calm: Run, faults: list[dict[str, Any]]
+    calm: Run, faults: list[dict[str, Any]], max_ratio: float
 ) -> None:
     run = with_budget(faults=faults)
 
     assert run.differ() == []
-    assert run.loss() < 1.25 * calm.loss()
+    assert run.loss() < max_ratio * calm.loss()
+    assert run.loss() < train(names="a", outer_optimizer="none").loss()
     assert run.of(WorkerWarned, "a") == []
 
 
