@@ -249,6 +249,8 @@ def _describe(model: type[StrictModel], error: Any, table: Mapping[str, Any]) ->
     if error["type"] == "missing":
         return f"the key {key!r} is missing"
     message = str(error["msg"]).removeprefix("Value error, ")
+    if error["type"] in ("list_type", "tuple_type"):
+        message = 'write a list in square brackets, such as ["a", "b"] or [1, 2]'
     given = error.get("input")
     # This package's own messages already show what was given, where it helps.
     is_shown = isinstance(given, str | int | float | bool) and error["type"] != "user_error"
