@@ -16,7 +16,7 @@ from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import BudgetSpent, MembersGivenUp
-from p2pcodistill.federated.global_model.history import MAX_COUNT
+from p2pcodistill.federated.global_model.history import MAX_COUNT, Apart
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.pace import Pace, Reason, Waiting
 from p2pcodistill.federated.global_model.rounds import Rounds
@@ -108,13 +108,40 @@ class BudgetPace(Pace):
     def is_early(self, offer: Offer, metadata: Metadata) -> bool:
         return 0 < self._round_of(offer.teacher, offer.step) - self._rounds.own <= self._num_turns
 
+    def defers(self, offer: Offer, metadata: Metadata) -> bool:
+        """The backlog of a member that has trained apart counts all at once, unless it stops coming. That member only scales
+        back in its newest frames, so this site would train on a sum that overshoots while the backlog travels."""
+        member = self._member
+        name = offer.teacher
+        if member.state is not State.TRAINING or member.own.metadata.is_final:
+            return False
+        ours = self._apart(name)
+        theirs = metadata.history.apart.get(member.roster.site, Apart())
+        if not ours.num_open or theirs.num_own <= ours.num_settled:
+            return False
+        if name in member.deferred and member.clock() - self._heard_s[name] > self._silent_rounds_s:
+            return False
+        return self._round_of(name, offer.step) < self._rounds.announced.get(name, 0) - self._num_turns
+
+    @property
+    def _silent_rounds_s(self) -> float:
+        return _SILENT_ROUNDS * self._num_turns * self._round_s
+
     # --- who takes part ----------------------------------------------------------------------------------------------
 
     def late(self, turn: int) -> list[str]:
         return self._rounds.late if turn in self._last_turns else []
 
     def is_present(self, name: str) -> bool:
-        return name in self._member.trusted and self._rounds.is_present(name)
+        """A member that was away is not back before its frames are. They may hold intervals that it has trained behind a cut
+        link, for which this site can only scale back while their time apart lasts."""
+        rounds = self._rounds
+        if name not in self._member.trusted or name in self._member.deferred or not rounds.is_present(name):
+            return False
+        return not self._apart(name).num_open or rounds.taken[name] >= rounds.own - self._num_turns
+
+    def _apart(self, name: str) -> Apart:
+        return self._member.own.metadata.history.apart.get(name, Apart())
 
     def trouble_of(self, name: str) -> str | None:
         rounds = self._rounds
@@ -130,7 +157,7 @@ class BudgetPace(Pace):
 
     def worth_awaiting(self, members: Iterable[str]) -> list[str]:
         """Nor are those worth it that have yet to finish, and have fallen silent without sitting out."""
-        since_s = self._member.clock() - max(SILENCE_S, _SILENT_ROUNDS * self._num_turns * self._round_s)
+        since_s = self._member.clock() - max(SILENCE_S, self._silent_rounds_s)
         finished = {name for name, metadata in self._member.others.items() if metadata.is_final}
         return [
             name

@@ -146,6 +146,8 @@ class Member:
         self._has_checkpoint = saved is not None
         self._own_refusal: RefusedError | None = None
         self._unjudged: dict[str, tuple[Offer, Contribution | RefusedError]] = {}
+        self.deferred: dict[str, tuple[Offer, Contribution]] = {}
+        """The versions that the `pace` defers, until it no longer does or a newer one arrives."""
         self._unlike: set[str] = set()
         self.last_number = -1  # of this site's versions
         self._told_start = origin.samples.describe()
@@ -207,7 +209,12 @@ class Member:
             self.fire(Trigger.OWN_FRAMES_READ)
         self.arrivals.remember(inbox)
         self.pace.on_inbox()
-        return not self.has_greeted or self.arrivals.has_work(self.clock())
+        return not self.has_greeted or bool(self._released()) or self.arrivals.has_work(self.clock())
+
+    def _released(self) -> list[str]:
+        """The members whose `deferred` versions may count now."""
+        deferred = self.deferred.values()
+        return [offer.teacher for offer, arrived in deferred if not self.pace.defers(offer, arrived.metadata)]
 
     def listen(self) -> set[str]:
         """Take in what has arrived. Returns the members that have changed the global model. Never waits.
@@ -240,8 +247,14 @@ class Member:
             self._relaunch()
         while self._unjudged:
             offer, arrived = self._unjudged.pop(next(iter(self._unjudged)))
-            changed |= self._take(offer, arrived)
+            self.deferred.pop(offer.teacher, None)
+            if isinstance(arrived, Contribution) and self.pace.defers(offer, arrived.metadata):
+                self.deferred[offer.teacher] = offer, arrived
+            else:
+                changed |= self._take(offer, arrived)
             self.pace.on_frame(offer)
+        for name in self._released():
+            changed |= self._take(*self.deferred.pop(name))
         return changed
 
     def _take_own(self, offer: Offer, arrived: Contribution | RefusedError) -> None:

@@ -106,7 +106,7 @@ class Pace:
         """The member has read the newest announcements."""
 
     def on_frame(self, offer: Offer) -> None:
-        """A version of another member has been judged, with whatever result."""
+        """A version of another member has arrived, whether it counts or not."""
 
     def on_counted(self, name: str) -> None:
         """A version of the member `name` has become part of the global model."""
@@ -216,6 +216,10 @@ class Pace:
         """Whether a frame with this `metadata` belongs to the interval that this site has yet to end."""
         own = self._member.own.metadata
         return 0 < intervals_ahead(metadata, {"own": own})["own"] <= 1 + 1 / own.interval_steps
+
+    def defers(self, offer: Offer, metadata: Metadata) -> bool:
+        """Whether a version that has arrived does not count yet."""
+        return False
 
     def is_present(self, name: str) -> bool:
         """Whether a member whose contribution counts has done its training, or is doing it."""

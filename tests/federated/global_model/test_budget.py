@@ -16,8 +16,8 @@ from federated.global_model.labs import (
     train,
 )
 
-from benchmarks.as_if_large import as_if_large
-from p2pcodistill.core.telemetry.training_events import TeacherRefused, WorkerWarned
+from benchmarks.as_if_large import as_if_large, in_fragments
+from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
 from p2pcodistill.federated.global_model import collaboration
 from p2pcodistill.federated.global_model.events import (
     BudgetSpent,
@@ -155,20 +155,28 @@ def test_a_site_that_comes_back_after_the_end_takes_the_model_and_trains_no_more
     assert run.launches["c"][-1].progresses == []
 
 
-@pytest.mark.parametrize(
-    ("faults", "max_ratio"),
-    [([fault("black-hole", 6.5), fault("heal", 15.0)], 1.35), ([fault("replace", 8.5)], 1.25)],
-    ids=["cut", "disk"],
-)
-def test_a_cut_link_or_a_lost_disk_still_ends_with_one_good_model(
-    calm: Run, faults: list[dict[str, Any]], max_ratio: float
-) -> None:
-    run = with_budget(faults=faults)
+def test_a_lost_disk_still_ends_with_one_good_model(calm: Run) -> None:
+    run = with_budget(faults=[fault("replace", 8.5)])
 
-    assert run.differ() == []
-    assert run.loss() < max_ratio * calm.loss()
-    assert run.loss() < train(names="a", outer_optimizer="none").loss()
-    assert run.of(WorkerWarned, "a") == []
+    assert run.differ() == run.of(WorkerWarned, "a") == []
+    assert run.loss() < 1.25 * calm.loss()
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_a_healed_partition_does_not_overshoot_while_its_backlog_travels(calm: Run, is_cut: bool) -> None:
+    with in_fragments(4200) if is_cut else contextlib.nullcontext():
+        run = with_budget(faults=[fault("black-hole", 6.5), fault("heal", 15.0)], late_steps=2 - is_cut)
+
+    assert run.differ() == run.of(WorkerWarned, "a") == []
+    assert run.loss() < 1.1 * calm.loss()
+
+
+def test_a_backlog_that_stops_coming_counts_as_far_as_it_has_come() -> None:
+    run = with_budget(faults=[fault("black-hole", 6.5), fault("heal", 15.0), fault("black-hole", 17.3)])
+    counted_s = [at_s for at_s, event in run.timed(TeacherSwapped, "a") if event.teacher == "c"]
+
+    assert run.differ(["a", "b"]) == []
+    assert any(20 < at_s < run.timed(BudgetSpent, "a")[-2][0] for at_s in counted_s)
 
 
 def test_on_a_link_that_is_too_slow_the_interval_grows_and_the_site_says_so(calm: Run) -> None:
