@@ -87,7 +87,8 @@ def _model_of(site: Site) -> nn.Module:
 
 
 @functools.cache
-def _rows_of(text: str) -> Tensor:
+def rows_of(text: str) -> Tensor:
+    """Shuffled rows of bytes from Python's manual (`prose`) or its sources (`code`)."""
     if text == "prose":
         data = "\n".join(dict.fromkeys("\n".join(topics.values()).splitlines())).encode()
     else:
@@ -105,7 +106,7 @@ class Student:
         self, index: int, sites: dict[int, Site], seed: int, config: CodistillationConfig, board: MemoryBoard
     ) -> None:
         self._site = site = sites[index]
-        rows = _rows_of(site.text)
+        rows = rows_of(site.text)
         own = rows[_NUM_TEST_ROWS + index * (Site.num_rows + _NUM_VALIDATION_ROWS) :]
         self._test = rows[:_NUM_TEST_ROWS]
         self._validation = own[:_NUM_VALIDATION_ROWS]
