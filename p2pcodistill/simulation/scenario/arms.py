@@ -22,6 +22,7 @@ _LABEL = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,39}")
 
 SAME_FOR_ALL_ARMS = (
     "max_held_out_examples",
+    "held_out_half",
     "num_generated_examples",
     "generator_seed",
     "malformed_rows",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 from pydantic import model_validator
 
@@ -77,6 +77,8 @@ class DataSource(StrictModel):
     """Files or folders with this site's data; empty: this site's share of the data that comes with the task."""
     held_out: tuple[Path, ...] = ()
     """Files or folders to evaluate on; empty: a part of `data`, which is then not trained on."""
+    held_out_half: Literal["first", "second"] | None = None
+    """Evaluate on this random half of the held-out data, and fit the teachers' weights on the other; none: both use all."""
     shards: tuple[NonNegativeInt, ...] = ()
     """Which of the `num_shards` parts of the data this site trains on, counted from 0; empty: all parts of `data`, or this
     site's share of the data that comes with the task."""

@@ -28,4 +28,8 @@ class CustomTaskConfig(DataSource):
     def _check_task(self) -> Self:
         if not re.fullmatch(r"\w+(\.\w+)*:\w+", self.task):
             raise ConfigError(f"task {self.task!r} does not name a class: write package.module:Class")
+        if self.held_out_half:
+            raise ConfigError(
+                "held_out_half is for built-in tasks: remove it, and let read_held_out read other data"
+            )
         return self

@@ -103,6 +103,16 @@ def _hash_of(numbers: Indices) -> NDArray[np.uint64]:
     return mixed ^ (mixed >> np.uint64(31))
 
 
+def half_of(num_examples: int, half: str | None) -> Indices:
+    """Ascending indices of the held-out examples in a task's `held_out_half`. Raises DataError if they cannot be halved."""
+    indices = np.arange(num_examples)
+    if half is None:
+        return indices
+    if num_examples < 2:
+        raise DataError("the held-out data are too few to be halved: add more, or remove task.held_out_half")
+    return np.sort(np.argsort(_hash_of(indices))[int(half == "second") :: 2])
+
+
 def spread_evenly(num_chosen: int, num_examples: int) -> Tensor:
     """Ascending indices of at most `num_chosen` of `num_examples` examples, which may be sorted by class or by day."""
     num_chosen = min(num_chosen, num_examples)

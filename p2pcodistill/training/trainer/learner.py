@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Iterator
 
 import torch
@@ -29,7 +30,8 @@ class Learner:
     ) -> None:
         config = spec.training
         self.spec, self.device, self.dtype = spec, device, choose_precision(config, device)
-        self.task = load_task(spec, rank=reader, num_ranks=num_readers, device=device)
+        self._load_task = functools.partial(load_task, rank=reader, num_ranks=num_readers, device=device)
+        self.task = self._load_task(spec)
         self.offers = Offers.of(self.task)
         own_seed = config.seed if config.initialisation_seed is None else config.initialisation_seed
         torch.manual_seed(own_seed % 2**63)
@@ -38,6 +40,15 @@ class Learner:
             self.model.train()
         require_writable(schema_of(self.model))
         self.bias = LogitBias(self.model, lambda: self.predict(self.model))
+
+    @functools.cached_property
+    def fit_offers(self) -> Offers:
+        """Those with the validation data on which the teachers' weights are fitted."""
+        if (half := self.spec.task.held_out_half) is None:
+            return self.offers
+        other = self.spec.task.model_copy(update={"held_out_half": "second" if half == "first" else "first"})
+        with torch.random.fork_rng(devices=[]):
+            return Offers.of(self._load_task(self.spec.model_copy(update={"task": other})))
 
     def autocast(self) -> torch.autocast:
         """A context that computes in the precision of this training."""

@@ -18,8 +18,8 @@ def show_validation_batches(learner: Learner, codistiller: Codistiller) -> None:
     fit = codistiller.context.fit
     if fit is None:
         return
-    read = learner.offers.read_held_out
-    if read is None or not learner.offers.num_held_out:
+    read = learner.fit_offers.read_held_out
+    if read is None or not learner.fit_offers.num_held_out:
         fit.advice = "give the task num_held_out and a method read_held_out"
         return
     fit.is_served = True
@@ -27,7 +27,7 @@ def show_validation_batches(learner: Learner, codistiller: Codistiller) -> None:
         return
     ranks = codistiller.context.ranks
     generator = torch.Generator().manual_seed(codistiller.num_steps)
-    chosen_N = torch.randperm(learner.offers.num_held_out, generator=generator, device="cpu")
+    chosen_N = torch.randperm(learner.fit_offers.num_held_out, generator=generator, device="cpu")
     own_N = chosen_N[ranks.rank :: ranks.world_size][: max(MIN_LABELS, 4 * learner.spec.training.batch_size)]
     num_labels = 0
     with learner.evaluating(learner.model):

@@ -24,7 +24,7 @@ from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config import ClicksConfig
-from p2pcodistill.training.data.examples import ExampleOrder, split_examples, spread_evenly
+from p2pcodistill.training.data.examples import ExampleOrder, half_of, split_examples, spread_evenly
 from p2pcodistill.training.metrics.auc import area_under_curve
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.training.tasks.clicks.files import (
@@ -134,7 +134,7 @@ def load_site_clicks(task: ClicksConfig) -> SiteClicks:
     if not len(held_out):  # all of the chosen rows were malformed, and skipped
         where = ", ".join(map(str, task.held_out or task.data))
         raise DataError(f"{where}: all rows to evaluate on are malformed: fix them, or list other files")
-    return SiteClicks(train, held_out, shared)
+    return SiteClicks(train, held_out.take(half_of(len(held_out), task.held_out_half)), shared)
 
 
 class ClicksTask:

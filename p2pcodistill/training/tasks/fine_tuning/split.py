@@ -10,7 +10,7 @@ import numpy as np
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.fine_tuning import SequenceTaskConfig
-from p2pcodistill.training.data.examples import split_examples, spread_evenly
+from p2pcodistill.training.data.examples import half_of, split_examples, spread_evenly
 from p2pcodistill.training.data.validation import split_validation, warn_of_overlap
 
 
@@ -51,4 +51,4 @@ def split_site(
     held_out = [held_out[index] for index in chosen.tolist()]
     trained, held = ([each.key for each in part] for part in (train, held_out))
     warn_of_overlap(trained, held, ", ".join(map(str, config.held_out)), by=config.group_column)
-    return train, held_out
+    return train, [held_out[index] for index in half_of(len(held_out), config.held_out_half)]

@@ -20,7 +20,13 @@ from torch import Tensor
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config import ImagesConfig, is_hub_source
 from p2pcodistill.training.data.entries import distinct_entries
-from p2pcodistill.training.data.examples import ExampleOrder, ExampleSplit, split_examples, spread_evenly
+from p2pcodistill.training.data.examples import (
+    ExampleOrder,
+    ExampleSplit,
+    half_of,
+    split_examples,
+    spread_evenly,
+)
 from p2pcodistill.training.data.folders import portable_name
 from p2pcodistill.training.data.hub import HubSource, load_hub_dataset
 from p2pcodistill.training.data.tables import is_table
@@ -209,7 +215,7 @@ def _choose_images(
         held_out = [examples[index] for index in chosen.train]
     place = ", ".join(source.place for source in held_out_sources or sources)
     warn_of_overlap(_identities(train), _identities(held_out), place, by=task.group_column)
-    return train, held_out, shared
+    return train, [held_out[index] for index in half_of(len(held_out), task.held_out_half)], shared
 
 
 def _split(task: ImagesConfig, examples: Sequence[_Example], *, keeps_held_out: bool) -> ExampleSplit:

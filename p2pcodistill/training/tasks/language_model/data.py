@@ -14,6 +14,7 @@ from torch import Tensor
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.training.config import LanguageModelConfig
+from p2pcodistill.training.data.examples import half_of
 from p2pcodistill.training.tasks.language_model.hub_text import (
     ShuffledDocuments,
     count_documents,
@@ -45,6 +46,8 @@ from p2pcodistill.training.tasks.language_model.token_streams import (
 )
 from p2pcodistill.training.tasks.language_model.vocabulary import Vocabulary
 
+_HALVED_WINDOWS = 8
+"""Held-out text is halved in passages of so many windows."""
 _UNPACKED_FOLDER = "token-ids"
 
 
@@ -110,6 +113,12 @@ class LanguageData:
         else:
             self.held_out = as_tensor(vocabulary.encode_documents(held_out))
             self.num_held_out_bytes = sum(map(len, held_out))
+        if config.held_out_half:
+            passages = torch.split(self.held_out, _HALVED_WINDOWS * config.window_tokens)
+            self.held_out = torch.cat(
+                [passages[index] for index in half_of(len(passages), config.held_out_half)]
+            )
+            self.num_held_out_bytes = max(1, vocabulary.count_bytes(self.held_out.tolist()))
         require_held_out(len(self.held_out), config)
         self.unlabelled: Streams | None = None
         if config.unlabelled:

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.table import TableConfig
-from p2pcodistill.training.data.examples import split_examples, spread_evenly
+from p2pcodistill.training.data.examples import half_of, split_examples, spread_evenly
 from p2pcodistill.training.data.validation import VALIDATION_SHARE, split_validation, warn_of_overlap
 from p2pcodistill.training.tasks.table.encoding import Encoder, Floats, LabelledRows
 from p2pcodistill.training.tasks.table.features import Features
@@ -93,6 +93,9 @@ def load_site_rows(config: TableConfig, features: Features, *, is_exact: bool = 
     else:
         chosen = _choose_held_out(rows, keys_N, config)
         held_out, held_out_keys_N, is_trained_N[chosen] = rows.take(chosen), keys_N[chosen], False
+    half = half_of(len(held_out), config.held_out_half)
+    held_out = held_out.take(half)
+    held_out_keys_N = held_out_keys_N[half]
     train = np.arange(len(rows), dtype=np.uint32)[is_trained_N]
     if config.num_shards > 1 or config.max_examples:
         train = train[_choose_shards(rows.labels_N[train], keys_N[train], config)]

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config import TextClassificationConfig
-from p2pcodistill.training.data.examples import ExampleSplit, split_examples
+from p2pcodistill.training.data.examples import ExampleSplit, half_of, split_examples
 from p2pcodistill.training.data.labelled_texts import LabelledTexts, RowKeys, read_labelled_texts, read_texts
 from p2pcodistill.training.data.validation import sample_of_classes, split_validation
 from p2pcodistill.training.tasks.text_classification.reading import length_for
@@ -37,6 +37,7 @@ class ClassificationData:
         """Read and split the texts, and cut them after `max_tokens`, or as their lengths suggest, but at most after the
         model's `limit`. Raises DataError."""
         train, held_out, self.shared = split_texts(config)
+        held_out = held_out.take(half_of(len(held_out.texts), config.held_out_half))
         self.max_tokens = max_tokens = min(max_tokens or length_for(train.texts, tokenizer), limit)
         self.train_groups, self.held_out_groups = train.groups, held_out.groups
         self.train = TokenizedTexts(train.texts, tokenizer, max_tokens=max_tokens)
