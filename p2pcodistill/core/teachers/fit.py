@@ -299,6 +299,10 @@ class TeacherFit:
         # Classifiers that are both underconfident have much left to learn from the labels, and slow each other down.
         doubts_M = (counts_P @ pooled[:, 2::2] / len(pooled)).nan_to_num().clamp_min(0) * (not has_repeats)
         penalties = dict(zip(self._bank.teachers, doubts_M[1:].minimum(doubts_M[0]), strict=True))
+        if not pooled[:, 0].any():
+            # A mixture gains from an overfitted model because its errors differ, but a student would learn these errors.
+            level = max(own_P.mean(), best_P.mean())
+            penalties = {name: (each.mean() - level).clamp_min(0) for name, each in theirs.items()}
         unit = 1.0
         if self._gate.outputs.kind == "numbers":
             # This gives the log loss of normal errors that are as large as the best model's.

@@ -131,6 +131,12 @@ def test_a_weaker_teacher_counts_less_while_the_data_are_new() -> None:
     assert 0.3 < weights[1] < 0.8 and weights[0] == pytest.approx(weights[1] ** 2, abs=0.01)
 
 
+def test_a_teacher_that_is_behind_both_the_student_and_another_teacher_rests() -> None:
+    site = Site(model(3, bias=0.5), {"equal": model(3, bias=0.5), "behind": model(3, bias=-2)}, "numbers")
+    site.codistiller.context.fit.repeats.told_passes = 3
+    assert site.train().weights["behind"] == 0 < site.weights["equal"]
+
+
 def test_an_underconfident_classifier_is_not_held_back_by_its_equal() -> None:
     assert Site(model(1), {"a": model(1)}).train().weights == {"a": 0.0}
 
