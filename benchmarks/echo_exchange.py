@@ -27,8 +27,12 @@ class EchoExchange(RankExchange):
         self._complete: tuple[ChainFile, ...] = ()
         self.folder = self._frames = folder
         self.chain, self._incarnation = [*chain], 2 if chain else 1
-        sender = None if rank else FrameSender(folder, FramesConfig(), self._store, is_passed_on=True)
-        super().__init__(sender, FrameReceiver(folder, 1 << 36, None, shortens_chains=False), time.monotonic)
+        sender = None if rank else FrameSender(folder, FramesConfig(), self._store)
+        if (
+            sender is not None
+        ):  # `large_exchange` also runs 0.3.0, whose global model does not say this itself
+            vars(sender)["_is_passed_on"] = True
+        super().__init__(sender, FrameReceiver(folder, 1 << 36, None), time.monotonic)
         if chain and not rank:
             self._offer()
 

@@ -64,8 +64,8 @@ class EchoExchange(RankExchange):
             None if rank else self._store,
             None if student is None else student.schema(),
             cuts={} if student is None else student.cuts(),
-            shortens_chains=False,
         )
+        receiver.shortens_chains = False
         super().__init__(self.sender, receiver, time.monotonic)
 
     def wait_for(self, step: int) -> None:

@@ -171,11 +171,6 @@ class ExchangeSpec(CoreSpec):
     asks_for_own_model: bool = False
     """Whether the site's file sets `global_model.own_model_share` itself."""
 
-    @property
-    def shares_model(self) -> bool:
-        """Whether the site's file has `[global_model]`."""
-        return self.global_model is not None
-
 
 class Place(StrictModel):
     """Which of the members that train a site is. Sites with the same corpus divide it by this."""

@@ -319,9 +319,7 @@ class _TrainingRanks:
         self._launch += 1
         self._on_stopped = None
         self.has_finished = self._has_updated_last = False
-        self._exchange = VirtualExchange(
-            self._site, self._frames, offers, is_global=self._global_model is not None
-        )
+        self._exchange = VirtualExchange(self._site, self._frames, offers)
         torch.manual_seed(self._seed)
         random.seed(self._seed)
         np.random.seed(self._seed)

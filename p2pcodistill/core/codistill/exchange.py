@@ -112,7 +112,8 @@ class MemberExchange(Exchange, Protocol):
         build on that offer instead of being a keyframe, as far as that is sound."""
 
     def follow_with(self, make_follower: Callable[..., Follower]) -> None:
-        """Rank 0, before anything is prepared: decode each member's chains with `make_follower(max_bytes=...)`."""
+        """Before anything is published or prepared: rank 0 alone decodes each member's chains, on the host, with
+        `make_follower(max_bytes=...)`. All chains stay as they were signed, so that members can pass them on."""
 
     def after_close(self, call: Callable[[], None]) -> None:
         """Make `call` when nothing is encoded or decoded any more."""

@@ -389,11 +389,6 @@ class CoreSpec(StrictModel):
     frames: FramesConfig
     max_frame_bytes: PositiveInt = 4 << 30
 
-    @property
-    def shares_model(self) -> bool:
-        """See `CoreConfig`. If so, `teachers` names all other members."""
-        return False
-
 
 class LaunchSpec(CoreSpec):
     """What a node tells the ranks that it launches: a JSON file whose path is in the variable `P2PCODISTILL_GROUP`."""

@@ -178,7 +178,9 @@ class RankExchange:
 
     def follow_with(self, make_follower: Callable[..., Follower]) -> None:
         """See `MemberExchange`."""
-        self._receiver.make_follower = make_follower
+        self._receiver.follow_with(make_follower)
+        if self._sender is not None:
+            self._sender.is_passed_on = True
 
     def after_close(self, call: Callable[[], None]) -> None:
         """See `MemberExchange`."""
@@ -282,8 +284,6 @@ class GroupExchange(RankExchange):
     ) -> None:
         self.spec: CoreSpec = node if isinstance(node, LaunchSpec) else node.spec
         """What the node has told the ranks."""
-        # For a shared model, rank 0 alone decodes, checks the schema itself, and keeps everything on the host.
-        shares_model = self.spec.shares_model
         self._pid = os.getpid()
         self._told_s = -math.inf
         self._terminated_path = (
@@ -299,28 +299,23 @@ class GroupExchange(RankExchange):
                 tempfile.mkdtemp(prefix="p2pcodistill-outbox-") if is_rank_zero else os.devnull
             )
             self._link = node.link
-            self._frame_broadcast = FrameBroadcast(
-                None if shares_model else node.group, node.link, max_frame_bytes
-            )
+            self._frame_broadcast = FrameBroadcast(node.group, node.link, max_frame_bytes)
         self.folder = self._outbox
         send = self._link.send if self._link else None
         receiver = FrameReceiver(
             self._outbox,
             max_frame_bytes,
             send,
-            None if shares_model else schema,
+            schema,
             schemas,
-            cuts={} if shares_model else cuts,
-            pin_memory=pin_memory and not shares_model,
-            shortens_chains=not shares_model,
+            cuts=cuts,
+            pin_memory=pin_memory,
             source=self._frame_broadcast,
             own_source=None
             if isinstance(node, LaunchSpec)
             else FrameBroadcast(None, node.link, max_frame_bytes),
         )
-        sender = (
-            FrameSender(self._outbox, self.spec.frames, send, is_passed_on=shares_model) if send else None
-        )
+        sender = FrameSender(self._outbox, self.spec.frames, send) if send else None
         super().__init__(sender, receiver, time.monotonic)
         self.ask_service = send
         if isinstance(self._link, RankLink):

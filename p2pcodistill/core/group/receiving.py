@@ -110,8 +110,7 @@ class FrameReceiver:
 
     With the `schema` of the student, frames of any other model are refused before they are decoded. Teachers in `schemas`
     have one of their own. With `pin_memory`, references are copies in pinned memory, which no frame moves. Frames come
-    from `source`, by default from the node's store. Without `shortens_chains`, the node keeps them as their origins signed
-    them.
+    from `source`, by default from the node's store.
 
     `cuts` are this rank's shards of a sharded student. Of teachers like the student, it only decodes, keeps and pins these.
     Rank 0 pins no more, but keeps whole references: it checks their checksums for all ranks, and shortens their chains. So
@@ -131,7 +130,6 @@ class FrameReceiver:
         *,
         cuts: Mapping[str, Cut] = MappingProxyType({}),
         pin_memory: bool = False,
-        shortens_chains: bool = True,
         source: FrameSource | None = None,
         own_source: FrameSource | None = None,
         machine: Machine = THIS_MACHINE,
@@ -139,11 +137,12 @@ class FrameReceiver:
         self._outbox, self._max_frame_bytes, self._send = outbox, max_frame_bytes, send
         self._schema, self._schemas, self._pin_memory = schema, schemas, pin_memory
         self._source, self._machine = source or StoredFrames(max_frame_bytes), machine
-        self._shortens_chains, self._cuts = shortens_chains, cuts
-        self.make_follower: Callable[..., Follower] | None = None
-        """For the contributions to a global model that travel as series."""
+        self._cuts = cuts
+        self._make_follower: Callable[..., Follower] | None = None
+        self.shortens_chains = True
+        """Whether the node gets a keyframe to keep in place of a long chain."""
         self.teacher_fragments: TeacherFragments | None = None
-        """For the teachers that do."""
+        """For the teachers that travel as series."""
         self._own_source = own_source or self._source
         # Only the decoding thread changes these.
         self._followers: dict[str, Follower] = {}
@@ -151,6 +150,13 @@ class FrameReceiver:
         self._unreadable: set[str] = set()
         self._missing: dict[str, Version] = {}
         self._thread = machine.start_thread("p2pcodistill-decode")
+
+    def follow_with(self, make_follower: Callable[..., Follower]) -> None:
+        """See `MemberExchange`."""
+        self._make_follower = make_follower
+        self._source = self._own_source
+        self._pin_memory = False
+        self.shortens_chains = False
 
     def prepare(self, offer: Offer) -> Future[Reference]:
         """Apply the frames of an offer's chain that have not been applied yet.
@@ -200,13 +206,13 @@ class FrameReceiver:
         ):
             schema = self._schemas.get(offer.teacher, self._schema)
             own_cuts = cuts if self._send is None else None
-            make_follower = self.make_follower or functools.partial(
+            make_follower = self._make_follower or functools.partial(
                 ChainFollower, schema=schema, cuts=own_cuts
             )
             self._followers[offer.teacher] = make_follower(max_bytes=self._max_frame_bytes)
         follower = self._followers[offer.teacher]
         reference = self._follow(follower, offer, self._source)
-        if self._send is not None and self._shortens_chains and self._is_long(follower, offer):
+        if self._send is not None and self.shortens_chains and self._is_long(follower, offer):
             self._thread.put(lambda: self._replace_chain(offer.teacher))
         if not self._pin_memory:
             return reference

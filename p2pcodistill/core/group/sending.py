@@ -50,7 +50,7 @@ _logger = logging.getLogger("p2pcodistill")
 
 class FrameSender:
     """Publishes rank 0's checkpoints and reports its events, in order. Any thread may call it. `send` passes a message to
-    the node. With `is_passed_on`, other members hold the whole chain for each other, as they do for a global model."""
+    the node."""
 
     def __init__(
         self,
@@ -58,11 +58,11 @@ class FrameSender:
         config: FramesConfig,
         send: Callable[[FrameReady | EventHappened], None],
         machine: Machine = THIS_MACHINE,
-        *,
-        is_passed_on: bool = False,
     ) -> None:
         self._outbox, self._send, self._machine = outbox, send, machine
-        self._config, self._is_passed_on = config, is_passed_on
+        self._config = config
+        self.is_passed_on = False
+        """Whether other sites keep the whole chain, and hand it to each other."""
         self._lock = threading.Lock()
         self._waiting: Snapshot | Series | None = None
         self._budget = LinkBudget()
@@ -168,7 +168,7 @@ class FrameSender:
                 return
         if self._rest_of_series is not None:
             self._go_on_with_series(self._rest_of_series)
-        elif not (self._is_passed_on and self._is_chain_long and self._copy_reference()):
+        elif not (self.is_passed_on and self._is_chain_long and self._copy_reference()):
             with self._lock:
                 snapshot, self._waiting = self._waiting, None
             assert snapshot is not None, "only this thread takes it"
@@ -377,7 +377,7 @@ class FrameSender:
             if skipped is not None:
                 step = self._untaken.step // _stride_of(self._series or skipped)
                 self._skip(_told_step(skipped), "busy", f"the node did not take step {step} in time")
-        if self._encoder.wants_final_keyframe and not self._is_passed_on:
+        if self._encoder.wants_final_keyframe and not self.is_passed_on:
             self._encode_keyframe()  # after this, nobody could write one for a student
 
 

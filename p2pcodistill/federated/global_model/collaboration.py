@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.follower import ChainFollower
 from p2pcodistill.core.checkpoint.fragments import turns_between
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.selection import Predictions
@@ -57,6 +58,7 @@ from p2pcodistill.federated.global_model.mismatches import (
 from p2pcodistill.federated.global_model.owners import Owners, Vector
 from p2pcodistill.federated.global_model.pace import Pace
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
+from p2pcodistill.federated.global_model.series import SeriesFollower
 from p2pcodistill.federated.global_model.shares import class_rarities
 from p2pcodistill.federated.global_model.training.frozen_teacher import FrozenTeacher
 from p2pcodistill.federated.global_model.training.local_training import LocalTraining as LocalTraining
@@ -156,6 +158,8 @@ class GlobalModel(Collaboration):
         self._owners.pair(self._weights)
         self._saving = self._owners.pair(Saving(self._owners, context.ranks))
         self._weights.paired(self._weights.held)
+        in_series = functools.partial(SeriesFollower, self._layout, self._weights.held, self._owners)
+        self._link.follow_with(in_series if len(self._layout.fragments) > 1 else ChainFollower)
         self._reads_on_all_ranks = self._part.is_sharded or self._owners.is_spread
         self._start = StartWeights.read(context, self._weights, self._owners)
         self._num_updates = 0
@@ -201,9 +205,7 @@ class GlobalModel(Collaboration):
             joined_with = self._start
             self.read_start()
             if joined_with.fitted_to is None:
-                self._earlier = EarlierLaunch(
-                    joined_with, self._link, self._roster.site, self._layout, self._weights.held, self._owners
-                )
+                self._earlier = EarlierLaunch(joined_with, self._link, self._roster.site, self._layout)
 
     @property
     def distorts_late_start(self) -> bool:

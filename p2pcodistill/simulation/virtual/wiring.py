@@ -38,28 +38,19 @@ MAX_DECODED_BYTES = 1 << 36
 class VirtualExchange(RankExchange):
     """The `Exchange` of one launch of a site's group."""
 
-    def __init__(
-        self, node: VirtualNode, frames: FramesConfig, offers: Sequence[Offer], *, is_global: bool = False
-    ) -> None:
+    def __init__(self, node: VirtualNode, frames: FramesConfig, offers: Sequence[Offer]) -> None:
         self._node = node
         self._outbox: dict[str, bytes] = {}
         self.ruin: torch.Generator | None = None
         """If set, random numbers of the right size, drawn from it, are published instead of the model."""
         machine = Machine(lambda: node.now_s, lambda _name: _AtOnce(), self._create)
         super().__init__(
-            FrameSender(Path(), frames, self._send, machine, is_passed_on=is_global),
-            FrameReceiver(
-                Path(),
-                MAX_DECODED_BYTES,
-                self._send,
-                shortens_chains=not is_global,
-                source=_Frames(node),
-                machine=machine,
-            ),
+            FrameSender(Path(), frames, self._send, machine),
+            FrameReceiver(Path(), MAX_DECODED_BYTES, self._send, source=_Frames(node), machine=machine),
             machine.clock,
         )
         self.ask_service = node.ask_service
-        self.greet(Welcome(tuple(offers), node.loose_fragments() if is_global else ()))
+        self.greet(Welcome(tuple(offers), node.loose_fragments()))
 
     def publish(self, snapshot: Snapshot) -> None:
         """See `codistill.exchange.Exchange`."""

@@ -77,6 +77,9 @@ class ScriptedExchange:
         self.prepared.append((offer, future))
         return future
 
+    def follow_with(self, make_follower: object) -> None:
+        pass
+
     def forget(self, teacher: str) -> None:
         self.forgotten.append(teacher)
 

@@ -21,7 +21,7 @@ from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Schema, schema_of, take_snapshot
 from p2pcodistill.core.group.link_messages import ChainBroken, ReferenceReady
 from p2pcodistill.core.group.machine import submit
-from p2pcodistill.core.group.receiving import FrameReceiver
+from p2pcodistill.core.group.receiving import FrameReceiver, StoredFrames
 from p2pcodistill.errors import (
     ChecksumError,
     MalformedError,
@@ -147,6 +147,23 @@ def test_each_frame_is_applied_once(
     assert_same(prepare(receiver, tokyo.offer()), tokyo.reference)
     assert decoded == [50, 100, 150, 200, 250]
     assert said.messages == []
+
+
+def test_a_follower_of_the_caller_needs_neither_other_ranks_nor_the_students_schema(
+    tokyo: Tokyo, tmp_path: Path, said: Said
+) -> None:
+    of_all_ranks = StoredFrames(MAX_FRAME_BYTES)
+    of_all_ranks.stop()
+    sources = {"source": of_all_ranks, "own_source": StoredFrames(MAX_FRAME_BYTES)}
+    schema = schema_of(nn.Linear(2, 2))
+    receiver = FrameReceiver(tmp_path, MAX_FRAME_BYTES, said, schema, pin_memory=True, **sources)
+    receiver.follow_with(follower.ChainFollower)
+    with contextlib.closing(receiver):
+        tokyo.learn(50)
+        first = prepare(receiver, tokyo.offer())
+        tokyo.learn(100)
+        assert prepare(receiver, tokyo.offer()) is first, "no pinned copy"
+    assert_same(first, tokyo.reference)
 
 
 def test_what_a_gpu_copies_in_the_background_is_not_moved_by_the_next_frame(

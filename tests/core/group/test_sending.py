@@ -443,6 +443,9 @@ class Simulated:
         self.report = self.events.append
         self.exchange = VirtualExchange(self, FramesConfig(), ())
 
+    def loose_fragments(self) -> tuple[()]:
+        return ()
+
     def ask_service(self, request):
         raise AssertionError("these ranks sum nothing")
 

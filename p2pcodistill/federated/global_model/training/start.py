@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -19,7 +18,6 @@ from p2pcodistill.federated.global_model.arrivals import Arrivals
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout
 from p2pcodistill.federated.global_model.contribution_sum import digest_of
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.series import SeriesFollower
 from p2pcodistill.federated.global_model.training.weights import Weights
 
 
@@ -62,21 +60,11 @@ class EarlierLaunch:
     They are a training checkpoint if the site's own last frame builds on the weights that it has `joined_with`.
     """
 
-    def __init__(
-        self,
-        joined_with: StartWeights,
-        link: MemberExchange,
-        site: str,
-        layout: Layout,
-        held: Layout,
-        owners: Owners,
-    ) -> None:
+    def __init__(self, joined_with: StartWeights, link: MemberExchange, site: str, layout: Layout) -> None:
         self._joined_with = joined_with
         self._link = link
         self._site = site
         self._arrivals = Arrivals(link, [site], layout, joined_with.samples)
-        if len(layout.fragments) > 1:
-            link.follow_with(functools.partial(SeriesFollower, layout, held, owners))
 
     def choose_start(self, loaded: StartWeights, context: Context) -> StartWeights | None:
         """On every rank. Returns None while that frame is being decoded."""
