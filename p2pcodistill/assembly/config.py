@@ -113,14 +113,14 @@ class NodeConfig(CoreConfig):
         return self
 
     @property
-    def shares_model(self) -> bool:
-        """Whether the file has `[global_model]`."""
-        return self.global_model is not None
+    def restarting_keys(self) -> frozenset[str]:
+        """The ranks of a global model are told at their launch whose contributions count."""
+        return frozenset(() if self.global_model is None else ("revoked", "retired"))
 
     @property
-    def num_rollbacks(self) -> int:
-        """See `CoreConfig`."""
-        return 0 if self.global_model is None else self.global_model.rollback
+    def training_basis(self) -> object:
+        """A global model is trained again after a revocation or a rollback."""
+        return None if self.global_model is None else (self.roster.withdrawals, self.global_model.rollback)
 
     @property
     def public_address(self) -> str | None:

@@ -27,6 +27,8 @@ from p2pcodistill.core.config.strict import StrictModel, defaults_of, parse_mode
 from p2pcodistill.core.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
 from p2pcodistill.core.node.plan import CorePlan, WorkersDescription
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunFolder, RunPaths, stage_of
+from p2pcodistill.core.topology.flooded import FloodedTopology
+from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig, Rollback
 from p2pcodistill.federated.privacy.config import ledger_of, privacy_spec_of
@@ -86,6 +88,8 @@ class SitePlan(CorePlan[NodeConfig]):
         super().__init__(config, base_folder=base_folder)
         if config.global_model is not None:
             self.stage = config.global_model.stage
+            self.logged_at_start["has_global_model"] = True
+            self.revocable_students = ()  # withholding frames is not enough here; see `topology_digest`
         place = 0 if config.only_relays else self.roster.names.index(config.name)
         self.task = config.task.located_in(base_folder).of_member(place, len(self.training_members))
         """This site's task, with absolute paths."""
@@ -99,10 +103,15 @@ class SitePlan(CorePlan[NodeConfig]):
         """The tasks of teachers whose model is another one than this site's."""
         self.privacy = privacy_spec_of(config, identity_file_of(config, base_folder))
 
+    def _topology_on(self, graph: Topology) -> Topology:
+        config = self._config
+        return graph if config.global_model is None else FloodedTopology(graph, config.departures.unplaced)
+
     @property
     def warning(self) -> str | None:
         """See `CorePlan`."""
-        return self.burn_in_warning or self.revocation_warning or super().warning
+        other = super().warning if self._config.global_model is None else self.revocation_warning
+        return self.burn_in_warning or other
 
     @property
     def topology_digest(self) -> bytes:
@@ -251,7 +260,7 @@ class SitePlan(CorePlan[NodeConfig]):
             global_model=config.global_model is not None,
             privacy=config.privacy is not None,
             stage=self.stage,
-            rollback=config.num_rollbacks,
+            rollback=0 if config.global_model is None else config.global_model.rollback,
             checkpoint=config.global_model.checkpoint if config.global_model else None,
             withdrawals=self.roster.withdrawn if config.global_model else (),
             head_from_sums=has_head(config),

@@ -316,10 +316,9 @@ class CoreConfig(StrictModel):
     # --- what features may override ----------------------------------------------------------------------------------
 
     @property
-    def shares_model(self) -> bool:
-        """Whether the frames of all members add up to one model. Every member then fetches the frames of all others, and
-        no frame is independent of those that its site has fetched."""
-        return False
+    def restarting_keys(self) -> frozenset[str]:
+        """The node restarts if a reload changes one of these keys."""
+        return frozenset()
 
     @property
     def may_gain_members(self) -> bool:
@@ -327,9 +326,9 @@ class CoreConfig(StrictModel):
         return False
 
     @property
-    def num_rollbacks(self) -> int:
-        """How often the shared model has gone back to a checkpoint."""
-        return 0
+    def training_basis(self) -> object:
+        """Training that has finished is void once this changes."""
+        return None
 
     @property
     def public_address(self) -> str | None:

@@ -24,7 +24,8 @@ from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.identity import Identity, PublicIdentity
 from p2pcodistill.core.runfolder import RunFolder, RunPaths, fixed_weight_of, require_same_run
 from p2pcodistill.core.topology.build import build_topology
-from p2pcodistill.core.topology.flooded import FloodedTopology, flooded_neighbours
+from p2pcodistill.core.topology.flooded import flooded_neighbours
+from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.core.transport.base import check_address, is_loopback, split_address
 from p2pcodistill.core.transport.shaper import BYTES_PER_MBIT, UploadCaps
 from p2pcodistill.core.transport.zeromq import Detours, PeerEndpoint
@@ -83,8 +84,7 @@ class CorePlan(Generic[ConfigT]):
         self.training_members = config.training_members
         """The members of the topology: all but those that only relay."""
         self._graph = build_topology(config.topology, roster.placed, base_folder=base_folder)
-        flooded = FloodedTopology(self._graph, config.departures.unplaced) if config.shares_model else None
-        self.topology = flooded or self._graph
+        self.topology = self._topology_on(self._graph)
         listed = {peer.name: peer.identity or PublicIdentity.of_nobody() for peer in roster.peers}
         self.check_identities(config)
         if config.job.listen is not None:
@@ -99,13 +99,11 @@ class CorePlan(Generic[ConfigT]):
         trains = not config.only_relays
         self.teachers = self.topology.teachers_of(config.name) if trains else ()
         self.students = self.students_of.get(config.name, ())
-        self.possible_students = self.training_members if config.may_gain_members else self.students
-        """A new member can make any member that trains a student, and other sites may hear of the new member first."""
-        self.neighbours = self.topology.neighbours_of(config.name) if trains else roster.placed
-        if trains and flooded:
-            self.neighbours = flooded.neighbours_past(
-                config.name, roster.having(Status.REVOKED, Status.RETIRED)
-            )
+        self.revocable_students = self.training_members if config.may_gain_members else self.students
+        """All members keep this site's frames from those of these that it revokes. A new member can make any member that
+        trains a student, and other sites may hear of the new member first."""
+        gone = roster.having(Status.REVOKED, Status.RETIRED)
+        self.neighbours = self.topology.neighbours_past(config.name, gone) if trains else roster.placed
         self.relays = tuple(dict.fromkeys((*config.relays, *config.relay_members))) if trains else ()
         # Any member may connect to this site to use it as a relay, but it only dials its neighbours and its own relays.
         self.dialled = tuple(dict.fromkeys((*self.neighbours, *self.relays)))
@@ -130,6 +128,12 @@ class CorePlan(Generic[ConfigT]):
         self.model_digest = UNKNOWN_MODEL
         """A digest of the settings that decide the model, which should be the same at all sites."""
         self._group = config.group.model_copy(update={"script": self.script})
+        self.logged_at_start: dict[str, Any] = {}
+        """The fields of `NodeStarted` that belong to features."""
+
+    def _topology_on(self, graph: Topology) -> Topology:
+        """Who fetches whose frames, given the `graph` of the site's file."""
+        return graph
 
     @property
     def topology_digest(self) -> bytes:
@@ -145,7 +149,7 @@ class CorePlan(Generic[ConfigT]):
     def warning(self) -> str | None:
         """What the user should know at once, although the site can start."""
         weight = self._codistillation.weight
-        if weight == self._config.codistillation.weight or not self.teachers or self._config.shares_model:
+        if weight == self._config.codistillation.weight or not self.teachers:
             return None
         return (
             f"this run keeps the fixed codistillation.weight of {weight} that it has had so far: to fit the teachers' "

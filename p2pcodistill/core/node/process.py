@@ -203,9 +203,7 @@ class Node(Generic[ConfigT, StateT]):
         loop: signals wait for it. Raises UserError."""
         try:
             config = self._next_config()
-            has_withdrawals = config.roster.withdrawals != self._plan.roster.withdrawals
-            is_rolled_back = config.num_rollbacks != self._config.num_rollbacks
-            is_void = config.shares_model and (has_withdrawals or is_rolled_back)
+            is_void = config.training_basis != self._config.training_basis
             node = Node(
                 config,
                 base_folder=self.trust.base_folder,
@@ -259,7 +257,7 @@ class Node(Generic[ConfigT, StateT]):
                         students=list(self._plan.students),
                         burn_in_steps=self._config.codistillation.burn_in_steps,
                         only_relays=self._config.only_relays,
-                        has_global_model=self._config.shares_model,
+                        **self._plan.logged_at_start,
                     )
                 )
                 if self._awaited is not None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -100,6 +100,10 @@ class Topology:
     def neighbours_of(self, member: str) -> tuple[str, ...]:
         """The members that ever share an edge with `member`, in either direction, in member order."""
         return self._neighbours[self._rank[member]]
+
+    def neighbours_past(self, member: str, gone: Collection[str]) -> tuple[str, ...]:
+        """Those to whom `member` connects once some members are `gone`. Here, nobody takes their place."""
+        return self.neighbours_of(member)
 
     @cached_property
     def digest(self) -> bytes:

@@ -46,7 +46,7 @@ class Reload(Generic[ConfigT]):
     @property
     def restarts(self) -> bool:
         """Whether the node has to restart by itself, with `config`."""
-        return self.config.shares_model and not {"revoked", "retired"}.isdisjoint(self.changed)
+        return not self.config.restarting_keys.isdisjoint(self.changed)
 
 
 def compare(old: ConfigT, new: ConfigT) -> Reload[ConfigT]:

@@ -131,13 +131,9 @@ class Trust(Generic[ConfigT]):
 
 
 async def declare_revoked(site: Site, config: ConfigT, plan: CorePlan[ConfigT]) -> None:
-    """Have all members keep this site's frames from the students that its own file revokes.
-
-    For a shared model that would not be enough, since each site's frames answer the others. There, only sites that have
-    revoked the same members agree in their hellos.
-    """
-    names = set(config.roster.having(Status.REVOKED)).intersection(plan.possible_students)
-    body = withholding.encode_names(() if config.shares_model else names)
+    """Have all members keep this site's frames from the students that its own file revokes."""
+    names = set(config.roster.having(Status.REVOKED)).intersection(plan.revocable_students)
+    body = withholding.encode_names(names)
     held = site.gossip.statements.newest(withholding.TOPIC_NAME).get(config.name)
     if body != (held.body if held else b""):
         # By the clock, the serial number is also higher than that of a statement that was lost with a disk.
