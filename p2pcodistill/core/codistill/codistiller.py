@@ -138,7 +138,9 @@ class CoreCodistiller:
         self._setup_checks = None
         if exchange is not None and stand_in is None:
             takes_weights = collaboration.writes_weights or any(each.tries_weights for each in strategies)
-            self._setup_checks = SetupChecks(part, self._ranks, self._optimizers, takes_weights=takes_weights)
+            self._setup_checks = SetupChecks(
+                part, self._ranks, self._optimizers, self._warn, takes_weights=takes_weights
+            )
 
         self._num_steps = 0
         self._has_stepped = False

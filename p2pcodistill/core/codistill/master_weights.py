@@ -77,7 +77,7 @@ class MasterWeights:
             weight = max(left_out, key=torch.numel)
             sought = to_local(weight).detach().reshape(-1)[:_NUM_SOUGHT]
             return bool((sought != sought[:1]).any()) and any(
-                contains(each, sought) for each in foreign if not _is_of_second_model(each, weight)
+                _contains(each, sought) for each in foreign if not _is_of_second_model(each, weight)
             )
         # ZeRO gives each rank a share of the copies. A loss with a few parameters of its own has far fewer.
         return sum(map(torch.numel, left_out)) <= 2 * sum(map(torch.numel, foreign)) * self._num_ranks
@@ -89,7 +89,7 @@ def _is_of_second_model(tensor: Tensor, weight: Tensor) -> bool:
     return is_alike and isinstance(tensor, torch.nn.Parameter)
 
 
-def contains(tensor: Tensor, sought: Tensor) -> bool:
+def _contains(tensor: Tensor, sought: Tensor) -> bool:
     """Whether `tensor`, rounded like `sought`, has these numbers in a row. It may join many weights."""
     own = to_local(tensor).detach()
     if type(own) is not Tensor or not own.is_floating_point() or own.is_meta:

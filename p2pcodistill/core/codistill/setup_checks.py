@@ -12,7 +12,8 @@ import contextlib
 import functools
 import gc
 import hashlib
-from collections.abc import Iterator
+import logging
+from collections.abc import Callable, Iterator
 
 import torch
 from torch import Tensor
@@ -48,9 +49,16 @@ class SetupChecks:
     ConfigError."""
 
     def __init__(
-        self, part: ModelPart, ranks: Ranks, optimizers: Optimizers | None, *, takes_weights: bool
+        self,
+        part: ModelPart,
+        ranks: Ranks,
+        optimizers: Optimizers | None,
+        warn: Callable[[str], None],
+        *,
+        takes_weights: bool,
     ) -> None:
         self._part, self._ranks = part, ranks
+        self._warn = warn
         self._masters = MasterWeights(optimizers, ranks.world_size) if takes_weights else None
         self._writes: ErasedWrites | None = None
         self._final: dict[str, tuple[Tensor, Tensor]] = {}  # each trained weight, and a sample of it
@@ -77,7 +85,7 @@ class SetupChecks:
         if self._num_updates <= MAX_WATCHED_UPDATES:
             self._refuse_masters()
         if self._masters is not None:
-            self._refuse_erased_writes()
+            self._warn_of_erased_writes()
         if self._gradients is not None:
             gradients, self._gradients = self._gradients.take(), None
             self._refuse_unmarked_shards(gradients)
@@ -234,15 +242,17 @@ class SetupChecks:
                 "build the optimizer on the model's own parameters, after moving or sharding the model"
             )
 
-    def _refuse_erased_writes(self) -> None:
-        """Unlike the other checks, this raises at each rank by itself: agreeing on it would make every step wait."""
+    def _warn_of_erased_writes(self) -> None:
+        """This is no refusal, because a solver that finds the site's optimum anew in each update looks the same."""
         self._writes = self._writes or ErasedWrites(self._part.parameters())
         if (name := self._writes.after_update()) is not None:
-            raise ConfigError(
-                f"an update has overwritten {name!r} from master copies of the weights, and erased what the other sites "
-                "had added to it: keep the weights in float32 (with autocast, or a MixedPrecisionPolicy of FSDP2), and "
-                "update the model's own parameters"
+            warning = (
+                f"an update has erased what the other sites had added to {name!r}. If the script keeps master copies of "
+                "the weights, this site learns nothing from the others: keep the weights in float32 (with autocast, or a "
+                "MixedPrecisionPolicy of FSDP2), and update the model's own parameters"
             )
+            logging.getLogger("p2pcodistill").warning("%s", warning)  # only rank 0 reaches the site's log
+            self._warn(warning)
 
 
 class _FirstGradients:

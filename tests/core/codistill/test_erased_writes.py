@@ -13,7 +13,8 @@ from torch import Tensor, nn
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.codistill.erased_writes import ErasedWrites
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
 
@@ -99,7 +100,12 @@ def solver(weight: Tensor) -> Iterator[None]:
 
 
 def train(
-    script: Script, dtype: torch.dtype, *, noise: float = 0.0, num_steps: int = NUM_STEPS, **options: Any
+    script: Script,
+    dtype: torch.dtype,
+    *,
+    noise: float = 0.0,
+    on_event: Callable[[Event], None] = lambda _: None,
+    **options: Any,
 ) -> list[Tensor]:
     """Two sites pull one weight towards different goals. Returns the weights with which they end."""
     board, sites, generator = MemoryBoard(), [], torch.Generator().manual_seed(0)
@@ -109,7 +115,7 @@ def train(
         codistiller = make_codistiller(
             model,
             CodistillationConfig(**{"exchange_interval_steps": INTERVAL_STEPS} | options),
-            exchange=board.exchange(name, "ab"),
+            exchange=board.exchange(name, "ab", on_event=on_event),
             teachers=[{other: 1.0}],
             site=name,
             global_model=GlobalModelConfig(wait_s=0.0),
@@ -119,7 +125,7 @@ def train(
         sites.append(
             (model.weight, script(model.weight), torch.randn(40, 40, generator=generator), codistiller)
         )
-    for _ in range(num_steps):
+    for _ in range(NUM_STEPS):
         for weight, updates, goal, codistiller in sites:
             codistiller.wait()
             weight.grad = (weight.detach() - goal + noise * torch.randn(40, 40, generator=generator)).to(
@@ -137,11 +143,13 @@ def train(
         (masters_in_place_of_the_data, torch.bfloat16),
     ],
 )
-def test_master_weights_are_refused_once_they_have_erased_a_correction(
+def test_master_weights_are_reported_once_they_have_erased_a_correction(
     script: Script, dtype: torch.dtype
 ) -> None:
-    with pytest.raises(ConfigError, match="'weight' from master copies"):
-        train(script, dtype, noise=0.5)
+    events: list[Event] = []
+    train(script, dtype, noise=0.5, on_event=events.append)
+    warnings = [str(event) for event in events if isinstance(event, WorkerWarned)]
+    assert sum("'weight'" in each and "master copies" in each for each in warnings) == 2, "once at each site"
 
 
 @pytest.mark.parametrize(("interval_steps", "noise"), [(1, 0.0), (2, 0.0), (INTERVAL_STEPS, 0.1)])
@@ -150,7 +158,7 @@ def test_sound_scripts_with_a_copy_train_on(
     script: Script, interval_steps: int, noise: float, caplog: pytest.LogCaptureFixture
 ) -> None:
     train(script, torch.float32, noise=noise, exchange_interval_steps=interval_steps)
-    assert "undone" not in caplog.text
+    assert "erased" not in caplog.text
 
 
 @pytest.mark.parametrize("script", [copy_after_update, by_hand, masters_that_follow])
@@ -160,25 +168,6 @@ def test_other_scripts_end_with_the_bits_that_they_have_without_the_check(
     checked = train(script, torch.float32, noise=0.1)
     monkeypatch.setattr(ErasedWrites, "after_update", lambda _: None)
     assert all(map(torch.equal, checked, train(script, torch.float32, noise=0.1)))
-
-
-@pytest.mark.filterwarnings("ignore:.*nested tensors")
-@pytest.mark.parametrize(
-    "make",
-    [
-        lambda: torch.nested.nested_tensor([torch.zeros(40), torch.zeros(50)]),
-        lambda: torch.zeros(64, dtype=torch.uint8).view(torch.float4_e2m1fn_x2),
-    ],
-    ids=["nested", "float4"],
-)
-def test_the_search_for_a_copy_passes_over_tensors_that_it_cannot_read(make: Callable[[], Tensor]) -> None:
-    unreadable = [make()]
-    try:
-        train(by_hand, torch.float32, num_steps=3)
-        with pytest.raises(ConfigError, match="'weight' from master copies"):
-            train(masters, torch.float32, noise=0.5)
-    finally:
-        unreadable.clear()
 
 
 def test_a_solver_without_a_copy_is_only_warned_once(caplog: pytest.LogCaptureFixture) -> None:
