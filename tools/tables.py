@@ -89,6 +89,7 @@ CORE_CODISTILLER = "p2pcodistill.core.codistill.codistiller"
 FOR_INTEGRATIONS = {
     *("counts_tokens", "distils", "exchanging", "finished_teachers", "has_teachers", "hears_stop", "is_held"),
     *("logit_shift", "may_take_final_mean", "num_running_teachers", "poll", "report", "set_outputs"),
+    "votes_to_stop",
 }
 """Members of the codistiller that no training script needs. Only the Python reference lists them."""
 _REFERENCE_MARK = "<!-- `make docs` writes what follows from the code. -->\n"

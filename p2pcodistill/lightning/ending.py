@@ -22,7 +22,6 @@ from p2pcodistill.federated.global_model.description import describe_global_mode
 from p2pcodistill.federated.own_model.own_model import OwnModel
 from p2pcodistill.federated.own_model.own_training import (
     Measured,
-    is_told_to_stop,
     make_own_model,
     own_steps,
     recommend_one,
@@ -64,7 +63,7 @@ def save_results(trainer: Trainer, pl_module: LightningModule) -> None:
         digest=finished.digest if finished else "",
         folder=path.with_name(f"{OWN_MODEL_NAME}-progress"),
     )
-    if not is_told_to_stop(codistiller):
+    if not codistiller.votes_to_stop():
         recommend_one(codistiller, own, loop.measure().loss, file, {OWN: own_path, GLOBAL: path})
 
 

@@ -16,7 +16,6 @@ from p2pcodistill.federated.global_model.events import GlobalModelFinished
 from p2pcodistill.federated.own_model.own_model import OwnModel
 from p2pcodistill.federated.own_model.own_training import (
     Measured,
-    is_told_to_stop,
     make_own_model,
     own_steps,
     recommend_one,
@@ -71,7 +70,7 @@ def _end_at_home(trainer: Any, global_loss: float) -> None:
         digest=digest,
         folder=output / f"_{OWN_MODEL_FOLDER}-progress",
     )
-    if not is_told_to_stop(codistiller):
+    if not codistiller.votes_to_stop():
         recommend_one(codistiller, own, global_loss, file, {OWN: folder})
 
 

@@ -668,6 +668,14 @@ class CoreCodistiller:
             return False
         return self._exchange.inbox().stop_requested or preemption.is_signalled()
 
+    def votes_to_stop(self) -> bool:
+        """After `finish`, on every rank: vote on stopping further work, such as the site's own model.
+
+        Returns:
+            Whether any rank `hears_stop`. `stop_requested` stays as it is, so a script still saves its finished model.
+        """
+        return self._stop_vote.poll_after_training()
+
     def report(self, event: Event) -> None:
         """Add an event to the site's log. Does nothing on ranks other than 0 and without a node.
 

@@ -64,6 +64,13 @@ class StopVote:
         self._conclude()
         return self.is_carried
 
+    def poll_after_training(self) -> bool:
+        """The same for the work that follows training. `is_carried` goes on saying whether training was cut short."""
+        was_carried = self.is_carried
+        stops = self.poll()
+        self.is_carried = was_carried
+        return stops
+
     def _propose(self, *, is_slow: bool) -> None:
         if self.is_carried:
             return

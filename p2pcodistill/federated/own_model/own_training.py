@@ -159,11 +159,6 @@ def recommend_one(
         recommend(compare_models(losses, loss_name="loss"), file, places, finished.digest, codistiller.report)
 
 
-def is_told_to_stop(codistiller: Codistiller) -> bool:
-    """Once training is over, on every rank: whether the node has asked to stop; they agree on this."""
-    return bool(codistiller.context.ranks.min_max(codistiller.hears_stop())[1])
-
-
 def _train(
     codistiller: Codistiller, loop: Loop, progress: _Progress, num_steps: int, report: Callable[[Event], None]
 ) -> bool:
@@ -171,7 +166,7 @@ def _train(
     first = progress.load()
     report(OwnModelAdvanced(first, num_steps))
     for step in range(first, num_steps):
-        if is_told_to_stop(codistiller):
+        if codistiller.votes_to_stop():
             progress.save(step)
             return False
         for group, rate in zip(loop.groups, loop.peak_rates, strict=True):

@@ -136,6 +136,14 @@ def rank_main(rank: int, folder: Path) -> None:
             site = Site(is_global=is_global, step_s=step_s)
             site.asked_step = 7 if rank == 0 else math.inf
             assert site.train(signalled_step=None) == last_step
+    finished = Site(is_global=True).codistiller
+    finished.finish()
+    assert not finished.votes_to_stop()
+    if rank == 1:
+        signal.raise_signal(signal.SIGTERM)
+    assert finished.votes_to_stop() and not finished.stop_requested
+    assert preemption.is_signalled(), "so rank 0 tells its node that work is left"
+    finished.close()
     summing = Site(is_global=False).codistiller
     assert next(summing.sums.pause_if_stopped(), "goes on") == "goes on"
     if rank == 1:

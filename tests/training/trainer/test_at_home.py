@@ -61,7 +61,7 @@ def run(spec: GroupSpec, *, share: float | None = 0.5, stops: Iterable[bool] = (
             global_model=table,
             **options,
         )
-        made.report, made.hears_stop = events.append, lambda: next(answers, is_stopped)
+        made.report, made.votes_to_stop = events.append, lambda: next(answers, is_stopped)
         return made
 
     is_stopped = bool(stops)

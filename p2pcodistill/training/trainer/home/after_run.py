@@ -6,7 +6,7 @@ import math
 
 from p2pcodistill.core.runfolder import OWN_PROGRESS_FOLDER
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
-from p2pcodistill.federated.own_model.own_training import Measured, is_told_to_stop, make_own_model, own_steps
+from p2pcodistill.federated.own_model.own_training import Measured, make_own_model, own_steps
 from p2pcodistill.training.metrics.choice import GLOBAL, LONE, OWN
 from p2pcodistill.training.trainer.home.baseline import train_baseline
 from p2pcodistill.training.trainer.home.own_loop import OwnLoop
@@ -25,9 +25,9 @@ def finish_at_home(training: Training) -> None:
     if doubt is not None and training.is_rank_zero and (warning := doubt(training.kept_model)):
         codistiller.report(WorkerWarned(warning))
     measured = {OWN: codistil_own_model(training)} if wants_own else {}
-    if spec.trains_baseline and not is_told_to_stop(codistiller):
+    if spec.trains_baseline and not codistiller.votes_to_stop():
         measured[LONE] = train_baseline(training) or Measured(math.nan, {})  # it has diverged, or was stopped
-    if (wants_own or spec.trains_baseline) and not is_told_to_stop(codistiller) and training.is_rank_zero:
+    if (wants_own or spec.trains_baseline) and not codistiller.votes_to_stop() and training.is_rank_zero:
         measured[GLOBAL] = measure(learner, training.kept_model)
         choice = choose(learner, {name: of for name, of in measured.items() if of is not None})
         announce(choice, spec.model_path.parent, _digest_of(training), codistiller.report)

@@ -18,7 +18,7 @@ from p2pcodistill.assembly.config import CodistillationConfig, GroupSpec
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, CONFIG_FILE
-from p2pcodistill.federated.own_model.own_training import Measured, is_told_to_stop
+from p2pcodistill.federated.own_model.own_training import Measured
 from p2pcodistill.federated.own_model.recommendation import forget
 from p2pcodistill.training.data.digest import digest_of_data
 from p2pcodistill.training.events import BaselineAdvanced
@@ -56,7 +56,7 @@ def train_baseline(finished: Training) -> Measured | None:
     alone.begin()
     if alone.num_steps in lengths - {0} and alone.is_under_way:  # a kill may have come after its checkpoint
         best.try_model()
-    while alone.is_under_way and not is_told_to_stop(finished.codistiller):
+    while alone.is_under_way and not finished.codistiller.votes_to_stop():
         alone.advance()
         if alone.num_steps in lengths and alone.is_under_way and not alone.is_summing:
             best.try_model()
