@@ -180,7 +180,7 @@ class CoreCodistiller:
         self._late = LateWeights(part) if exchange is not None and stand_in is None else None
         self.context = replace(self.context, fit=self._teaching.fit)
 
-        self._endings = [collaboration.finish] if collaboration.writes_weights else []
+        self._endings = [*collaboration.endings]
         self._endings += [strategy.finish for strategy in strategies if strategy.has_ending]
         self._finishing: Evaluate | None = None
         self._has_ending_changed = False
@@ -507,8 +507,7 @@ class CoreCodistiller:
         if self._finishing is not None:
             if self.try_final_mean(self._finishing) is not None:
                 self._finishing = None
-                if self._setup_checks and self._collaboration.writes_weights and not self.stop_requested:
-                    self._setup_checks.note_final_weights()
+                self._collaboration.after_finish()
         elif self._collaboration.is_held:
             if self._late is not None and not self._collaboration.has_start:
                 self._collaboration.fix_start(
@@ -555,11 +554,9 @@ class CoreCodistiller:
         self._check_call("finish")
         if not self._collaboration.has_start:  # there has been no update
             self.poll()
-        if self._setup_checks and self._collaboration.writes_weights and not self.stop_requested:
-            self._setup_checks.settle_optimizers()
-            self._ranks.barrier()  # before rank 0 has the others' weights read
+        self._collaboration.before_finish()
         self.publish()
-        if self._collaboration.writes_weights or evaluate is not unmeasured:
+        if self._collaboration.endings or evaluate is not unmeasured:
             self._finishing = evaluate
             self.wait()
 
@@ -789,8 +786,6 @@ class CoreCodistiller:
         self._collaboration.close()
         if self._exchange is not None:
             is_finished = not self.stop_requested and sys.exception() is None
-            if is_finished and self._setup_checks and (why := self._setup_checks.late_change()):
-                self._warn(why)
             self._log.end(self._num_steps, is_finished=is_finished, exchange_s=self.exchange_s)
             self._exchange.close()
             preemption.stop_listening()

@@ -6,7 +6,7 @@ number of completed updates.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from p2pcodistill.core.codistill.selection import Predictions, teacher_strategies
@@ -19,7 +19,9 @@ class Collaboration:
     """One rank's work with other sites. The defaults are those of a site that trains alone."""
 
     writes_weights = False
-    """Whether it changes the model's weights between updates, and leaves its result in them in `finish`."""
+    """Whether it changes the model's weights between updates, so that master copies would undo its work."""
+    endings: Sequence[Callable[[Evaluate, int], bool | None]] = ()
+    """Each is like `Strategy.finish`. They are called before those, also if the script gives no `evaluate`."""
     stop_vote: StopVote
     """The codistiller sets it before `setup`, and takes it before each `step`. Whoever waits has to poll it."""
     has_start = False
@@ -109,9 +111,11 @@ class Collaboration:
         """Publish at the end of training; see `Codistiller.publish`. Returns the seconds that count as exchange."""
         return 0.0
 
-    def finish(self, evaluate: Evaluate, step: int) -> bool | None:
-        """Like `Strategy.finish`, and called before that."""
-        return False
+    def before_finish(self) -> None:
+        """`Codistiller.finish` is about to publish."""
+
+    def after_finish(self) -> None:
+        """`Codistiller.finish` has run the endings."""
 
     def close(self) -> None:
         """Called before the connection to the node is closed: hand over what is still being worked on."""

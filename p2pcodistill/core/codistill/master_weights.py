@@ -6,7 +6,7 @@ import functools
 import itertools
 import threading
 import weakref
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 import torch
 from torch import Tensor
@@ -45,16 +45,22 @@ class _Steps:
 _steps = functools.cache(_Steps)
 
 
+def watch_optimizers(named: Optimizers | None) -> Callable[[], Optimizers]:
+    """A function that returns the `named` optimizers; without any, those that have made steps since this call."""
+    since = _steps().now() if named is None else 0
+    return lambda: named or Optimizers(_steps().since(since))
+
+
 class MasterWeights:
     """Judges the `named` optimizers of one of `num_ranks`; without any, those that make steps from now on."""
 
     def __init__(self, named: Optimizers | None, num_ranks: int) -> None:
         self._named, self._num_ranks = named, num_ranks
-        self._since = _steps().now() if named is None else 0
+        self._optimizers = watch_optimizers(named)
 
     def are_in_use(self, parameters: Collection[Tensor]) -> bool:
         """Whether an optimizer at this rank has master copies of these `parameters`."""
-        optimizers = self.optimizers()
+        optimizers = self._optimizers()
         own = {id(each) for each in parameters}
         trained = [each for each in parameters if each.requires_grad]
         updated = {id(each): each for group in optimizers.param_groups for each in group["params"]}
@@ -66,10 +72,6 @@ class MasterWeights:
         return any(
             _is_wider_copy(value, weight) for weight in trained for value in states.get(weight, {}).values()
         )
-
-    def optimizers(self) -> Optimizers:
-        """Those that are judged."""
-        return self._named or Optimizers(_steps().since(self._since))
 
     def _stand_for(self, foreign: Collection[Tensor], left_out: Collection[Tensor]) -> bool:
         """Whether the `foreign` tensors of the optimizers take the place of the weights that these have `left_out`."""

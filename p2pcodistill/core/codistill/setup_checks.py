@@ -2,8 +2,6 @@
 
 An optimizer with master weights overwrites whatever other sites have changed in the model. And ranks that hold different
 parts of a model as plain tensors, as in Megatron, would all be taken for copies of rank 0.
-
-It also sees to it that what a script saves at the end is the model that the sites have confirmed.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from p2pcodistill.core.checkpoint.codec.rate import sample_places
 from p2pcodistill.core.codistill.erased_writes import ErasedWrites
 from p2pcodistill.core.codistill.master_weights import MasterWeights
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.shards import is_sharded, to_local
+from p2pcodistill.core.distributed.shards import is_sharded
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError
@@ -61,7 +59,6 @@ class SetupChecks:
         self._warn = warn
         self._masters = MasterWeights(optimizers, ranks.world_size) if takes_weights else None
         self._writes: ErasedWrites | None = None
-        self._final: dict[str, tuple[Tensor, Tensor]] = {}  # each trained weight, and a sample of it
         self._num_updates = 0
         self._compares_ranks = ranks.world_size > 1
         self._before: Tensor | None = None
@@ -107,39 +104,6 @@ class SetupChecks:
         yield
         if self._writes is not None:
             self._writes.before_update()
-
-    # --- the final weights -------------------------------------------------------------------------------------------
-
-    def settle_optimizers(self) -> None:
-        """After the last update: call `eval` of schedule-free optimizers. That moves the weights by the site's own state,
-        but only once, so the script's own call then leaves the final weights alone."""
-        own = {id(weight) for weight in self._part.parameters().values()}
-        for optimizer in self._masters.optimizers().each if self._masters else ():
-            updated = (id(weight) for group in optimizer.param_groups for weight in group["params"])
-            if hasattr(optimizer, "eval") and not own.isdisjoint(updated):
-                optimizer.eval()
-
-    def note_final_weights(self) -> None:
-        """The model is now the one that all sites end with."""
-        self._final = {
-            name: (weight, _sample_of(to_local(weight)))
-            for name, weight in self._part.parameters().items()
-            if weight.requires_grad and _has_numbers(weight)
-        }
-
-    def late_change(self) -> str | None:
-        """A warning, once, if the final weights have been changed at this rank. Casting them is no change."""
-        final, self._final = self._final, {}
-        for name, (weight, sample) in final.items():
-            if (
-                _has_numbers(weight)
-                and (_sample_of(to_local(weight)) - sample.to(weight.dtype)).abs().max() > 0
-            ):
-                return (
-                    f"the script has changed {name!r} after `finish`, so what it has saved since is not the global model: "
-                    "save right after `finish`, and load no moving average or best checkpoint in between"
-                )
-        return None
 
     # --- ranks -------------------------------------------------------------------------------------------------------
 
@@ -204,7 +168,7 @@ class SetupChecks:
         weights = self._plain_weights().values()
         rows = torch.zeros(len(weights), _NUM_SAMPLES, dtype=torch.float64, device="cpu")
         for row, weight in zip(rows, weights, strict=True):
-            row.copy_(_sample_of(weight))
+            row.copy_(sample_of(weight))
         return rows
 
     def _have_moved_alike(self) -> bool:
@@ -267,7 +231,7 @@ class _FirstGradients:
 
     def _note(self, name: str, weight: Tensor) -> None:
         if name not in self._samples and weight.grad is not None and not weight.grad.is_sparse:
-            self._samples[name] = _sample_of(weight.grad)
+            self._samples[name] = sample_of(weight.grad)
 
     def take(self) -> dict[str, Tensor]:
         """By name. No more are taken."""
@@ -276,13 +240,8 @@ class _FirstGradients:
         return self._samples
 
 
-def _has_numbers(weight: Tensor) -> bool:
-    """Whether this rank holds plain numbers of it."""
-    local = to_local(weight).detach()
-    return type(local) is Tensor and local.is_floating_point() and local.numel() > 0 and not local.is_meta
-
-
-def _sample_of(tensor: Tensor) -> Tensor:
+def sample_of(tensor: Tensor) -> Tensor:
+    """A few of its numbers, on the host."""
     row = torch.zeros(_NUM_SAMPLES, dtype=torch.float64, device="cpu")
     places = sample_places(tensor.numel(), _NUM_SAMPLES).to(tensor.device)
     row[: len(places)] = tensor.detach().reshape(-1)[places].cpu()

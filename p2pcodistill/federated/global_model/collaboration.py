@@ -10,6 +10,7 @@ import contextlib
 import functools
 import itertools
 import shutil
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -60,6 +61,7 @@ from p2pcodistill.federated.global_model.pace import Pace
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.series import SeriesFollower
 from p2pcodistill.federated.global_model.shares import class_rarities
+from p2pcodistill.federated.global_model.training.final_weights import FinalWeights
 from p2pcodistill.federated.global_model.training.frozen_teacher import FrozenTeacher
 from p2pcodistill.federated.global_model.training.local_training import LocalTraining as LocalTraining
 from p2pcodistill.federated.global_model.training.local_training import budget_of, counts_of, weight_of
@@ -162,6 +164,8 @@ class GlobalModel(Collaboration):
         self._link.follow_with(in_series if len(self._layout.fragments) > 1 else ChainFollower)
         self._reads_on_all_ranks = self._part.is_sharded or self._owners.is_spread
         self._start = StartWeights.read(context, self._weights, self._owners)
+        self._final = FinalWeights(self._part, self._optimizers)
+        self.endings = [self.finish]
         self._num_updates = 0
         self._may_lack_room = self._config.outer_optimizer == "orthogonal"
         self._check_room()
@@ -403,12 +407,6 @@ class GlobalModel(Collaboration):
             with in_place(self._coordinator.member, self._part):
                 keeper.save(Notes(val_loss=evaluate(), is_exact=True))
 
-    def publish_last(self, step: int, *, has_changed: bool) -> float:
-        if self._has_begun and not self._has_published_last and not self.stop_requested:
-            self._exchange(is_final=True)
-            self._has_published_last = True
-        return 0.0
-
     def _make_coordinator(
         self, buffers: Mapping[str, Tensor], unpublished: Unpublished | None, vector: CorrectionVector
     ) -> Coordinator:
@@ -615,6 +613,17 @@ class GlobalModel(Collaboration):
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
+    def before_finish(self) -> None:
+        if not self.stop_requested:
+            self._final.settle_optimizers()
+            self._context.ranks.barrier()  # before rank 0 has the others' weights read
+
+    def publish_last(self, step: int, *, has_changed: bool) -> float:
+        if self._has_begun and not self._has_published_last and not self.stop_requested:
+            self._exchange(is_final=True)
+            self._has_published_last = True
+        return 0.0
+
     def finish(self, evaluate: Evaluate, step: int) -> bool | None:
         """Give the student the global model. With a real `evaluate`, also name the members that harm it at this site."""
         if not self._has_begun:
@@ -674,7 +683,13 @@ class GlobalModel(Collaboration):
             losses.append(evaluate())
         return find_harmful(losses[0], dict(zip(suspects, losses[1:], strict=False)))
 
+    def after_finish(self) -> None:
+        if not self.stop_requested:
+            self._final.remember()
+
     def close(self) -> None:
+        if sys.exception() is None and (warning := self._final.late_change()):
+            self._context.report(WorkerWarned(warning))
         if self._ending is not None and self.stop_requested and (keeper := self._keeper()) is not None:
             keeper.save()  # the stop came while the site waited for the others
         self._saving.close()

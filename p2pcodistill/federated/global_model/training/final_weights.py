@@ -1,0 +1,57 @@
+"""Sees to it that what a script saves at the end is the model that the sites have confirmed."""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+from p2pcodistill.core.codistill.master_weights import watch_optimizers
+from p2pcodistill.core.codistill.setup_checks import sample_of
+from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.strategies.optimizers import Optimizers
+from p2pcodistill.core.teachers.part import ModelPart
+
+
+class FinalWeights:
+    """Watches `part` at one rank. `optimizers` are None if the script has not named them."""
+
+    def __init__(self, part: ModelPart, optimizers: Optimizers | None) -> None:
+        self._part = part
+        self._optimizers = watch_optimizers(optimizers)
+        self._final: dict[str, tuple[Tensor, Tensor]] = {}  # each trained weight, and a sample of it
+
+    def settle_optimizers(self) -> None:
+        """After the last update: call `eval` of schedule-free optimizers. That moves the weights by the site's own state,
+        but only once, so the script's own call then leaves the final weights alone."""
+        own = {id(weight) for weight in self._part.parameters().values()}
+        for optimizer in self._optimizers().each:
+            updated = (id(weight) for group in optimizer.param_groups for weight in group["params"])
+            if hasattr(optimizer, "eval") and not own.isdisjoint(updated):
+                optimizer.eval()
+
+    def remember(self) -> None:
+        """The model is now the one that all sites end with."""
+        self._final = {
+            name: (weight, sample_of(to_local(weight)))
+            for name, weight in self._part.parameters().items()
+            if weight.requires_grad and _has_numbers(weight)
+        }
+
+    def late_change(self) -> str | None:
+        """A warning, once, if the final weights have been changed at this rank. Casting them is no change."""
+        final, self._final = self._final, {}
+        for name, (weight, sample) in final.items():
+            if (
+                _has_numbers(weight)
+                and (sample_of(to_local(weight)) - sample.to(weight.dtype)).abs().max() > 0
+            ):
+                return (
+                    f"the script has changed {name!r} after `finish`, so what it has saved since is not the global model: "
+                    "save right after `finish`, and load no moving average or best checkpoint in between"
+                )
+        return None
+
+
+def _has_numbers(weight: Tensor) -> bool:
+    """Whether this rank holds plain numbers of it."""
+    local = to_local(weight).detach()
+    return type(local) is Tensor and local.is_floating_point() and local.numel() > 0 and not local.is_meta
