@@ -188,9 +188,8 @@ class FragmentPublisher(Publisher):
             self._publish_alone(num_steps, is_last=is_last)
 
     def _publish_together(self, num_steps: int, *, is_last: bool, is_declined: bool) -> None:
-        told = torch.tensor([not is_declined and self._is_due(num_steps), self._skipped_step], device="cpu")
-        self._ranks.broadcast(told)
-        is_due, skipped_step = told.tolist()
+        is_due = not is_declined and self._is_due(num_steps)
+        is_due, skipped_step = self._ranks.broadcast_object([is_due, self._skipped_step])
         self._own.drop(skipped_step)
         if not is_due:
             return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from datetime import timedelta
 from typing import Any
 
@@ -12,6 +13,8 @@ from torch import Tensor
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
 """How long the other ranks wait while rank 0 evaluates. If a rank dies, torchrun notices immediately."""
+_HEAD = struct.Struct("<Q504s")
+"""The size of an object and its first bytes, so that a small object takes only one collective."""
 
 
 class Ranks:
@@ -52,9 +55,15 @@ class Ranks:
         if self.group is None:
             return value
         data = msgpack.packb(value, unicode_errors="surrogatepass") if self.rank == src else b""
-        buffer = bytearray(data.ljust(self.min_max(len(data))[1]))
+        head = self._broadcast_bytes(_HEAD.pack(len(data), data), src)
+        size, first = _HEAD.unpack(head)
+        data = first[:size] if size <= len(first) else self._broadcast_bytes(data.ljust(size), src)
+        return msgpack.unpackb(data, unicode_errors="surrogatepass", strict_map_key=False)
+
+    def _broadcast_bytes(self, data: bytes, src: int) -> bytes:
+        buffer = bytearray(data)
         dist.broadcast(torch.frombuffer(buffer, dtype=torch.uint8), group=self.group, group_src=src)
-        return msgpack.unpackb(buffer, unicode_errors="surrogatepass", strict_map_key=False)
+        return bytes(buffer)
 
     def all_reduce(self, numbers: Tensor) -> None:
         """Give all ranks the sums of their numbers.

@@ -41,7 +41,7 @@ from p2pcodistill.federated.global_model.checkpoints.start import RunStart
 from p2pcodistill.federated.global_model.checkpoints.store import Notes
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout, Metadata
-from p2pcodistill.federated.global_model.coordinator import Coordinator, Orders, as_mask, from_mask
+from p2pcodistill.federated.global_model.coordinator import Coordinator, Orders
 from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
 from p2pcodistill.federated.global_model.elastic import BudgetPace
 from p2pcodistill.federated.global_model.ending import Ending, Result
@@ -149,6 +149,7 @@ class GlobalModel(Collaboration):
 
     def setup(self, context: Context, strategies: Sequence[Strategy]) -> Context:
         self._context = context
+        self._ranks = context.ranks
         self._part = context.teachers.student
         assert context.exchange is not None, "a site on its own has no global model"
         self._link = cast("MemberExchange", context.exchange)
@@ -173,12 +174,12 @@ class GlobalModel(Collaboration):
 
     def _check_room(self) -> None:
         """On every rank. It is a warning, given once, because the run can go on."""
-        if self._may_lack_room and (warning := lack_of_room(self._weights.held, self._context.ranks)):
+        if self._may_lack_room and (warning := lack_of_room(self._weights.held, self._ranks)):
             self._may_lack_room = False
             self._context.report(WorkerWarned(warning))
 
     def _make_owners(self) -> Owners:
-        rank, num_ranks = self._context.ranks.place
+        rank, num_ranks = self._ranks.place
         sizes = self._layout.fragment_sizes
         folder = self._link.folder
         if folder is not None and not folder.is_dir():  # of a job, only rank 0 has one
@@ -381,7 +382,7 @@ class GlobalModel(Collaboration):
             self._coordinator.collect()
         self._has_shown_global_model = True
         known = None if self._coordinator is None else self._coordinator.member.known
-        return global_model_in(self._weights, known, self._start.buffers, self._context.ranks)
+        return global_model_in(self._weights, known, self._start.buffers, self._ranks)
 
     def _keeper(self, *, for_loss: bool = False) -> Keeper | None:
         """On rank 0, once the member is free: what writes checkpoints; `for_loss`, only if there is time for one."""
@@ -492,14 +493,16 @@ class GlobalModel(Collaboration):
         if via_rpc:
             owners.each(weights.await_update, self._num_updates)
         self._part.check_frozen()
-        wants = [0, 0]
+        wants_importance = False
+        pending: list[int] = []
         if coordinator is not None:
             coordinator.collect()
-            tells_importance = coordinator.member.wants_importance and not (is_final or via_rpc)
-            wants = [tells_importance, as_mask(coordinator.correction.excess & turns)]
-        wants_importance, mask = self._broadcast(wants) if is_collective else wants
+            wants_importance = coordinator.member.wants_importance and not (is_final or via_rpc)
+            pending = [*coordinator.correction.excess & turns]
+        if is_collective:
+            wants_importance, pending = self._ranks.broadcast_object([wants_importance, pending])
+        excess = frozenset(pending)
         exponents_N = None
-        excess = from_mask(mask)
         if wants_importance and self._optimizers is not None:
             exponents_N = owners.pair(weights.new_vector(owners.size, torch.int8))
             weights.read_exponents(self._optimizers, exponents_N, turns)
@@ -530,13 +533,10 @@ class GlobalModel(Collaboration):
     def _sync(self, *, waits: bool = False) -> None:
         """Apply pending outer steps on all ranks. This is skipped while the background thread works, unless it `waits`."""
         coordinator = self._coordinator
-        ranks = self._context.ranks
         job = None
         if coordinator is not None:
             self._orders, job = self._decide(coordinator, waits=waits)
-        if ranks.world_size > 1:
-            self._orders = Orders.from_numbers(self._broadcast(self._orders.as_numbers()))
-        orders = self._orders
+        self._orders = orders = self._orders.broadcast(self._ranks)
         weights = self._weights
         self._teacher.share = orders.teaching_share
         self._due |= orders.due
@@ -560,11 +560,8 @@ class GlobalModel(Collaboration):
             coordinator.correction.clear(self._owners.all_turns if orders.replaces else orders.subtracts)
         if orders.loads_teacher:
             self._teacher.load(self._layout, self._global_model)
-        if orders.shifts_labels and self._class_counts is not None:
-            shift_K = torch.empty(len(self._class_counts), dtype=torch.float32, device="cpu")
-            if coordinator is not None and coordinator.shift_K is not None:
-                shift_K = coordinator.shift_K
-            ranks.broadcast(shift_K)
+        if orders.logit_shift is not None and self._class_counts is not None:
+            shift_K = torch.tensor(orders.logit_shift, dtype=torch.float32, device="cpu")
             self.logit_shift = shift_K.to(self._context.teachers.device)
         if job is not None and self._background is not None:
             self._background.start(job)
@@ -604,19 +601,12 @@ class GlobalModel(Collaboration):
         yield from self._weights.from_owners(self._vector_N)
         self._weights.barrier()
 
-    def _broadcast(self, numbers: Sequence[float]) -> list[float]:
-        """The numbers of rank 0."""
-        tensor = torch.tensor(numbers, dtype=torch.float64, device="cpu")
-        self._context.ranks.broadcast(tensor)
-        repeated: list[float] = tensor.tolist()
-        return repeated
-
     # --- the end -----------------------------------------------------------------------------------------------------
 
     def before_finish(self) -> None:
         if not self.stop_requested:
             self._final.settle_optimizers()
-            self._context.ranks.barrier()  # before rank 0 has the others' weights read
+            self._ranks.barrier()  # before rank 0 has the others' weights read
 
     def publish_last(self, step: int, *, has_changed: bool) -> float:
         if self._has_begun and not self._has_published_last and not self.stop_requested:
@@ -637,7 +627,7 @@ class GlobalModel(Collaboration):
             member = self._coordinator.member
             self._ending = self._ending or Ending(member)
             result = self._ending.poll()
-        if not self._broadcast([result is not None])[0]:
+        if not self._ranks.broadcast_object(result is not None):
             return None
         if (keeper := self._keeper()) is not None:
             keeper.save(is_final=True)
@@ -663,25 +653,23 @@ class GlobalModel(Collaboration):
         buffers = self._start.buffers if result is None else self._start.buffers | result.buffers
         for tensor in buffers.values():
             if tensor.numel():
-                self._context.ranks.broadcast(tensor.reshape(-1).view(torch.uint8))
+                self._ranks.broadcast(tensor.reshape(-1).view(torch.uint8))
         self._weights.write(itertools.chain(self._global_model(without), buffers.items()))
         if self._coordinator is not None:
             self._coordinator.correction.clear(self._owners.all_turns)
 
     def _find_harmful(self, evaluate: Evaluate, result: Result | None) -> dict[str, list[float]]:
-        suspects = (
-            []
-            if self._coordinator is None
-            else suspects_of(self._roster.site, self._coordinator.member.known)
+        known = None if self._coordinator is None else self._coordinator.member.known
+        suspects = self._ranks.broadcast_object(
+            [] if known is None else suspects_of(self._roster.site, known)
         )
-        num_suspects = int(self._broadcast([len(suspects)])[0])
-        if not num_suspects:
+        if not suspects:
             return {}
         losses = []
-        for without in [None, *(suspects if self._is_rank_zero else [None] * num_suspects)]:
+        for without in [None, *suspects]:
             self._adopt(result, without)
             losses.append(evaluate())
-        return find_harmful(losses[0], dict(zip(suspects, losses[1:], strict=False)))
+        return find_harmful(losses[0], dict(zip(suspects, losses[1:], strict=True)))
 
     def after_finish(self) -> None:
         if not self.stop_requested:
@@ -773,7 +761,7 @@ class GlobalModel(Collaboration):
         has_checkpoint = self._saved is not None or self._part.is_sharded
         buffers = weights.read(None) if has_checkpoint else self._start.buffers
         is_aligned = saved is not None and "aligned" in saved
-        if self._broadcast([is_aligned])[0] if self._reads_on_all_ranks else is_aligned:
+        if self._ranks.broadcast_object(is_aligned) if self._reads_on_all_ranks else is_aligned:
             pseudo_gradient_N = weights.paired(vectors.empty(self._owners.size))
             if saved is not None:
                 self._owners.each(_copy_into, pseudo_gradient_N, saved["aligned"])
@@ -805,7 +793,7 @@ class GlobalModel(Collaboration):
             self._saved = saved["own"]
             self._gone = saved.get("gone", [])
             self._trained_digest = saved.get("data_digest", "")
-        self.has_start |= bool(self._broadcast([self._start.is_resumed])[0])
+        self.has_start |= self._ranks.broadcast_object(self._start.is_resumed)
         if self.has_start:
             self._first_step = state.get("first_step", 0)
         elif state["num_steps"] < self._num_steps:

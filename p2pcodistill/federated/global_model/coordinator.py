@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from torch import Tensor
 
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.offers import PoolsBuffers
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
@@ -25,9 +26,9 @@ MAX_LISTENING_S = 2.0
 _DECODING_POLL_S = 0.02
 
 
-@dataclass(slots=True)
+@dataclass
 class Orders:
-    """What rank 0 tells all ranks at a sync. Those from `replaces` to `subtracts` are followed by a vector."""
+    """What rank 0 tells all ranks at a sync."""
 
     is_held: bool = False
     step: int = 0
@@ -42,34 +43,19 @@ class Orders:
     drops_interval: bool = False
     """Whether the updates since the last exchange count for nothing."""
     replaces: bool = False
+    """Whether the global model replaces the weights, as at the start."""
     loads_teacher: bool = False
-    shifts_labels: bool = False
+    logit_shift: list[float] | None = None
+    """The new correction for label shift, if it has changed."""
     subtracts: frozenset[int] = frozenset()
     """The turns whose correction is taken from the weights."""
     due: frozenset[int] = frozenset()
     """The turns that are to be exchanged."""
 
-    def as_numbers(self) -> list[float]:
-        """What goes to the other ranks."""
-        *plain, subtracts, due = (getattr(self, each.name) for each in fields(self))
-        return [*plain, as_mask(subtracts), as_mask(due)]
-
-    @classmethod
-    def from_numbers(cls, numbers: Sequence[float]) -> Orders:
-        """The inverse of `as_numbers`."""
-        *plain, subtracts, due = numbers
-        values = [type(each.default)(number) for each, number in zip(fields(cls), plain, strict=False)]  # type: ignore[misc]
-        return replace(cls(*values), subtracts=from_mask(subtracts), due=from_mask(due))
-
-
-def as_mask(turns: Iterable[int]) -> int:
-    """A set of turns as one number."""
-    return sum(1 << turn for turn in turns)
-
-
-def from_mask(mask: float) -> frozenset[int]:
-    """The inverse of `as_mask`."""
-    return frozenset(turn for turn in range(int(mask).bit_length()) if int(mask) >> turn & 1)
+    def broadcast(self, ranks: Ranks) -> Orders:
+        """On every rank: the orders of rank 0."""
+        told = ranks.broadcast_object(vars(self) | {"subtracts": [*self.subtracts], "due": [*self.due]})
+        return Orders(subtracts=frozenset(told.pop("subtracts")), due=frozenset(told.pop("due")), **told)
 
 
 class Coordinator:
@@ -94,8 +80,6 @@ class Coordinator:
         self._context = context
         self._class_counts = class_counts
         self._gone = gone
-        self.shift_K: Tensor | None = None
-        """What follows the order `shifts_labels`."""
         self.mismatches: Mismatches | None = None
         """None at a site that tells nothing of its first updates."""
         self.keeper: Keeper | None = None
@@ -232,9 +216,8 @@ class Coordinator:
             weights = member.known.weights
             self._pool_buffers()
             if self._class_counts is not None:
-                orders.shifts_labels = True
                 told = [replace(metadata, weight=weights[name]) for name, metadata in metadata_of.items()]
-                self.shift_K = label_shift(self._class_counts, told)
+                orders.logit_shift = label_shift(self._class_counts, told).tolist()
         return orders
 
     def _omits_shift(self) -> bool:

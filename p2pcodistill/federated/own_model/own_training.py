@@ -216,9 +216,7 @@ class _Progress:
         self._loop = loop
         rank, num_ranks = self._ranks.place
         self._path = folder / f"rank-{rank}-of-{num_ranks}.pt"
-        key = torch.tensor([*hashlib.sha256(made_from.encode()).digest()], dtype=torch.uint8, device="cpu")
-        self._ranks.broadcast(key)
-        self._key = bytes(key.tolist()).hex()
+        self._key = self._ranks.broadcast_object(hashlib.sha256(made_from.encode()).hexdigest())
         self._due_s = time.monotonic() + SAVING_INTERVAL_S
 
     def load(self) -> int:

@@ -101,13 +101,12 @@ class Saving:
         Raises GroupError if fragments are missing."""
         owners = self._owners
         saved = state.get("global_model") if self._ranks.rank == 0 else None
-        told = torch.tensor((saved or {}).get("stamp", (0, 0, 0)), device="cpu")
-        self._ranks.broadcast(told)
-        if not told.any():
+        stamp = self._ranks.broadcast_object([*(saved or {}).get("stamp", ())])
+        if not stamp:
             return _map_vectors(functools.cache(owners.dealt), saved)
         others = state.get("other_fragments") or ()
         found = [*state.get("fragments", {}).items(), *others]
-        pieces = {int(index): each[1:] for index, each in found if each and [*each[0]] == told.tolist()}
+        pieces = {int(index): each[1:] for index, each in found if each and [*each[0]] == stamp}
         sizes = {index: each[0].numel() for index, each in pieces.items()}
         own_sizes = {index: place.stop - place.start for index, place in owners.places.items()}
         has_own = self._ranks.min_max(sizes.items() >= own_sizes.items())[0]

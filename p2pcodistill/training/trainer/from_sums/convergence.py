@@ -77,9 +77,7 @@ class Convergence:
         """On every rank: the same for a global model, with the rows of the members that have just ended with it, too."""
         sums, finished, own = self._codistiller.sums, self._codistiller.global_model, self._curve(model)
         confirmed = [] if finished is None else finished.confirmed
-        has_others = torch.tensor([len(confirmed)], device="cpu")
-        sums.ranks.broadcast(has_others)
-        if has_others:
+        if sums.ranks.broadcast_object(bool(confirmed)):
             steps = sums.add(
                 f"validation of {finished.digest[:8] if finished else ''}",
                 torch.from_numpy(np.zeros(NUM_NUMBERS) if own is None else own.packed()),

@@ -61,9 +61,7 @@ class Fallback:
         digest = finished.digest if finished else ""
         confirmed = finished.confirmed if finished else []
         part, num_sites = self._measure(self._learner.model), 1
-        has_others = torch.tensor([len(confirmed)], device="cpu")
-        self._ranks.broadcast(has_others)
-        if has_others:
+        if self._ranks.broadcast_object(bool(confirmed)):
             offers = self._learner.offers
             total = yield from self._codistiller.sums.add(
                 f"head or steps of {digest[:8]}",
@@ -89,18 +87,16 @@ class Fallback:
 
     def conclude(self) -> bool:
         """On every rank: report the verdict, and put the start back into the model if it is better. Returns whether."""
-        goes_back = torch.tensor([int(self._judged is not None and self._judged.keeps_head)], device="cpu")
-        start = self._read_start() if goes_back else None
-        goes_back[0] = start is not None
-        self._ranks.broadcast(goes_back)
-        if self._judged is not None and self._judged.keeps_head == bool(goes_back):
+        start = self._read_start() if self._judged is not None and self._judged.keeps_head else None
+        goes_back: bool = self._ranks.broadcast_object(start is not None)
+        if self._judged is not None and self._judged.keeps_head == goes_back:
             self._codistiller.report(self._judged)
         if goes_back:
             for name, tensor in self._trained(self._learner.model).items():
                 values = torch.empty_like(tensor, device="cpu") if start is None else start[name]
                 self._ranks.broadcast(values)
                 tensor.copy_(values)
-        return bool(goes_back)
+        return goes_back
 
     def _measure(self, model: nn.Module) -> Tensor:
         """The site's validation rows, their summed loss at the start and at the end, and whether it lacks the start."""
