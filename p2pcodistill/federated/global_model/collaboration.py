@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
-import shutil
 import sys
 import tempfile
 import time
@@ -56,7 +55,7 @@ from p2pcodistill.federated.global_model.mismatches import (
     direction_sums,
     output_layer_of,
 )
-from p2pcodistill.federated.global_model.owners import Owners, Vector
+from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.pace import Pace
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.series import SeriesFollower
@@ -67,16 +66,14 @@ from p2pcodistill.federated.global_model.training.local_training import LocalTra
 from p2pcodistill.federated.global_model.training.local_training import budget_of, counts_of, weight_of
 from p2pcodistill.federated.global_model.training.outer_memory import TRIED_AFTER_UPDATES, lack_of_room
 from p2pcodistill.federated.global_model.training.saving import Saving
+from p2pcodistill.federated.global_model.training.site_state import SiteState
 from p2pcodistill.federated.global_model.training.standing_in import await_all_ranks, global_model_in
-from p2pcodistill.federated.global_model.training.start import EarlierLaunch, StartWeights, kept
+from p2pcodistill.federated.global_model.training.start import EarlierLaunch, StartWeights
 from p2pcodistill.federated.global_model.training.weights import Weights, forget_moments
 from p2pcodistill.federated.global_model.work import Interval, Work
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
-
-_CHECKPOINT_BYTES = 14
-"""For each weight, at most: the start, the contribution, the momentum, and the pseudo-gradient since the last exchange."""
 
 T = TypeVar("T")
 
@@ -96,7 +93,6 @@ class GlobalModel(Collaboration):
         self._orders = Orders(is_held=True)
         self._coordinator: Coordinator | None = None
         self._background: Background | None = None
-        self._saved: Mapping[str, Any] | None = None
         self._earlier: EarlierLaunch | None = None
         self._ending: Ending | None = None
         self._teacher = FrozenTeacher(config, has_others=bool(roster.others))
@@ -109,14 +105,11 @@ class GlobalModel(Collaboration):
         """On rank 0, once `finish` is done: what went into the model."""
         self.logit_shift: Tensor | None = None
         """What turns the logits for all members' class frequencies into those for the site's."""
-        self._gone: list[str] = []
-        """Members that had finished far ahead when the training checkpoint was written."""
         self._is_launched = self._has_begun = self._has_published_last = False
         self._due: frozenset[int] = frozenset()
         """The turns that wait for their exchange."""
         self._has_rest = False
         """Whether the last exchange has left out fragments that have unsynced updates."""
-        self._data_digest = self._trained_digest = ""
         self._interval = Interval()
         self._first_step = 0
         """Of the training checkpoint from outside the run with which the loop has begun. The member counts from there."""
@@ -138,7 +131,7 @@ class GlobalModel(Collaboration):
 
     def describe_data(self, digest: str) -> None:
         """Before the first `poll`: a `digest` by which the site notices changes to its training data. It is never sent."""
-        self._data_digest = digest
+        self._state.data_digest = digest
 
     def strategies(self, config: CodistillationConfig, shared: Predictions | None) -> list[Strategy]:
         if shared is not None:
@@ -164,7 +157,7 @@ class GlobalModel(Collaboration):
         in_series = functools.partial(SeriesFollower, self._layout, self._weights.held, self._owners)
         self._link.follow_with(in_series if len(self._layout.fragments) > 1 else ChainFollower)
         self._reads_on_all_ranks = self._part.is_sharded or self._owners.is_spread
-        self._start = StartWeights.read(context, self._weights, self._owners)
+        self._state = SiteState(context, self._weights, self._owners)
         self._final = FinalWeights(self._part, self._optimizers)
         self.endings = [self.finish]
         self._num_updates = 0
@@ -189,25 +182,18 @@ class GlobalModel(Collaboration):
         else:
             owners = Owners(sizes, RankRpc.of_all_ranks(), rank=rank, folder=folder)
             self._link.after_close(owners.close)
-        needed_bytes = _CHECKPOINT_BYTES * owners.num_weights
-        if len(sizes) > 1 and folder is not None and shutil.disk_usage(folder).free < needed_bytes:
-            warning = (
-                f"a training checkpoint that rank 0 saves alone passes up to {needed_bytes / 1e9:.3g} GB through {folder}, "
-                "which has less room: make room there, or give a job another TMPDIR"
-            )
-            self._context.report(WorkerWarned(warning))
         return owners
 
     def take_start(self, fitted_to: Collection[str] = ()) -> None:
         """Like `read_start`, for weights that come from the members' data: training begins again whenever one of them is
         revoked. `fitted_to` names the members to whose rows the head has been fitted."""
-        self._start = replace(self._start, fitted_to=[*fitted_to])
+        self._state.start = replace(self._state.start, fitted_to=[*fitted_to])
         self.read_start()
 
     def fix_start(self, *, has_changed: bool) -> None:
         self.has_start = True
         if has_changed:
-            joined_with = self._start
+            joined_with = self._state.start
             self.read_start()
             if joined_with.fitted_to is None:
                 self._earlier = EarlierLaunch(joined_with, self._link, self._roster.site, self._layout)
@@ -221,8 +207,8 @@ class GlobalModel(Collaboration):
         assert self._coordinator is None, "nothing has been built on the start yet"
         self._saving.advance()
         start = StartWeights.read(self._context, self._weights, self._owners)
-        if not self._start.is_resumed:
-            self._start = replace(start, fitted_to=self._start.fitted_to)
+        if not self._state.start.is_resumed:
+            self._state.start = replace(start, fitted_to=self._state.start.fitted_to)
 
     # --- during training ---------------------------------------------------------------------------------------------
 
@@ -326,9 +312,9 @@ class GlobalModel(Collaboration):
         self._saving.advance()
         self.stop_vote.poll()
         if self._earlier is not None:
-            if (start := self._earlier.choose_start(self._start, self._context)) is None:
+            if (start := self._earlier.choose_start(self._state.start, self._context)) is None:
                 return
-            self._start = start
+            self._state.start = start
             self._earlier = None
         if not self._is_launched:
             self._launch()
@@ -338,15 +324,15 @@ class GlobalModel(Collaboration):
     def _launch(self) -> None:
         """Once, on every rank: build on the start, and on the training checkpoint if one was loaded."""
         self._is_launched = True
-        history = None if self._saved is None else self._saved.get("history", "{}")
+        history = None if self._state.own is None else self._state.own.get("history", "{}")
         if self._run_start.enter(
             history, self._weights, self._optimizers, has_budget=bool(self._budget_tokens)
         ):
-            self._start = StartWeights.read(self._context, self._weights, self._owners)
-            self._saved = None
-            self._gone = []
+            self._state.start = StartWeights.read(self._context, self._weights, self._owners)
+            self._state.own = None
+            self._state.gone = []
         self._background = background_for(self._layout.num_weights, self._config, self._link)
-        buffers, unpublished = self._read_resumed()
+        buffers, unpublished = self._state.read_resumed()
         weights = self._weights
         self._vector_N = self._owners.pair(weights.new_vector(self._owners.size))
         vector = weights.paired(CorrectionVector(weights.held, self._owners, self._vector_N, weights.wait))
@@ -382,7 +368,7 @@ class GlobalModel(Collaboration):
             self._coordinator.collect()
         self._has_shown_global_model = True
         known = None if self._coordinator is None else self._coordinator.member.known
-        return global_model_in(self._weights, known, self._start.buffers, self._ranks)
+        return global_model_in(self._weights, known, self._state.start.buffers, self._ranks)
 
     def _keeper(self, *, for_loss: bool = False) -> Keeper | None:
         """On rank 0, once the member is free: what writes checkpoints; `for_loss`, only if there is time for one."""
@@ -428,27 +414,27 @@ class GlobalModel(Collaboration):
             ),
             work=Work(self._config.outer_optimizer, self._budget_tokens),
         )
-        empty = layout.nothing(metadata, self._start.buffers, self._owners)
+        empty = layout.nothing(metadata, self._state.start.buffers, self._owners)
         saved = None
-        if self._saved is not None:
-            saved = Saved.of(self._saved, replace(empty, buffers=buffers), unpublished, self._owners)
+        if self._state.own is not None:
+            saved = Saved.of(self._state.own, replace(empty, buffers=buffers), unpublished, self._owners)
         context.report(GlobalModelJoined([*self._roster.others], self._weight, counts is not None))
         spread = layout, self._weights.held, self._owners
         origin = Origin(
             *spread,
-            self._start.weights_N,
-            self._start.samples,
+            self._state.start.weights_N,
+            self._state.start.samples,
             empty,
             self._num_spent(),
-            self._start.fitted_to is not None,
+            self._state.start.fitted_to is not None,
             checkpoint,
         )
         pace = BudgetPace if self._budget_tokens else Pace
         member = Member(self._roster, self._config, origin, saved, self._link, context.clock, pace)
         coordinator = Coordinator(
-            member, Correction(member.known, vector), self._background, context, counts, self._gone
+            member, Correction(member.known, vector), self._background, context, counts, self._state.gone
         )
-        coordinator.head_members = frozenset(self._start.fitted_to or [])
+        coordinator.head_members = frozenset(self._state.start.fitted_to or [])
         if self._run_start.store is not None:
             coordinator.keeper = Keeper(self._run_start.store, member)
         if self._tells_first_updates and not metadata.step:
@@ -552,7 +538,7 @@ class GlobalModel(Collaboration):
                 self._has_begun = True
                 self._interval = Interval()
                 self._has_rest = False
-                self._saved = None
+                self._state.own = None
         if orders.subtracts:  # the buffer holds the copied weights minus the new global model
             weights.subtract(weights.from_owners(self._vector_N, orders.subtracts, as_shards=True))
             weights.barrier()
@@ -587,7 +573,11 @@ class GlobalModel(Collaboration):
             may_correct=not self._has_published_last,
             due=self._due,
         )
-        if not self._has_begun and member.has_greeted and orders.step > (self._saved or {}).get("step", 0):
+        if (
+            not self._has_begun
+            and member.has_greeted
+            and orders.step > (self._state.own or {}).get("step", 0)
+        ):
             # Its last frame is later than any checkpoint.
             self._weights.write_running_statistics(member.own.buffers)
         orders.is_busy = job is not None and not (orders.due or self.stop_requested)
@@ -646,11 +636,11 @@ class GlobalModel(Collaboration):
         if member is None or member.has_trained or not member.own.metadata.step:
             return False
         is_resized = self._config.weight is None and member.own.metadata.weight != self._weight
-        return is_resized or len({self._trained_digest, self._data_digest} - {""}) > 1
+        return is_resized or self._state.has_other_data
 
     def _adopt(self, result: Result | None, without: str | None = None) -> None:
         """Give all ranks the global model that rank 0 has as its `result`, `without` the contribution of one member."""
-        buffers = self._start.buffers if result is None else self._start.buffers | result.buffers
+        buffers = self._state.start.buffers if result is None else self._state.start.buffers | result.buffers
         for tensor in buffers.values():
             if tensor.numel():
                 self._ranks.broadcast(tensor.reshape(-1).view(torch.uint8))
@@ -693,107 +683,20 @@ class GlobalModel(Collaboration):
     # --- restarts ----------------------------------------------------------------------------------------------------
 
     def state_dict(self, *, sharded: bool) -> dict[str, Any]:
-        has_state = (
-            self._is_rank_zero
-            and self._earlier is None
-            and (self.has_start or self._start.fitted_to is not None)
-        )
-        described = self._describe(sharded=sharded) if has_state else None
+        has_start = self._earlier is None and (self.has_start or self._state.start.fitted_to is not None)
+        described = None
+        if has_start and self._is_rank_zero:
+            unsynced = self._interval if self._has_unsynced_updates else None
+            described = self._state.describe(self._coordinator, unsynced, sharded=sharded)
         saved = self._saving.save(described, has_ended=self._has_published_last, sharded=sharded)
         return saved | {"first_step": self._first_step}
-
-    def _describe(self, *, sharded: bool) -> dict[str, Any]:
-        """On rank 0: plain data and spread vectors."""
-        coordinator = self._coordinator
-        owners = self._owners
-        if coordinator is not None:
-            coordinator.collect()
-        state: dict[str, Any] = {
-            "start": self._start.weights_N,
-            "samples": self._start.samples.state_dict(),
-            "own": self._saved,
-            "gone": self._gone,
-            "is_start_pooled": self._start.fitted_to is not None,
-            "head_members": self._start.fitted_to or [],
-            "data_digest": self._trained_digest,
-        }
-        if coordinator is not None and (member := coordinator.member).has_greeted:
-            if self._has_unsynced_updates:
-                member.note_training()
-            if member.has_trained or self._interval.num_steps:
-                state["data_digest"] = self._data_digest
-            state["gone"] = coordinator.gone
-            outer = None if member.outer is None else (owners.make(member.outer.velocity), member.outer.share)
-            saved = Saved(member.own, before=member.partitions.before, outer=outer)
-            state["own"] = saved.state_dict() | {
-                "unpublished": self._describe_unpublished(coordinator, sharded=sharded)
-            }
-        return state
-
-    def _describe_unpublished(self, coordinator: Coordinator, *, sharded: bool) -> dict[str, Any] | None:
-        """The pseudo-gradient since the last exchange, which only the training checkpoint saves from a crash."""
-        owners = self._owners
-        interval = self._interval._asdict()
-        if (unpublished := coordinator.member.unpublished) is not None:
-            return unpublished.interval._asdict() | {"progress": unpublished.pseudo_gradient_N}
-        if not self._has_unsynced_updates:
-            return None
-        if coordinator.correction.replaces:  # training has diverged
-            return interval | {"progress": owners.make(_zeros, owners)}
-        aligned = coordinator.correction.without_progress()
-        if self._part.is_sharded or (
-            sharded and owners.is_spread
-        ):  # the loaded weights will be measured against it
-            return interval | {"aligned": aligned}
-        if len(self._layout.fragments) > 1 and not owners.is_spread:  # to the disk, part by part
-            return interval | {"progress": owners.joined(self._weights.whole_less(aligned))}
-        # Only this rank's weights are sure to be those of the checkpoint.
-        self._weights.deal_own(vector_N := owners.new_vector())
-        owners.each(_subtract, owners, vector_N, aligned)
-        return interval | {"progress": vector_N}
-
-    def _read_resumed(self) -> tuple[Mapping[str, Tensor], Unpublished | None]:
-        """The buffers of the training checkpoint, and the inverse of that description. On every rank, while the model has
-        the checkpoint's weights."""
-        saved = (self._saved or {}).get("unpublished")
-        weights = self._weights
-        pseudo_gradient_N = None
-        has_checkpoint = self._saved is not None or self._part.is_sharded
-        buffers = weights.read(None) if has_checkpoint else self._start.buffers
-        is_aligned = saved is not None and "aligned" in saved
-        if self._ranks.broadcast_object(is_aligned) if self._reads_on_all_ranks else is_aligned:
-            pseudo_gradient_N = weights.paired(vectors.empty(self._owners.size))
-            if saved is not None:
-                self._owners.each(_copy_into, pseudo_gradient_N, saved["aligned"])
-            weights.barrier()
-            weights.read_minus(pseudo_gradient_N)
-            weights.barrier()
-        weights.wait()
-        if saved is None:
-            return buffers, None
-        owners = self._owners
-        pseudo_gradient_N = (
-            saved["progress"] if pseudo_gradient_N is None else owners.set_aside(pseudo_gradient_N)
-        )
-        return buffers, Unpublished(
-            pseudo_gradient_N, Interval(saved["num_steps"], saved.get("num_tokens", 0)), buffers
-        )
 
     def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
         """The global model replaces the weights of a training checkpoint."""
         self._saving.advance()
         if not self._is_launched and (saved := self._saving.load(state if is_same_run else {})) is not None:
-            self._start = replace(
-                self._start,
-                weights_N=self._owners.make(kept, self._owners, saved["start"]),
-                fitted_to=saved.get("head_members", []) if saved.get("is_start_pooled") else None,
-                is_resumed=True,
-            )
-            self._start.samples.load_state_dict(saved["samples"])
-            self._saved = saved["own"]
-            self._gone = saved.get("gone", [])
-            self._trained_digest = saved.get("data_digest", "")
-        self.has_start |= self._ranks.broadcast_object(self._start.is_resumed)
+            self._state.resume(saved)
+        self.has_start |= self._ranks.broadcast_object(self._state.start.is_resumed)
         if self.has_start:
             self._first_step = state.get("first_step", 0)
         elif state["num_steps"] < self._num_steps:
@@ -806,19 +709,3 @@ class GlobalModel(Collaboration):
 @remote
 def _without_result(function: Callable[..., object], *arguments: object) -> None:
     function(*arguments)
-
-
-@remote
-def _zeros(owners: Owners) -> Tensor:
-    return vectors.zeros(owners.size, torch.float32)
-
-
-@remote
-def _subtract(owners: Owners, vector_N: Tensor, other_N: Vector) -> None:
-    for piece in owners.pieces(owners.all_turns):
-        vector_N[piece].sub_(other_N[piece])
-
-
-@remote
-def _copy_into(vector_N: Tensor, values_N: Tensor) -> None:
-    vector_N.copy_(values_N)

@@ -1,0 +1,161 @@
+"""What a member keeps in a training checkpoint, and how it resumes from that. `saving` spreads it over the ranks."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.federated.global_model import vectors
+from p2pcodistill.federated.global_model.coordinator import Coordinator
+from p2pcodistill.federated.global_model.owners import Owners, Vector
+from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
+from p2pcodistill.federated.global_model.training.start import StartWeights, kept
+from p2pcodistill.federated.global_model.training.weights import Weights
+from p2pcodistill.federated.global_model.work import Interval
+
+_CHECKPOINT_BYTES = 14
+"""For each weight, at most: the start, the contribution, the momentum, and the pseudo-gradient since the last exchange."""
+
+
+class SiteState:
+    """One rank's side of it. Only rank 0 resumes anything but its part of the vectors."""
+
+    def __init__(self, context: Context, weights: Weights, owners: Owners) -> None:
+        self._ranks = context.ranks
+        self._is_sharded = context.teachers.student.is_sharded
+        self._weights = weights
+        self._owners = owners
+        self.start = StartWeights.read(context, weights, owners)
+        self.own: Mapping[str, Any] | None = None
+        """The site's contribution in the training checkpoint that was loaded, until training begins."""
+        self.gone: list[str] = []
+        """Members that had finished far ahead when that checkpoint was written."""
+        self.data_digest = ""
+        self._trained_digest = ""
+        folder = owners.folder
+        needed_bytes = _CHECKPOINT_BYTES * owners.num_weights
+        if len(owners.rank_of) > 1 and folder is not None and shutil.disk_usage(folder).free < needed_bytes:
+            warning = (
+                f"a training checkpoint that rank 0 saves alone passes up to {needed_bytes / 1e9:.3g} GB through {folder}, "
+                "which has less room: make room there, or give a job another TMPDIR"
+            )
+            context.report(WorkerWarned(warning))
+
+    @property
+    def has_other_data(self) -> bool:
+        """Whether the site's data are known to differ from those that it has trained on."""
+        return len({self._trained_digest, self.data_digest} - {""}) > 1
+
+    def describe(
+        self, coordinator: Coordinator | None, unsynced: Interval | None, *, sharded: bool
+    ) -> dict[str, Any]:
+        """On rank 0: the state as plain data and spread vectors. `unsynced` has the updates since the last exchange, and
+        is None if the site has contributed all that it has learnt."""
+        owners = self._owners
+        if coordinator is not None:
+            coordinator.collect()
+        state: dict[str, Any] = {
+            "start": self.start.weights_N,
+            "samples": self.start.samples.state_dict(),
+            "own": self.own,
+            "gone": self.gone,
+            "is_start_pooled": self.start.fitted_to is not None,
+            "head_members": self.start.fitted_to or [],
+            "data_digest": self._trained_digest,
+        }
+        if coordinator is not None and (member := coordinator.member).has_greeted:
+            if unsynced is not None:
+                member.note_training()
+            if member.has_trained or (unsynced is not None and unsynced.num_steps):
+                state["data_digest"] = self.data_digest
+            state["gone"] = coordinator.gone
+            outer = None if member.outer is None else (owners.make(member.outer.velocity), member.outer.share)
+            saved = Saved(member.own, before=member.partitions.before, outer=outer)
+            state["own"] = saved.state_dict() | {
+                "unpublished": self._describe_unpublished(coordinator, unsynced, sharded=sharded)
+            }
+        return state
+
+    def _describe_unpublished(
+        self, coordinator: Coordinator, unsynced: Interval | None, *, sharded: bool
+    ) -> dict[str, Any] | None:
+        """The pseudo-gradient since the last exchange, which only the training checkpoint saves from a crash."""
+        owners = self._owners
+        if (unpublished := coordinator.member.unpublished) is not None:
+            return unpublished.interval._asdict() | {"progress": unpublished.pseudo_gradient_N}
+        if unsynced is None:
+            return None
+        interval = unsynced._asdict()
+        if coordinator.correction.replaces:  # training has diverged
+            return interval | {"progress": owners.make(_zeros, owners)}
+        aligned = coordinator.correction.without_progress()
+        if self._is_sharded or (sharded and owners.is_spread):
+            return interval | {"aligned": aligned}  # the loaded weights will be measured against it
+        if len(owners.rank_of) > 1 and not owners.is_spread:  # to the disk, part by part
+            return interval | {"progress": owners.joined(self._weights.whole_less(aligned))}
+        # Only this rank's weights are sure to be those of the checkpoint.
+        self._weights.deal_own(vector_N := owners.new_vector())
+        owners.each(_subtract, owners, vector_N, aligned)
+        return interval | {"progress": vector_N}
+
+    def resume(self, saved: Mapping[str, Any]) -> None:
+        """On rank 0: the inverse of `describe`."""
+        self.start = replace(
+            self.start,
+            weights_N=self._owners.make(kept, self._owners, saved["start"]),
+            fitted_to=saved.get("head_members", []) if saved.get("is_start_pooled") else None,
+            is_resumed=True,
+        )
+        self.start.samples.load_state_dict(saved["samples"])
+        self.own = saved["own"]
+        self.gone = saved.get("gone", [])
+        self._trained_digest = saved.get("data_digest", "")
+
+    def read_resumed(self) -> tuple[Mapping[str, Tensor], Unpublished | None]:
+        """The buffers of the training checkpoint, and the pseudo-gradient that it holds. On every rank, while the model has
+        the checkpoint's weights."""
+        saved = (self.own or {}).get("unpublished")
+        weights = self._weights
+        pseudo_gradient_N = None
+        has_checkpoint = self.own is not None or self._is_sharded
+        buffers = weights.read(None) if has_checkpoint else self.start.buffers
+        if self._ranks.broadcast_object(saved is not None and "aligned" in saved):
+            pseudo_gradient_N = weights.paired(vectors.empty(self._owners.size))
+            if saved is not None:
+                self._owners.each(_copy_into, pseudo_gradient_N, saved["aligned"])
+            weights.barrier()
+            weights.read_minus(pseudo_gradient_N)
+            weights.barrier()
+        weights.wait()
+        if saved is None:
+            return buffers, None
+        pseudo_gradient_N = (
+            saved["progress"] if pseudo_gradient_N is None else self._owners.set_aside(pseudo_gradient_N)
+        )
+        return buffers, Unpublished(
+            pseudo_gradient_N, Interval(saved["num_steps"], saved.get("num_tokens", 0)), buffers
+        )
+
+
+@remote
+def _zeros(owners: Owners) -> Tensor:
+    return vectors.zeros(owners.size, torch.float32)
+
+
+@remote
+def _subtract(owners: Owners, vector_N: Tensor, other_N: Vector) -> None:
+    for piece in owners.pieces(owners.all_turns):
+        vector_N[piece].sub_(other_N[piece])
+
+
+@remote
+def _copy_into(vector_N: Tensor, values_N: Tensor) -> None:
+    vector_N.copy_(values_N)
