@@ -1,7 +1,15 @@
 """Every rank's side of the global model. Rank 0 decides as the `Coordinator`, and all ranks change their weights as it says.
 
-An outer step begins in `GlobalModel.step`. `_exchange` copies the weights to the host, where they become a pseudo-gradient,
-and `_sync` applies the outer steps of all members to the weights. A *turn* is a group of fragments that are synced together.
+An outer step begins in `GlobalModel.step`, and passes through one flat vector on the host, the *correction*. It holds:
+
+    the weights                          after `_exchange` has copied them
+    weights - global model               after `Coordinator.contribute` has subtracted that: the pseudo-gradient
+    weights - new global model           after `Member` has added its own outer step, and those of the others
+
+`_sync` then subtracts this *excess* from the weights, which keep the updates that they have had meanwhile.
+
+A *turn* is a group of fragments that are synced together; a small model has one. Of a vector whose name ends in `_N`, each
+rank holds the fragments that it owns. With `owners.each` and `owners.make`, rank 0 runs a function at all owning ranks.
 """
 
 from __future__ import annotations
@@ -105,7 +113,10 @@ class GlobalModel(Collaboration):
         """On rank 0, once `finish` is done: what went into the model."""
         self.logit_shift: Tensor | None = None
         """What turns the logits for all members' class frequencies into those for the site's."""
-        self._is_launched = self._has_begun = self._has_published_last = False
+        self._is_launched = False
+        self._has_begun = False
+        """Whether the weights have been replaced by the global model, from which training begins."""
+        self._has_published_last = False
         self._due: frozenset[int] = frozenset()
         """The turns that wait for their exchange."""
         self._has_rest = False
@@ -184,34 +195,6 @@ class GlobalModel(Collaboration):
             self._link.after_close(owners.close)
         return owners
 
-    def take_start(self, fitted_to: Collection[str] = ()) -> None:
-        """Like `read_start`, for weights that come from the members' data: training begins again whenever one of them is
-        revoked. `fitted_to` names the members to whose rows the head has been fitted."""
-        self._state.start = replace(self._state.start, fitted_to=[*fitted_to])
-        self.read_start()
-
-    def fix_start(self, *, has_changed: bool) -> None:
-        self.has_start = True
-        if has_changed:
-            joined_with = self._state.start
-            self.read_start()
-            if joined_with.fitted_to is None:
-                self._earlier = EarlierLaunch(joined_with, self._link, self._roster.site, self._layout)
-
-    @property
-    def distorts_late_start(self) -> bool:
-        return self._config.has_outer_optimizer and not self._orders.step
-
-    def read_start(self) -> None:
-        """Before the launch, on every rank: the model's present weights are the start, unless one was resumed."""
-        assert self._coordinator is None, "nothing has been built on the start yet"
-        self._saving.advance()
-        start = StartWeights.read(self._context, self._weights, self._owners)
-        if not self._state.start.is_resumed:
-            self._state.start = replace(start, fitted_to=self._state.start.fitted_to)
-
-    # --- during training ---------------------------------------------------------------------------------------------
-
     @property
     def takes_batches(self) -> bool:
         return self.distils
@@ -236,6 +219,8 @@ class GlobalModel(Collaboration):
     def corrects_labels(self) -> bool:
         """Whether the loss on labels has the `logit_shift` in the next update."""
         return not self._orders.omits_shift
+
+    # --- an outer step -------------------------------------------------------------------------------------------------
 
     def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:
         if self._budget_tokens and num_tokens is None:
@@ -270,31 +255,6 @@ class GlobalModel(Collaboration):
             (step - 1) * num_turns // interval_steps, step * num_turns // interval_steps, num_turns
         )
 
-    def _note_direction(self, step: int) -> None:
-        """Once in a run with a budget or with turns, on every rank; see `mismatches`."""
-        is_due = self._budget_tokens and not self._orders.step and self._interval.num_steps == DIRECTION_STEPS
-        if self._owners.num_turns > 1:
-            is_due = step == DIRECTION_STEPS
-        if not is_due or (self._coordinator is None and not self._reads_on_all_ranks):
-            return
-        coordinator = self._coordinator
-        weights = self._weights
-        owners = self._owners
-        if coordinator is not None:
-            coordinator.collect()
-        sums = []
-        for turn in range(owners.num_turns):  # only the pages of one turn are touched at a time
-            vector_N = weights.paired(vectors.empty(owners.size))
-            if coordinator is not None:
-                owners.each(coordinator.correction.without_progress().fill_turn, vector_N, turn)
-            weights.barrier()
-            weights.read_minus(vector_N, [turn])
-            weights.barrier()
-            if coordinator is not None:
-                sums += owners.each(direction_sums, vector_N, owners, turn)
-        if coordinator is not None and coordinator.mismatches is not None:
-            coordinator.mismatches.note_direction(sums, DIRECTION_STEPS)
-
     def _exchange_if_due(self, ending: frozenset[int], step: int) -> None:
         """An exchange that finds the background busy is put off until that is free, but by no more than an interval."""
         context = self._context
@@ -307,6 +267,192 @@ class GlobalModel(Collaboration):
             self._exchange(self._due, in_background=self._background is not None)
             if self._background is None:
                 self._sync()
+
+    def _exchange(
+        self, turns: frozenset[int] | None = None, *, is_final: bool = False, in_background: bool = False
+    ) -> None:
+        """Contribute what the fragments of these `turns` have learnt since their last time.
+
+        Without `turns`, training stops or ends, and all are contributed. A script may ask for that on rank 0 alone, unless
+        its model is sharded, so rank 0 then has the owning ranks read their weights.
+        """
+        coordinator = self._coordinator
+        weights = self._weights
+        owners = self._owners
+        via_rpc = turns is None and owners.is_spread and not self._part.is_sharded
+        is_collective = self._reads_on_all_ranks and not via_rpc
+        turns = turns or owners.all_turns
+        interval = self._interval
+        self._interval = Interval()
+        self._due = frozenset()
+        self._has_rest = turns != owners.all_turns
+        self._orders.is_busy |= in_background
+        if coordinator is None and not is_collective:
+            return
+
+        def read(method: Callable[[Tensor, frozenset[int]], T], chosen: frozenset[int]) -> T:
+            if via_rpc:
+                owners.each(_without_result, method, self._correction_N, chosen)
+                return method(self._correction_N, frozenset())
+            result = method(self._correction_N, chosen)
+            weights.barrier()
+            return result
+
+        if via_rpc:
+            owners.each(weights.await_update, self._num_updates)
+        self._part.check_frozen()
+        wants_importance = False
+        pending: list[int] = []
+        if coordinator is not None:
+            coordinator.collect()
+            wants_importance = coordinator.member.wants_importance and not (is_final or via_rpc)
+            pending = [*coordinator.correction.excess & turns]
+        if is_collective:
+            wants_importance, pending = self._ranks.broadcast_object([wants_importance, pending])
+        excess = frozenset(pending)
+        exponents_N = None
+        if wants_importance and self._optimizers is not None:
+            exponents_N = owners.pair(weights.new_vector(owners.size, torch.int8))
+            weights.read_exponents(self._optimizers, exponents_N, turns)
+        # Usually there is no excess. Early frames leave some, and so does the end, when other ranks can no longer sync.
+        if excess:
+            read(weights.read_minus, excess)
+        buffers = read(weights.read, turns - excess)  # copies the weights, and returns the model's buffers
+        if coordinator is not None:
+            job = functools.partial(
+                coordinator.contribute,
+                interval,
+                turns,
+                buffers,
+                exponents_N,
+                is_final=is_final,
+                measured_again=excess,
+            )
+            if in_background and self._background is not None:
+                self._background.start(job)
+            else:
+                job()
+        if excess:  # the weights still hold it, but the correction has lost it
+            if is_collective:
+                weights.barrier()
+            read(weights.read, excess)
+            if coordinator is not None and not coordinator.member.has_diverged:
+                coordinator.correction.measure(excess)
+
+    def _sync(self, *, waits: bool = False) -> None:
+        """Apply pending outer steps on all ranks. This is skipped while the background thread works, unless it `waits`."""
+        coordinator = self._coordinator
+        job = None
+        if coordinator is not None:
+            self._orders, job = self._decide(coordinator, waits=waits)
+        self._orders = orders = self._orders.broadcast(self._ranks)
+        weights = self._weights
+        self._teacher.share = orders.teaching_share
+        self._due |= orders.due
+        if orders.drops_interval:
+            self._interval = Interval()
+            self._due = frozenset()
+            self._has_rest = False
+        if orders.resets_optimizer and self._optimizers is not None:
+            forget_moments(self._optimizers)
+        if orders.replaces:
+            weights.write(self._global_model())
+            if not self._has_begun:
+                self._has_begun = True
+                self._interval = Interval()
+                self._has_rest = False
+                self._state.own = None
+        if orders.subtracts:  # here, the outer steps reach the weights
+            weights.subtract(weights.from_owners(self._correction_N, orders.subtracts, as_shards=True))
+            weights.barrier()
+        if coordinator is not None and (orders.replaces or orders.subtracts):
+            coordinator.correction.clear(self._owners.all_turns if orders.replaces else orders.subtracts)
+        if orders.loads_teacher:
+            self._teacher.load(self._layout, self._global_model)
+        if orders.logit_shift is not None and self._class_counts is not None:
+            shift_K = torch.tensor(orders.logit_shift, dtype=torch.float32, device="cpu")
+            self.logit_shift = shift_K.to(self._context.teachers.device)
+        if job is not None and self._background is not None:
+            self._background.start(job)
+
+    def _decide(self, coordinator: Coordinator, *, waits: bool) -> tuple[Orders, Callable[[], None] | None]:
+        """The orders, and what the background is to do once they have been carried out."""
+        before = self._orders
+        member = coordinator.member
+        if not (waits or self.stop_requested) and coordinator.is_busy():
+            assert self._background is not None
+            self._link.inbox()  # the node takes this for a sign of life
+            if self._due:
+                self._background.is_wanted.set()
+            lasting = before.is_held, before.step, before.teaching_share
+            return Orders(*lasting, before.progress, before.omits_shift, is_busy=True), None
+        coordinator.collect()
+        job = coordinator.listen(in_background=self._background is not None and self._has_begun)
+        if not self._has_begun:
+            coordinator.correction.replace()
+        member.stop_requested = self.stop_requested
+        orders = coordinator.decide(
+            self._interval if self._has_begun else Interval(),
+            may_correct=not self._has_published_last,
+            due=self._due,
+        )
+        if (
+            not self._has_begun
+            and member.has_greeted
+            and orders.step > (self._state.own or {}).get("step", 0)
+        ):
+            # Its last frame is later than any checkpoint.
+            self._weights.write_running_statistics(member.own.buffers)
+        orders.is_busy = job is not None and not (orders.due or self.stop_requested)
+        return orders, job if orders.is_busy else None
+
+    def _global_model(self, without: str | None = None) -> Iterator[tuple[str, Tensor]]:
+        """On every rank: its weights as rank 0 knows them, `without` the contribution of one member."""
+        if self._coordinator is not None:
+            self._coordinator.correction.fill(without)
+        self._weights.barrier()
+        yield from self._weights.from_owners(self._correction_N)
+        self._weights.barrier()
+
+    def _exchange_if_stopped(self) -> None:
+        """So that a restart loses nothing. The request may also come while the site waits for others."""
+        if self.stop_requested and self._has_unsynced_updates:
+            self._exchange()
+        if self.stop_requested and (keeper := self._keeper()) is not None:
+            keeper.save()
+
+    @property
+    def _has_unsynced_updates(self) -> bool:
+        """Whether the weights have learnt something that the site has not contributed."""
+        return self._has_begun and (self._interval.num_steps > 0 or self._has_rest)
+
+    # --- the start -----------------------------------------------------------------------------------------------------
+
+    def take_start(self, fitted_to: Collection[str] = ()) -> None:
+        """Start from the model's present weights, which come from the members' data: training begins again whenever one
+        of them is revoked. `fitted_to` names the members to whose rows the head has been fitted."""
+        self._state.start = replace(self._state.start, fitted_to=[*fitted_to])
+        self._read_start()
+
+    def fix_start(self, *, has_changed: bool) -> None:
+        self.has_start = True
+        if has_changed:
+            joined_with = self._state.start
+            self._read_start()
+            if joined_with.fitted_to is None:
+                self._earlier = EarlierLaunch(joined_with, self._link, self._roster.site, self._layout)
+
+    @property
+    def distorts_late_start(self) -> bool:
+        return self._config.has_outer_optimizer and not self._orders.step
+
+    def _read_start(self) -> None:
+        """Before the launch, on every rank: the model's present weights are the start, unless one was resumed."""
+        assert self._coordinator is None, "nothing has been built on the start yet"
+        self._saving.advance()
+        start = StartWeights.read(self._context, self._weights, self._owners)
+        if not self._state.start.is_resumed:
+            self._state.start = replace(start, fitted_to=self._state.start.fitted_to)
 
     def poll(self) -> None:
         self._saving.advance()
@@ -334,65 +480,12 @@ class GlobalModel(Collaboration):
         self._background = background_for(self._layout.num_weights, self._config, self._link)
         buffers, unpublished = self._state.read_resumed()
         weights = self._weights
-        self._vector_N = self._owners.pair(weights.new_vector(self._owners.size))
-        vector = weights.paired(CorrectionVector(weights.held, self._owners, self._vector_N, weights.wait))
+        self._correction_N = self._owners.pair(weights.new_vector(self._owners.size))
+        vector = weights.paired(
+            CorrectionVector(weights.held, self._owners, self._correction_N, weights.wait)
+        )
         if self._is_rank_zero:
             self._coordinator = self._make_coordinator(buffers, unpublished, vector)
-
-    def _exchange_if_stopped(self) -> None:
-        """So that a restart loses nothing. The request may also come while the site waits for others."""
-        if self.stop_requested and self._has_unsynced_updates:
-            self._exchange()
-        if self.stop_requested and (keeper := self._keeper()) is not None:
-            keeper.save()
-
-    @property
-    def _has_unsynced_updates(self) -> bool:
-        """Whether the weights have learnt something that the site has not contributed."""
-        return self._has_begun and (self._interval.num_steps > 0 or self._has_rest)
-
-    def interim(self, step: int, *, is_urgent: bool) -> Interim | None:
-        """On rank 0, between two updates of a model that is not sharded: the global model with all members' work up to
-        `step`. None while some of that is missing, unless it `is_urgent`; also None if members are far ahead."""
-        if self._coordinator is None or (self._coordinator.is_busy() and not is_urgent):
-            return None
-        self._coordinator.collect()
-        return interim_of(self._coordinator.member, self._part, step, is_urgent=is_urgent)
-
-    def global_weights(self) -> contextlib.AbstractContextManager[None]:
-        """See `Codistiller.global_weights`."""
-        if not self._has_begun:
-            return contextlib.nullcontext()
-        await_all_ranks(self._context)
-        if self._coordinator is not None:
-            self._coordinator.collect()
-        self._has_shown_global_model = True
-        known = None if self._coordinator is None else self._coordinator.member.known
-        return global_model_in(self._weights, known, self._state.start.buffers, self._ranks)
-
-    def _keeper(self, *, for_loss: bool = False) -> Keeper | None:
-        """On rank 0, once the member is free: what writes checkpoints; `for_loss`, only if there is time for one."""
-        if (
-            self._coordinator is None
-            or (keeper := self._coordinator.keeper) is None
-            or (for_loss and not keeper.wants_loss)
-        ):
-            return None
-        self._coordinator.collect()
-        return keeper
-
-    def note_held_out_loss(self, loss: float) -> None:
-        """Write a checkpoint with this loss."""
-        if (keeper := self._keeper(for_loss=self.result is None)) is not None:
-            keeper.save(
-                Notes(val_loss=loss, is_exact=self._has_shown_global_model or self.result is not None)
-            )
-
-    def measure_checkpoint(self, evaluate: Evaluate) -> None:
-        """On rank 0 alone, if the model is not sharded: write a checkpoint with the loss of the global model."""
-        if self._coordinator is not None and (keeper := self._keeper(for_loss=True)) is not None:
-            with in_place(self._coordinator.member, self._part):
-                keeper.save(Notes(val_loss=evaluate(), is_exact=True))
 
     def _make_coordinator(
         self, buffers: Mapping[str, Tensor], unpublished: Unpublished | None, vector: CorrectionVector
@@ -445,151 +538,75 @@ class GlobalModel(Collaboration):
         """How many of its planned steps the site cannot make any more, even if it has to begin again."""
         return 0
 
-    def _exchange(
-        self, turns: frozenset[int] | None = None, *, is_final: bool = False, in_background: bool = False
-    ) -> None:
-        """Contribute what the fragments of these `turns` have learnt since their last time.
-
-        Without `turns`, training stops or ends, and all are contributed. A script may ask for that on rank 0 alone, unless
-        its model is sharded, so rank 0 then has the owning ranks read their weights.
-        """
+    def _note_direction(self, step: int) -> None:
+        """Once in a run with a budget or with turns, on every rank; see `mismatches`."""
+        is_due = self._budget_tokens and not self._orders.step and self._interval.num_steps == DIRECTION_STEPS
+        if self._owners.num_turns > 1:
+            is_due = step == DIRECTION_STEPS
+        if not is_due or (self._coordinator is None and not self._reads_on_all_ranks):
+            return
         coordinator = self._coordinator
         weights = self._weights
         owners = self._owners
-        vector_N = self._vector_N
-        via_rpc = turns is None and owners.is_spread and not self._part.is_sharded
-        is_collective = self._reads_on_all_ranks and not via_rpc
-        turns = turns or owners.all_turns
-        interval = self._interval
-        self._interval = Interval()
-        self._due = frozenset()
-        self._has_rest = turns != owners.all_turns
-        self._orders.is_busy |= in_background
-        if coordinator is None and not is_collective:
-            return
-
-        def read(method: Callable[[Tensor, frozenset[int]], T], chosen: frozenset[int]) -> T:
-            if via_rpc:
-                owners.each(_without_result, method, vector_N, chosen)
-                return method(vector_N, frozenset())
-            result = method(vector_N, chosen)
-            weights.barrier()
-            return result
-
-        if via_rpc:
-            owners.each(weights.await_update, self._num_updates)
-        self._part.check_frozen()
-        wants_importance = False
-        pending: list[int] = []
         if coordinator is not None:
             coordinator.collect()
-            wants_importance = coordinator.member.wants_importance and not (is_final or via_rpc)
-            pending = [*coordinator.correction.excess & turns]
-        if is_collective:
-            wants_importance, pending = self._ranks.broadcast_object([wants_importance, pending])
-        excess = frozenset(pending)
-        exponents_N = None
-        if wants_importance and self._optimizers is not None:
-            exponents_N = owners.pair(weights.new_vector(owners.size, torch.int8))
-            weights.read_exponents(self._optimizers, exponents_N, turns)
-        if excess:  # early frames; at the end, also what the other ranks cannot be asked to take any more
-            read(weights.read_minus, excess)
-        buffers = read(weights.read, turns - excess)
-        if coordinator is not None:
-            job = functools.partial(
-                coordinator.contribute,
-                interval,
-                turns,
-                buffers,
-                exponents_N,
-                is_final=is_final,
-                measured_again=excess,
-            )
-            if in_background and self._background is not None:
-                self._background.start(job)
-            else:
-                job()
-        if excess:
-            if is_collective:
-                weights.barrier()
-            read(weights.read, excess)
-            if coordinator is not None and not coordinator.member.has_diverged:
-                coordinator.correction.measure(excess)
-
-    def _sync(self, *, waits: bool = False) -> None:
-        """Apply pending outer steps on all ranks. This is skipped while the background thread works, unless it `waits`."""
-        coordinator = self._coordinator
-        job = None
-        if coordinator is not None:
-            self._orders, job = self._decide(coordinator, waits=waits)
-        self._orders = orders = self._orders.broadcast(self._ranks)
-        weights = self._weights
-        self._teacher.share = orders.teaching_share
-        self._due |= orders.due
-        if orders.drops_interval:
-            self._interval = Interval()
-            self._due = frozenset()
-            self._has_rest = False
-        if orders.resets_optimizer and self._optimizers is not None:
-            forget_moments(self._optimizers)
-        if orders.replaces:
-            weights.write(self._global_model())
-            if not self._has_begun:
-                self._has_begun = True
-                self._interval = Interval()
-                self._has_rest = False
-                self._state.own = None
-        if orders.subtracts:  # the buffer holds the copied weights minus the new global model
-            weights.subtract(weights.from_owners(self._vector_N, orders.subtracts, as_shards=True))
+        sums = []
+        for turn in range(owners.num_turns):  # only the pages of one turn are touched at a time
+            vector_N = weights.paired(vectors.empty(owners.size))
+            if coordinator is not None:
+                owners.each(coordinator.correction.without_progress().fill_turn, vector_N, turn)
             weights.barrier()
-        if coordinator is not None and (orders.replaces or orders.subtracts):
-            coordinator.correction.clear(self._owners.all_turns if orders.replaces else orders.subtracts)
-        if orders.loads_teacher:
-            self._teacher.load(self._layout, self._global_model)
-        if orders.logit_shift is not None and self._class_counts is not None:
-            shift_K = torch.tensor(orders.logit_shift, dtype=torch.float32, device="cpu")
-            self.logit_shift = shift_K.to(self._context.teachers.device)
-        if job is not None and self._background is not None:
-            self._background.start(job)
+            weights.read_minus(vector_N, [turn])
+            weights.barrier()
+            if coordinator is not None:
+                sums += owners.each(direction_sums, vector_N, owners, turn)
+        if coordinator is not None and coordinator.mismatches is not None:
+            coordinator.mismatches.note_direction(sums, DIRECTION_STEPS)
 
-    def _decide(self, coordinator: Coordinator, *, waits: bool) -> tuple[Orders, Callable[[], None] | None]:
-        """The orders, and what the background is to do once they have been carried out."""
-        before = self._orders
-        member = coordinator.member
-        if not (waits or self.stop_requested) and coordinator.is_busy():
-            assert self._background is not None
-            self._link.inbox()  # the node takes this for a sign of life
-            if self._due:
-                self._background.is_wanted.set()
-            lasting = before.is_held, before.step, before.teaching_share
-            return Orders(*lasting, before.progress, before.omits_shift, is_busy=True), None
-        coordinator.collect()
-        job = coordinator.listen(in_background=self._background is not None and self._has_begun)
+    # --- evaluations and checkpoints of the global model ---------------------------------------------------------------
+
+    def interim(self, step: int, *, is_urgent: bool) -> Interim | None:
+        """On rank 0, between two updates of a model that is not sharded: the global model with all members' work up to
+        `step`. None while some of that is missing, unless it `is_urgent`; also None if members are far ahead."""
+        if self._coordinator is None or (self._coordinator.is_busy() and not is_urgent):
+            return None
+        self._coordinator.collect()
+        return interim_of(self._coordinator.member, self._part, step, is_urgent=is_urgent)
+
+    def global_weights(self) -> contextlib.AbstractContextManager[None]:
+        """See `Codistiller.global_weights`."""
         if not self._has_begun:
-            coordinator.correction.replace()
-        member.stop_requested = self.stop_requested
-        orders = coordinator.decide(
-            self._interval if self._has_begun else Interval(),
-            may_correct=not self._has_published_last,
-            due=self._due,
-        )
-        if (
-            not self._has_begun
-            and member.has_greeted
-            and orders.step > (self._state.own or {}).get("step", 0)
-        ):
-            # Its last frame is later than any checkpoint.
-            self._weights.write_running_statistics(member.own.buffers)
-        orders.is_busy = job is not None and not (orders.due or self.stop_requested)
-        return orders, job if orders.is_busy else None
-
-    def _global_model(self, without: str | None = None) -> Iterator[tuple[str, Tensor]]:
-        """On every rank: its weights as rank 0 knows them, `without` the contribution of one member."""
+            return contextlib.nullcontext()
+        await_all_ranks(self._context)
         if self._coordinator is not None:
-            self._coordinator.correction.fill(without)
-        self._weights.barrier()
-        yield from self._weights.from_owners(self._vector_N)
-        self._weights.barrier()
+            self._coordinator.collect()
+        self._has_shown_global_model = True
+        known = None if self._coordinator is None else self._coordinator.member.known
+        return global_model_in(self._weights, known, self._state.start.buffers, self._ranks)
+
+    def _keeper(self, *, for_loss: bool = False) -> Keeper | None:
+        """On rank 0, once the member is free: what writes checkpoints; `for_loss`, only if there is time for one."""
+        if (
+            self._coordinator is None
+            or (keeper := self._coordinator.keeper) is None
+            or (for_loss and not keeper.wants_loss)
+        ):
+            return None
+        self._coordinator.collect()
+        return keeper
+
+    def note_held_out_loss(self, loss: float) -> None:
+        """Write a checkpoint with this loss."""
+        if (keeper := self._keeper(for_loss=self.result is None)) is not None:
+            keeper.save(
+                Notes(val_loss=loss, is_exact=self._has_shown_global_model or self.result is not None)
+            )
+
+    def measure_checkpoint(self, evaluate: Evaluate) -> None:
+        """On rank 0 alone, if the model is not sharded: write a checkpoint with the loss of the global model."""
+        if self._coordinator is not None and (keeper := self._keeper(for_loss=True)) is not None:
+            with in_place(self._coordinator.member, self._part):
+                keeper.save(Notes(val_loss=evaluate(), is_exact=True))
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
