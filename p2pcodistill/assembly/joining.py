@@ -37,10 +37,11 @@ from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.training_events import RowsCounted
-from p2pcodistill.federated.global_model.collaboration import GlobalModel, LocalTraining
+from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.member import Roster
 from p2pcodistill.federated.global_model.training.capacity import MemberCapacity
+from p2pcodistill.federated.global_model.training.local_training import LocalTraining
 from p2pcodistill.federated.privacy.config import PrivacySpec
 from p2pcodistill.federated.privacy.selection import private_global_model
 from p2pcodistill.federated.privacy.training import PrivateTraining

@@ -17,6 +17,7 @@ from p2pcodistill.simulation.scenario.synthetic import MAX_SITES
 from p2pcodistill.simulation.synthetic.knowledge import (
     MAX_HOPS,
     MAX_VERSION,
+    Knowledge,
     decode_knowledge,
     encode_knowledge,
     hops_of,
@@ -24,12 +25,15 @@ from p2pcodistill.simulation.synthetic.knowledge import (
     learn_own,
     nothing,
     pass_on,
-    versions_of,
 )
 from p2pcodistill.simulation.synthetic.site import SyntheticModel
 from p2pcodistill.simulation.synthetic.spread import SpreadTracker
 from p2pcodistill.simulation.virtual import run as virtual_run
 from p2pcodistill.simulation.virtual.run import VerifyMemo, seeded_identity
+
+
+def versions_of(knowledge: Knowledge) -> Knowledge:
+    return knowledge // (MAX_HOPS + 1)
 
 
 def test_the_newest_version_wins_and_then_the_shortest_way() -> None:

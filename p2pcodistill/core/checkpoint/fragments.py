@@ -97,11 +97,6 @@ def owned_weights(sizes: Mapping[str, int], num_ranks: int) -> list[int]:
     return loads
 
 
-def fullest_share(sizes: Mapping[str, int], num_ranks: int) -> float:
-    """The share of all weights that the fullest rank owns."""
-    return max(owned_weights(sizes, num_ranks)) / max(1, sum(sizes.values()))
-
-
 def turns_between(first: int, last: int, num_turns: int) -> frozenset[int]:
     """The turns of the exchanges after the `first` up to the `last`, which are counted from 1."""
     return frozenset(number % num_turns for number in range(max(first, last - num_turns), last))

@@ -46,16 +46,16 @@ class Progress:
     def end_update(self, told_tokens: int | None, ranks: Ranks) -> int | None:
         """On every rank: the tokens of the update that has just been made, as the loop has told them, or else its
         predictions. None if neither is known. Raises ConfigError if `told_tokens` is no count."""
-        (rank, num_ranks), num_predicted, self._num_predicted = ranks.place, self._num_predicted, None
+        num_predicted, self._num_predicted = self._num_predicted, None
         if told_tokens is None and num_predicted is None:
             if self.budget_tokens:
                 raise ConfigError(UNCOUNTED_TOKENS)
             return None
-        num_tokens = (num_predicted or 0) * num_ranks if told_tokens is None else tokens_of(told_tokens)
-        if (
-            self.budget_tokens and num_ranks > 1
-        ):  # ranks that counted differently would not end at the same step
-            own_tokens = num_predicted if told_tokens is None else num_tokens if rank == 0 else 0
+        num_tokens = (
+            (num_predicted or 0) * ranks.world_size if told_tokens is None else tokens_of(told_tokens)
+        )
+        if self.budget_tokens and ranks.world_size > 1:  # so that all ranks end at the same step
+            own_tokens = num_predicted if told_tokens is None else num_tokens if ranks.rank == 0 else 0
             total = torch.tensor([own_tokens], device="cpu")
             ranks.all_reduce(total)
             num_tokens = int(total)

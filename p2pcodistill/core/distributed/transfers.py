@@ -90,7 +90,8 @@ class Transfers:
         self._part = part
         self._names = names
         self._ranks = ranks
-        self._rank, self._world_size = ranks.place
+        self._rank = ranks.rank
+        self._world_size = ranks.world_size
         self._host_buffers = _HostBuffers()
 
     def broadcast(

@@ -70,8 +70,12 @@ from p2pcodistill.federated.global_model.series import SeriesFollower
 from p2pcodistill.federated.global_model.shares import class_rarities
 from p2pcodistill.federated.global_model.training.final_weights import FinalWeights
 from p2pcodistill.federated.global_model.training.frozen_teacher import FrozenTeacher
-from p2pcodistill.federated.global_model.training.local_training import LocalTraining as LocalTraining
-from p2pcodistill.federated.global_model.training.local_training import budget_of, counts_of, weight_of
+from p2pcodistill.federated.global_model.training.local_training import (
+    LocalTraining,
+    budget_of,
+    counts_of,
+    weight_of,
+)
 from p2pcodistill.federated.global_model.training.outer_memory import TRIED_AFTER_UPDATES, lack_of_room
 from p2pcodistill.federated.global_model.training.saving import Saving
 from p2pcodistill.federated.global_model.training.site_state import SiteState
@@ -183,15 +187,15 @@ class GlobalModel(Collaboration):
             self._context.report(WorkerWarned(warning))
 
     def _make_owners(self) -> Owners:
-        rank, num_ranks = self._ranks.place
+        num_ranks = self._ranks.world_size
         sizes = self._layout.fragment_sizes
         folder = self._link.folder
         if folder is not None and not folder.is_dir():  # of a job, only rank 0 has one
             folder = Path(tempfile.gettempdir())
         if len(sizes) == 1 or num_ranks == 1 or num_ranks != dist.get_world_size():
-            owners = Owners(sizes, rank=rank, folder=folder)
+            owners = Owners(sizes, rank=self._ranks.rank, folder=folder)
         else:
-            owners = Owners(sizes, RankRpc.of_all_ranks(), rank=rank, folder=folder)
+            owners = Owners(sizes, RankRpc.of_all_ranks(), rank=self._ranks.rank, folder=folder)
             self._link.after_close(owners.close)
         return owners
 

@@ -21,7 +21,7 @@ from p2pcodistill.core.checkpoint.fragments import owners_of, turns_of
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.federated.global_model import vectors
-from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector
+from p2pcodistill.federated.global_model.vectors import StoredVector
 
 _BATCH = 1 << 19
 """So many numbers of a vector go from one rank to another at a time."""
@@ -90,12 +90,9 @@ class Owners:
         """The numbers at this `place` of the whole vector."""
         return torch.cat([*self._batches(vector_N, place)])
 
-    def gathered(self, vector_N: Vector) -> Tensor | StoredVector:
-        """The whole vector, for a training checkpoint. That of many fragments goes to the disk, if there is a folder.
-        Raises OSError."""
-        if len(self.rank_of) == 1 and isinstance(vector_N, Amounts):
-            return vector_N.flat_N
-        if not self.is_spread and isinstance(vector_N, Tensor | StoredVector):
+    def gathered(self, vector_N: Tensor) -> Tensor | StoredVector:
+        """The whole vector. A spread one goes to the disk, if there is a folder. Raises OSError."""
+        if not self.is_spread:
             return vector_N
         return self.joined(self._batches(vector_N, slice(0, self.num_weights)))
 

@@ -214,8 +214,7 @@ class _Progress:
     def __init__(self, codistiller: Codistiller, loop: Loop, folder: Path, made_from: str) -> None:
         self._part, self._ranks = codistiller.context.teachers.student, codistiller.context.ranks
         self._loop = loop
-        rank, num_ranks = self._ranks.place
-        self._path = folder / f"rank-{rank}-of-{num_ranks}.pt"
+        self._path = folder / f"rank-{self._ranks.rank}-of-{self._ranks.world_size}.pt"
         self._key = self._ranks.broadcast_object(hashlib.sha256(made_from.encode()).hexdigest())
         self._due_s = time.monotonic() + SAVING_INTERVAL_S
 

@@ -210,9 +210,9 @@ class _HeadFit:
                 self._generation += 1
 
     def _read(self, rows: Rows) -> Steps[_Read]:
-        num_rows, (rank, num_ranks) = len(rows.labels_N), self._sums.ranks.place
+        num_rows = len(rows.labels_N)
         order_N = torch.arange(num_rows, device="cpu") if rows.order_N is None else rows.order_N
-        own_N = order_N[rank::num_ranks]
+        own_N = order_N[self._sums.ranks.rank :: self._sums.ranks.world_size]
         features_ND = torch.zeros(len(own_N), self._num_features, dtype=torch.float32, device="cpu")
         for start in range(0, len(own_N), rows.batch_size):
             batch = slice(start, start + rows.batch_size)

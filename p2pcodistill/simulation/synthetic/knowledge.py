@@ -47,12 +47,6 @@ def pass_on(knowledge: Knowledge) -> Knowledge:
     return passed
 
 
-def versions_of(knowledge: Knowledge) -> Knowledge:
-    """The version known of each member; 0 for none."""
-    versions: Knowledge = np.right_shift(knowledge, np.uint32(_HOPS_BITS))
-    return versions
-
-
 def hops_of(knowledge: Knowledge) -> Knowledge:
     """The number of hops to each member of whom anything is known."""
     hops: Knowledge = np.subtract(np.uint32(MAX_HOPS), knowledge & MAX_HOPS)

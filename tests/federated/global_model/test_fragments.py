@@ -51,7 +51,7 @@ def test_eight_billion_weights_make_small_frames_and_even_shares() -> None:
         sizes = llama_8b()
         cut = fragments.cut(sizes)
         assert all(3 * sum(map(sizes.get, names)) < 256e6 or len(names) == 1 for names in cut)
-        assert fragments.fullest_share(sizes, 8) < 1.05 / 8
+        assert max(fragments.owned_weights(sizes, 8)) / sum(sizes.values()) < 1.05 / 8
         assert len(cut) == 98, "the cut is part of the format"
         assert fragments.cut({"b": 50_000_000, "a": 30_000_000}) == [["a", "b"]]
 

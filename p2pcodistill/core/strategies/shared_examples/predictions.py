@@ -202,7 +202,7 @@ class SharedPredictions:
         is_due = self._took_s <= MAX_RENEWAL_SHARE * (start_s - self._renewed_s)
         if ranks.min_max(is_due)[0] == 0:
             return False
-        self._fill(*ranks.place, ranks.all_reduce)
+        self._fill(ranks.rank, ranks.world_size, ranks.all_reduce)
         self._renewed_s = clock()
         self._took_s = self._renewed_s - start_s
         return True

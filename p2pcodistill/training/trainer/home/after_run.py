@@ -35,15 +35,16 @@ def finish_at_home(training: Training) -> None:
 
 def codistil_own_model(training: Training) -> Measured | None:
     """On every rank: make and save the own model of a `training` that has ended with a global one; see `make_own_model`."""
-    spec, (rank, num_ranks) = training.learner.spec, training.codistiller.context.ranks.place
+    spec = training.learner.spec
+    ranks = training.codistiller.context.ranks
     return make_own_model(
         training.codistiller,
         OwnLoop(
             training.learner,
             training.student,
             shift_K=training.codistiller.logit_shift,
-            rank=rank,
-            num_ranks=num_ranks,
+            rank=ranks.rank,
+            num_ranks=ranks.world_size,
         ),
         num_steps=own_steps(training.codistiller.own_model_share, spec.training.num_steps),
         digest=_digest_of(training),
