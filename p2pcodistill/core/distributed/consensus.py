@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from p2pcodistill.core.distributed.meeting import if_slow
 from p2pcodistill.core.distributed.ranks import Ranks
 
 WAIT_TOLD_S = 60
@@ -70,26 +70,13 @@ class Agreement:
         if self._works is None:
             return None
         for work in self._works:
-            with (
-                contextlib.nullcontext()
-                if self._has_warned or work.is_completed()
-                else self._warning_if_slow()
-            ):
+            is_silent = self._has_warned or work.is_completed()
+            with contextlib.nullcontext() if is_silent else if_slow(WAIT_TOLD_S, self._warn):
                 work.wait()
         self._works = None
         message = self._bulletin.numpy().data
         bulletin = message[_LENGTH_BYTES:][: int.from_bytes(message[:_LENGTH_BYTES], "little")]
         return Decision(self._votes.tolist(), self._tally.clone(), bytes(bulletin))
-
-    @contextlib.contextmanager
-    def _warning_if_slow(self) -> Iterator[None]:
-        timer = threading.Timer(WAIT_TOLD_S, self._warn)
-        timer.daemon = True
-        timer.start()
-        try:
-            yield
-        finally:
-            timer.cancel()
 
     def _warn(self) -> None:
         self._has_warned = True

@@ -1,14 +1,22 @@
-"""A barrier that may fail, for calls that a training script need not make on all ranks."""
+"""Barriers that may fail, for calls that a training script need not make on all ranks."""
 
 from __future__ import annotations
 
+import contextlib
+import threading
 import time
+from collections.abc import Callable, Iterator
+from datetime import timedelta
 
 import torch
 
 from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.errors import GroupError
 
 PATIENCE_S = 10.0
+MAX_WAIT_S = 600.0
+"""NCCL waits as long."""
+_TAG = 0x676C
 _ARRIVALS = "p2pcodistill/arrivals"
 _MEETINGS = "p2pcodistill/meetings"
 """The number of meetings that have taken place. A full stop after it says that there will be no more."""
@@ -38,3 +46,35 @@ def have_all_met(ranks: Ranks, device: torch.device) -> bool:
             time.sleep(0.002)
         state = store.compare_set(_MEETINGS, state, wanted).decode()
     return int(state.rstrip(".")) > number
+
+
+def await_all_ranks(ranks: Ranks, advice: str, warn: Callable[[str], None]) -> None:
+    """Rank 0 warns, and later raises GroupError, if the other ranks do not call this. They may wait for rank 0 for long."""
+    if ranks.group is None:
+        return
+    # A message, since a collective would be matched with whichever one the other ranks are in.
+    token = torch.zeros(1, device="cpu")
+    if ranks.rank:
+        ranks.group.send([token], 0, _TAG).wait()
+        return
+    warning = f"rank 0 has waited {PATIENCE_S:g} s for the other ranks. Unless they are just slow, {advice}"
+    with if_slow(PATIENCE_S, lambda: warn(warning)) as timer:
+        for rank in range(1, ranks.world_size):
+            try:
+                ranks.group.recv([token], rank, _TAG).wait(timedelta(seconds=MAX_WAIT_S))
+            except RuntimeError as error:
+                if timer.is_alive():  # a rank has died, and the job may be launched again
+                    raise
+                raise GroupError(f"rank {rank} has not come: {advice}") from error
+
+
+@contextlib.contextmanager
+def if_slow(after_s: float, call: Callable[[], None]) -> Iterator[threading.Timer]:
+    """Make `call` on another thread if this context lasts so long."""
+    timer = threading.Timer(after_s, call)
+    timer.daemon = True
+    timer.start()
+    try:
+        yield timer
+    finally:
+        timer.cancel()

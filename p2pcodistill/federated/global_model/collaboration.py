@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import itertools
+import logging
 import sys
 import tempfile
 import time
@@ -35,6 +35,7 @@ from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.selection import Predictions
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.core.distributed.meeting import await_all_ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy, unmeasured
 from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS, steps_of
@@ -55,7 +56,7 @@ from p2pcodistill.federated.global_model.ending import Ending, Result
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.federated.global_model.guards.harm import find_harmful, suspects_of
 from p2pcodistill.federated.global_model.history import History, Roster
-from p2pcodistill.federated.global_model.interim import Interim, in_place, interim_of
+from p2pcodistill.federated.global_model.interim import Interim, global_model_in, in_place, interim_of
 from p2pcodistill.federated.global_model.member import Member, Origin
 from p2pcodistill.federated.global_model.mismatches import (
     DIRECTION_STEPS,
@@ -79,7 +80,6 @@ from p2pcodistill.federated.global_model.training.local_training import (
 from p2pcodistill.federated.global_model.training.outer_memory import TRIED_AFTER_UPDATES, lack_of_room
 from p2pcodistill.federated.global_model.training.saving import Saving
 from p2pcodistill.federated.global_model.training.site_state import SiteState
-from p2pcodistill.federated.global_model.training.standing_in import await_all_ranks, global_model_in
 from p2pcodistill.federated.global_model.training.start import EarlierLaunch, StartWeights
 from p2pcodistill.federated.global_model.training.weights import Weights, forget_moments
 from p2pcodistill.federated.global_model.work import Interval, Work
@@ -185,6 +185,10 @@ class GlobalModel(Collaboration):
         if self._may_lack_room and (warning := lack_of_room(self._weights.held, self._ranks)):
             self._may_lack_room = False
             self._context.report(WorkerWarned(warning))
+
+    def _warn(self, warning: str) -> None:
+        logging.getLogger("p2pcodistill").warning("%s", warning)
+        self._context.report(WorkerWarned(warning))
 
     def _make_owners(self) -> Owners:
         num_ranks = self._ranks.world_size
@@ -581,12 +585,13 @@ class GlobalModel(Collaboration):
         """See `Codistiller.global_weights`."""
         if not self._has_begun:
             return contextlib.nullcontext()
-        await_all_ranks(self._context)
+        advice = "enter `with codistiller.global_weights():` on every rank, and put `if rank == 0:` inside it"
+        await_all_ranks(self._ranks, advice, self._warn)
         if self._coordinator is not None:
             self._coordinator.collect()
         self._has_shown_global_model = True
         known = None if self._coordinator is None else self._coordinator.member.known
-        return global_model_in(self._weights, known, self._state.start.buffers, self._ranks)
+        return global_model_in(self._weights, known, self._state.start.buffers)
 
     def _keeper(self, *, for_loss: bool = False) -> Keeper | None:
         """On rank 0, once the member is free: what writes checkpoints; `for_loss`, only if there is time for one."""
@@ -661,11 +666,8 @@ class GlobalModel(Collaboration):
 
     def _adopt(self, result: Result | None, without: str | None = None) -> None:
         """Give all ranks the global model that rank 0 has as its `result`, `without` the contribution of one member."""
-        buffers = self._state.start.buffers if result is None else self._state.start.buffers | result.buffers
-        for tensor in buffers.values():
-            if tensor.numel():
-                self._ranks.broadcast(tensor.reshape(-1).view(torch.uint8))
-        self._weights.write(itertools.chain(self._global_model(without), buffers.items()))
+        buffers = self._state.start.buffers | ({} if result is None else result.buffers)
+        self._weights.write_with_buffers(self._global_model(without), buffers)
         if self._coordinator is not None:
             self._coordinator.correction.clear(self._owners.all_turns)
 

@@ -1,4 +1,4 @@
-"""The global model in the middle of a run, for rank 0 to measure.
+"""The global model in the middle of a run, to evaluate or save.
 
 A site's own weights are no measure of it. Even right after an exchange, they hold the site's last interval and lack those of
 the members that are a moment behind, so they fit the site's own rows better.
@@ -11,12 +11,15 @@ import functools
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
+from torch import Tensor
+
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.pace import FAR_AHEAD_INTERVALS, intervals_ahead
 from p2pcodistill.federated.global_model.training.weights import Weights
-from p2pcodistill.federated.global_model.vectors import as_tensor
+from p2pcodistill.federated.global_model.vectors import as_tensor, empty
 
 
 class Interim(NamedTuple):
@@ -60,4 +63,20 @@ def in_place(member: Member, part: ModelPart) -> Iterator[None]:
     known.owners.each(known.sum().fill, vector_N)
     with weights.kept():
         weights.write((layout.split(as_tensor(known.owners.gathered(vector_N))) | known.buffers()).items())
+        yield
+
+
+@contextlib.contextmanager
+def global_model_in(
+    weights: Weights, known: ContributionSum | None, buffers: Mapping[str, Tensor]
+) -> Iterator[None]:
+    """The same on every rank, with the sum that is `known` to rank 0. `buffers` have the shapes of those that travel."""
+    vector_N = weights.paired(empty(weights.held.num_weights))
+    buffers = {name: tensor.clone() for name, tensor in buffers.items()}
+    if known is not None:
+        known.owners.each(known.sum().fill, vector_N)
+        buffers |= known.buffers()
+    weights.barrier()
+    with weights.kept():
+        weights.write_with_buffers(weights.from_owners(vector_N), buffers)
         yield

@@ -24,10 +24,10 @@ from benchmarks.as_if_large import in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import join, make_codistiller
 from p2pcodistill.core.codistill.saved_state import unpack
+from p2pcodistill.core.distributed import meeting
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.training import standing_in
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.training.trainer.checkpoints import TrainingCheckpoints
 
@@ -102,7 +102,7 @@ def load_late_and_evaluate_alone(rank: int, folder: Path) -> None:
             dist.barrier()
         return
     with (
-        mock.patch.multiple(standing_in, WAIT_TOLD_S=0.0, MAX_WAIT_S=1.0),
+        mock.patch.multiple(meeting, PATIENCE_S=0.0, MAX_WAIT_S=1.0),
         pytest.raises(GroupError, match="on every rank"),
         site.codistiller.global_weights(),
     ):

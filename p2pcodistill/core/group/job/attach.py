@@ -6,7 +6,6 @@ import contextlib
 import json
 import logging
 import sys
-import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import timedelta
@@ -17,6 +16,7 @@ import torch.distributed as dist
 from p2pcodistill.core.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, CoreSpec
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.distributed.consensus import WAIT_TOLD_S
+from p2pcodistill.core.distributed.meeting import if_slow
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.group.job.key import read_job
 from p2pcodistill.core.group.job.link import JobLink
@@ -68,11 +68,9 @@ def _meet() -> dist.ProcessGroup | None:
         "GLOO_SOCKET_IFNAME"
     )
     words = f"rank {rank} has waited for {WAIT_TOLD_S} s for the others to call p2pcodistill.join."
-    timer = threading.Timer(WAIT_TOLD_S, _logger.warning, [f"{words} Unless they are still busy, {advice}"])
-    timer.daemon = True
-    timer.start()
     try:  # a group of its own, because its timeout would also limit each later transfer
-        meeting = dist.new_group(backend="gloo", timeout=MEETING_TIMEOUT)
+        with if_slow(WAIT_TOLD_S, lambda: _logger.warning(f"{words} Unless they are still busy, {advice}")):
+            meeting = dist.new_group(backend="gloo", timeout=MEETING_TIMEOUT)
     except RuntimeError as error:
         why = str(error).strip().partition("\n")[0]
         raise MachineError(
@@ -80,8 +78,6 @@ def _meet() -> dist.ProcessGroup | None:
             f"{MEETING_TIMEOUT / timedelta(minutes=1):g} min ({why}). If some need longer to get there, call "
             f"torch.distributed.barrier() before it; otherwise {advice}"
         ) from None
-    finally:
-        timer.cancel()
     group = new_gloo_group()
     dist.destroy_process_group(meeting)
     return group

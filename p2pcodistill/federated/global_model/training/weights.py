@@ -52,13 +52,13 @@ class Weights:
     def __init__(
         self, part: ModelPart, layout: Layout, owners: Owners | None = None, ranks: Ranks | None = None
     ) -> None:
-        self._part, self._layout, self._ranks = part, layout, ranks
+        self._part = part
+        self._layout = layout
+        self._ranks = ranks or Ranks()
         self._owners = owners = owners or Owners(layout.fragment_sizes)
         self.held = layout.held_by(owners)
         """The layout of this rank's vectors."""
-        self._transfers = (
-            Transfers(part, layout.shapes, ranks) if ranks is not None and owners.is_spread else None
-        )
+        self._transfers = Transfers(part, layout.shapes, self._ranks) if owners.is_spread else None
         self._own: dict[str, Tensor] = {}
         self._checked: Snapshot | None = None
         self._checked_identities: list[int] = []
@@ -104,7 +104,7 @@ class Weights:
 
     def barrier(self) -> None:
         """On all ranks, whenever a vector passes from their training threads to the calls of rank 0, or back."""
-        if self._ranks is not None and self._owners.is_spread:
+        if self._owners.is_spread:
             self._ranks.barrier()
 
     def _fragments(self, turns: Collection[int] | None) -> list[int]:
@@ -223,7 +223,7 @@ class Weights:
     ) -> Iterator[tuple[str, Tensor]]:
         """On every rank: the tensors in the vectors of all owners. No other rank holds more than a few at a time. With
         `as_shards`, a rank may only get its part of each."""
-        if self._ranks is None or self._ranks.world_size == 1:
+        if self._ranks.world_size == 1:
             if self._split is None or self._split[0] is not vector_N:
                 self._split = vector_N, self.held.split(vector_N)  # takes longer than adding to adapters
             yield from ((name, self._split[1][name]) for name in self._names(turns))
@@ -259,6 +259,15 @@ class Weights:
         self._own = {}
         for target, values in self._paired(tensors):
             target.copy_(values, non_blocking=target.is_cuda and values.is_pinned())
+
+    def write_with_buffers(
+        self, tensors: Iterable[tuple[str, Tensor]], buffers: Mapping[str, Tensor]
+    ) -> None:
+        """On every rank: also write the `buffers` of rank 0, which replace those that the other ranks pass."""
+        for tensor in buffers.values():
+            if tensor.numel():
+                self._ranks.broadcast(tensor.reshape(-1).view(torch.uint8))
+        self.write(itertools.chain(tensors, buffers.items()))
 
     @contextlib.contextmanager
     def kept(self) -> Iterator[None]:
