@@ -131,7 +131,7 @@ class CoreCodistiller:
         if stand_in is None and make_teacher is not None:
             part = replace(part, make_copy=make_teacher)
         # Ranks may join before DDP has given them all the same weights.
-        part = part.with_digest_of(self._ranks.broadcast)
+        part = part.with_digest_of(self._ranks.broadcast_object)
         student = part.module if stand_in is None else stand_in.student
         if exchange is not None and has_shards(student):
             _check_for_shards(config, has_predictions=stand_in is not None)

@@ -158,3 +158,16 @@ def to_device(tensor: Tensor, device: torch.device) -> Tensor:
         return tensor.to(device)
     # Strided copies are not asynchronous.
     return tensor.contiguous().pin_memory().to(device, non_blocking=True)
+
+
+def on_host(tensors: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Copies of these `tensors`, where there is more room than on a GPU. This waits for their devices."""
+    return {
+        name: each.detach().to("cpu", copy=True) for name, each in tensors.items() if isinstance(each, Tensor)
+    }
+
+
+def copy_into(tensors: Mapping[str, Tensor], values: Mapping[str, Tensor]) -> None:
+    """Write each of the `values` into the tensor of its name."""
+    for name, each in values.items():
+        tensors[name].detach().copy_(each)

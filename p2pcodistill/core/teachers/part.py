@@ -103,16 +103,12 @@ class ModelPart:
             mark.startswith("p2pcodistill.tokenizer_") for mark in self.marks
         )
 
-    def with_digest_of(self, repeat: Callable[[Tensor], None]) -> ModelPart:
-        """The same part, with the digest of rank 0. `repeat` puts the numbers of rank 0 in the place of a rank's own."""
+    def with_digest_of(self, broadcast_object: Callable[[object], Any]) -> ModelPart:
+        """The same part, with the digest of rank 0."""
         if not self.digest or self.base_tag is None:
             return self
-        numbers = torch.tensor(
-            [*self.digest.encode(), *self.base_tag.to_bytes()], dtype=torch.uint8, device="cpu"
-        )
-        repeat(numbers)
-        told, length = bytes(numbers.tolist()), len(self.digest)
-        return replace(self, digest=told[:length].decode(), base_tag=BaseTag.from_bytes(told[length:]))
+        digest, tag = broadcast_object([self.digest, self.base_tag.to_bytes()])
+        return replace(self, digest=digest, base_tag=BaseTag.from_bytes(tag))
 
     @functools.cached_property
     def is_sharded(self) -> bool:

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import torch
-from torch import Tensor
 
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.core.files.atomic import sync
+from p2pcodistill.core.teachers.copying import copy_into, on_host
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
@@ -188,24 +188,13 @@ def _is_finite(codistiller: Codistiller) -> bool:
 
 @contextlib.contextmanager
 def _restored(part: ModelPart, groups: Sequence[dict[str, Any]]) -> Iterator[None]:
-    weights, rates = _copy(part), [group["lr"] for group in groups]
+    weights, rates = on_host(part.state()), [group["lr"] for group in groups]
     try:
         yield
     finally:
-        _put(part, weights)
+        copy_into(part.state(), weights)
         for group, rate in zip(groups, rates, strict=True):
             group["lr"] = rate
-
-
-def _copy(part: ModelPart) -> dict[str, Tensor]:
-    return {name: own.to("cpu", copy=True) for name, own in part.state().items() if isinstance(own, Tensor)}
-
-
-@torch.no_grad()
-def _put(part: ModelPart, weights: Mapping[str, Tensor]) -> None:
-    own = part.state()
-    for name, tensor in weights.items():
-        own[name].copy_(tensor)
 
 
 class _Progress:
@@ -228,7 +217,7 @@ class _Progress:
         lowest, highest = self._ranks.min_max(step)
         if not lowest or lowest != highest:
             return 0
-        _put(self._part, saved["weights"])
+        copy_into(self._part.state(), saved["weights"])
         if saved["loop"] is not None:
             self._loop.load_state_dict(saved["loop"])
         return step
@@ -240,7 +229,9 @@ class _Progress:
         start_s, partial = time.monotonic(), self._path.with_suffix(".part")
         state = None if is_last else self._loop.state_dict()
         partial.parent.mkdir(parents=True, exist_ok=True)
-        torch.save({"key": self._key, "step": step, "weights": _copy(self._part), "loop": state}, partial)
+        torch.save(
+            {"key": self._key, "step": step, "weights": on_host(self._part.state()), "loop": state}, partial
+        )
         sync(partial)
         partial.replace(self._path)
         now_s = time.monotonic()

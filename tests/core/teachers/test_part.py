@@ -118,13 +118,11 @@ def test_what_peft_keeps_of_a_new_head_may_differ() -> None:
 
 def test_ranks_take_over_the_digest_of_rank_0() -> None:
     rank_0, other = (ModelPart.of(Adapted(base(seed)), "trained") for seed in (0, 1))
-    said: list[Tensor] = []
+    said: list[object] = []
     assert (
-        rank_0.with_digest_of(lambda numbers: said.append(numbers.clone())).digest
-        == rank_0.digest
-        != other.digest
+        rank_0.with_digest_of(lambda told: said.append(told) or told).digest == rank_0.digest != other.digest
     )
-    other = other.with_digest_of(lambda numbers: numbers.copy_(said[0]))  # type: ignore[arg-type, return-value]
+    other = other.with_digest_of(lambda _: said[0])
     assert other.digest == rank_0.digest
     with pytest.raises(ConfigError, match="have changed"):
         other.module.base.weight.add_(1)  # type: ignore[operator, union-attr]

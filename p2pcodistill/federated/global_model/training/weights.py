@@ -24,6 +24,7 @@ from p2pcodistill.core.distributed.rpc import MAX_SILENCE_S
 from p2pcodistill.core.distributed.shards import cut_like, full_tensor, is_sharded, to_local
 from p2pcodistill.core.distributed.transfers import Transfers, split_like
 from p2pcodistill.core.strategies.optimizers import Optimizers
+from p2pcodistill.core.teachers.copying import copy_into, on_host
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.global_model import vectors
@@ -272,13 +273,12 @@ class Weights:
     @contextlib.contextmanager
     def kept(self) -> Iterator[None]:
         """After this context, the rank has the weights and buffers that it had before. This waits for their devices."""
-        own = {name: tensor.detach().to("cpu", copy=True) for name, tensor in self._part.state().items()}
+        own = on_host(self._part.state())
         try:
             yield
         finally:
             self._split = None
-            for name, tensor in self._part.state().items():
-                tensor.detach().copy_(own[name])
+            copy_into(self._part.state(), own)
 
     @torch.no_grad()
     def subtract(self, tensors: Iterable[tuple[str, Tensor]]) -> None:

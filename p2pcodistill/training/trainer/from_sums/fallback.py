@@ -6,10 +6,8 @@ what the steps have made, so a later stage goes on from there.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import math
-from collections.abc import Iterator
 from dataclasses import asdict
 
 import torch
@@ -19,6 +17,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.teachers.copying import copy_into, on_host
 from p2pcodistill.federated.sums.asking import BRIEFLY
 from p2pcodistill.federated.sums.events import StepsJudged
 from p2pcodistill.federated.sums.summing import Steps
@@ -48,7 +47,8 @@ class Fallback:
             return
         self._verdict_path.unlink(missing_ok=True)
         if has_head:
-            write_durably(self._start_path, save(_on_host(self._trained(self._learner.model))))
+            start = on_host(self._trained(self._learner.model))
+            write_durably(self._start_path, save({name: each.contiguous() for name, each in start.items()}))
         else:
             self._start_path.unlink(missing_ok=True)
 
@@ -104,8 +104,13 @@ class Fallback:
         if start is None:
             return torch.tensor([0, 0, 0, 1], dtype=torch.float64, device="cpu")
         states, num_rows = random_states(learner.device), learner.offers.num_held_out or 0
-        with _in_place(self._trained(learner.model), start):
+        trained = self._trained(learner.model)
+        own = on_host(trained)
+        try:
+            copy_into(trained, start)
             losses = [learner.evaluate(learner.model).loss]
+        finally:
+            copy_into(trained, own)
         losses.append(learner.evaluate(model).loss)
         restore_random_states(states, learner.device)
         sums = [num_rows * (min(loss, _MAX_LOSS) if math.isfinite(loss) else _MAX_LOSS) for loss in losses]
@@ -135,19 +140,3 @@ def _verdict_of(total: Tensor, num_sites: int) -> StepsJudged | None:
     if num_without_start or not num_rows:
         return None
     return StepsJudged(head_loss / num_rows, trained_loss / num_rows, round(num_rows), num_sites)
-
-
-def _on_host(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-    return {name: tensor.to("cpu", copy=True).contiguous() for name, tensor in tensors.items()}
-
-
-@contextlib.contextmanager
-def _in_place(tensors: dict[str, Tensor], values: dict[str, Tensor]) -> Iterator[None]:
-    own = _on_host(tensors)
-    try:
-        for name, tensor in tensors.items():
-            tensor.copy_(values[name])
-        yield
-    finally:
-        for name, tensor in tensors.items():
-            tensor.copy_(own[name])
