@@ -115,6 +115,7 @@ class _MemoryExchange:
         self._board.chains[self._student] = chain
 
     def follow_with(self, make_follower: Callable[..., Follower]) -> None:
+        self._make_follower = make_follower
         self._followers = {teacher: make_follower(max_bytes=sys.maxsize) for teacher in self._teachers}
 
     def continue_chain(self, site: str) -> None:
@@ -127,7 +128,8 @@ class _MemoryExchange:
         return self._encoder.reference
 
     def forget(self, teacher: str) -> None:
-        pass
+        if teacher in self._followers:
+            self._followers[teacher] = self._make_follower(max_bytes=sys.maxsize)
 
     def report(self, event: Event) -> None:
         self._on_event(event)

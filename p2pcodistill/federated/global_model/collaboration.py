@@ -345,7 +345,7 @@ class GlobalModel(Collaboration):
                 weights.barrier()
             read(weights.read, excess)
             if coordinator is not None and not coordinator.member.has_diverged:
-                coordinator.correction.measure(excess)
+                coordinator.correction.subtract_global_model(excess)
 
     def _sync(self, *, waits: bool = False) -> None:
         """Apply pending outer steps on all ranks. This is skipped while the background thread works, unless it `waits`."""
@@ -562,7 +562,7 @@ class GlobalModel(Collaboration):
         for turn in range(owners.num_turns):  # only the pages of one turn are touched at a time
             vector_N = weights.paired(vectors.empty(owners.size))
             if coordinator is not None:
-                owners.each(coordinator.correction.without_progress().fill_turn, vector_N, turn)
+                owners.each(coordinator.correction.synced_weights().fill_turn, vector_N, turn)
             weights.barrier()
             weights.read_minus(vector_N, [turn])
             weights.barrier()

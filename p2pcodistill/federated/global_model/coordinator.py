@@ -145,7 +145,7 @@ class Coordinator:
         The correction does not follow the global model in the turns that will be `measured_again`."""
         member = self.member
         correction = self.correction
-        pseudo_gradient_N = correction.measure(turns)
+        pseudo_gradient_N = correction.subtract_global_model(turns)
         if correction.replaces:  # these steps went on from weights that had diverged
             exponents_N = None
         correction.stop_following(measured_again)
@@ -199,7 +199,7 @@ class Coordinator:
         orders.teaching_share = sum(self._teaching.values())
         orders.omits_shift = self._omits_shift()
         orders.replaces = correction.replaces
-        # An exchange in the background needs the vector, and a teacher's weights pass through it.
+        # Which turns are corrected now. An exchange in the background needs the vector, and so do a teacher's weights.
         corrected = orders.due if self._background is not None else orders.due & member.news
         if orders.loads_teacher or orders.replaces:
             corrected = member.owners.all_turns

@@ -29,7 +29,7 @@ from p2pcodistill.federated.global_model.vectors import pieces
 
 
 @remote
-class WithoutProgress:
+class SyncedWeights:
     """A rank's vector that takes no memory: it is computed when it is read, piece by piece within each turn."""
 
     def __init__(self, owners: Owners, compute: Callable[[slice, int], Tensor]) -> None:
@@ -60,7 +60,7 @@ class CorrectionVector:
     def __init__(self, held: Layout, owners: Owners, vector_N: Tensor, wait: Callable[[], None]) -> None:
         self._held, self._owners, self.vector_N, self._wait = held, owners, vector_N, wait
 
-    def measure(self, model: Sum, turns: Collection[int]) -> None:
+    def subtract_global_model(self, model: Sum, turns: Collection[int]) -> None:
         """Take the global model from these `turns`."""
         self._wait()
         for piece in self._owners.pieces(turns):
@@ -76,7 +76,7 @@ class CorrectionVector:
         self._wait()
         model.fill(self.vector_N)
 
-    def without_progress(self, model: Sum, excess: frozenset[int]) -> WithoutProgress:
+    def synced_weights(self, model: Sum, excess: frozenset[int]) -> SyncedWeights:
         """See `Correction`."""
         self._wait()
 
@@ -84,7 +84,7 @@ class CorrectionVector:
             weights_P = self._rounded(model, piece)
             return weights_P.add_(self.vector_N[piece]) if turn in excess else weights_P
 
-        return WithoutProgress(self._owners, compute)
+        return SyncedWeights(self._owners, compute)
 
     def follow(self, before: Sum, now: Sum, turns: Collection[int], excess: Collection[int]) -> None:
         """In full precision and without a cap, this is one pass over the `turns`, however many members there are."""
@@ -128,10 +128,10 @@ class Correction:
         """These `turns` will be measured again, so no change of the global model needs to reach them before that."""
         self._unfollowed = frozenset(turns)
 
-    def measure(self, turns: Collection[int]) -> Tensor:
+    def subtract_global_model(self, turns: Collection[int]) -> Tensor:
         """These `turns` of the vector have been filled with weights. Returns it with their pseudo-gradient, until the
         global model changes. Weights that are to be replaced have none."""
-        self._each(self._vector.measure, self._known.sum(), turns)
+        self._each(self._vector.subtract_global_model, self._known.sum(), turns)
         if self.replaces:
             self._each(self._vector.zero, turns)
         else:
@@ -142,9 +142,9 @@ class Correction:
         """Fill the vector with the global model, in place of any excess; `without` the contribution of one member."""
         self._each(self._vector.fill, self._known.sum(without))
 
-    def without_progress(self) -> WithoutProgress:
+    def synced_weights(self) -> SyncedWeights:
         """What the weights would be without their pseudo-gradient, until the global model or the correction changes."""
-        return self._known.owners.make(self._vector.without_progress, self._known.sum(), self.excess)
+        return self._known.owners.make(self._vector.synced_weights, self._known.sum(), self.excess)
 
     def _follow(self, before: Sum, turns: Collection[int]) -> None:
         if not self.replaces and (followed := frozenset(turns) - self._unfollowed):

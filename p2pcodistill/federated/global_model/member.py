@@ -48,7 +48,6 @@ from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.series import (
     Publication,
     SeriesEncoder,
-    SeriesFollower,
     steps_per_version,
 )
 from p2pcodistill.federated.global_model.shares import Shares, capped, highest_exponent, with_importance
@@ -136,7 +135,6 @@ class Member:
         if len(origin.layout.fragments) > 1:
             spread = origin.layout, origin.held, owners
             self.series = SeriesEncoder(*spread, tells_importance=self._uses_importance)
-            exchange.follow_with(functools.partial(SeriesFollower, *spread))
         self._open_turns: frozenset[int] = frozenset()  # those with steps that have not been contributed
         self._highest_exponents: dict[int, float] = {}  # of the turns whose importance this launch has told
         self.stop_requested = self.has_trained = False
@@ -525,7 +523,7 @@ class Member:
         if is_final:
             self.partitions.end()
         self.tell(is_final=is_final, work=work)
-        # This also subtracts the step from the buffer that `GlobalModel._sync` will subtract from the weights.
+        # `put` also subtracts the step from the correction, which `GlobalModel._sync` will subtract from the weights.
         self.news |= turns | self.known.put(self.roster.site, self.own)
         self.publish(is_exact=not added)
         self.pace.end_exchange(turns)

@@ -26,7 +26,7 @@ from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.errors import GroupError, MachineError
 from p2pcodistill.federated.global_model import vectors
-from p2pcodistill.federated.global_model.correction import WithoutProgress
+from p2pcodistill.federated.global_model.correction import SyncedWeights
 from p2pcodistill.federated.global_model.owners import Owners, Vector
 from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector
 
@@ -187,7 +187,7 @@ def _map_vectors(function: Callable[[Any], Any], value: Any) -> Any:
             key: each if key == "samples" and "start" in value else _map_vectors(function, each)
             for key, each in value.items()
         }
-    is_vector = isinstance(value, Mapping | Amounts | StoredVector | WithoutProgress)
+    is_vector = isinstance(value, Mapping | Amounts | StoredVector | SyncedWeights)
     return function(value) if is_vector or (isinstance(value, Tensor) and value.ndim) else value
 
 

@@ -96,7 +96,7 @@ class SiteState:
         interval = unsynced._asdict()
         if coordinator.correction.replaces:  # training has diverged
             return interval | {"progress": owners.make(_zeros, owners)}
-        aligned = coordinator.correction.without_progress()
+        aligned = coordinator.correction.synced_weights()
         if self._is_sharded or (sharded and owners.is_spread):
             return interval | {"aligned": aligned}  # the loaded weights will be measured against it
         if len(owners.rank_of) > 1 and not owners.is_spread:  # to the disk, part by part
