@@ -58,7 +58,7 @@ def studies_of(
     *,
     log: list[Part] | None = None,
     min_rows: int = 5,
-    checks_pairs: bool = True,
+    rule: str | None = "pairs",
     declared: Mapping[str, Declared] | None = None,
     **options: Any,
 ) -> dict[str, Study]:
@@ -72,7 +72,7 @@ def studies_of(
     )
 
     def at(own: Columns) -> Summing[Study]:
-        cohort = yield from describe_cohort(own, [], min_rows, None, declared, checks_pairs)
+        cohort = yield from describe_cohort(own, [], min_rows, None, declared, rule)
         return (yield from study(own, cohort, question))
 
     return dict(zip(sites, together([at(own) for own in sites.values()], log), strict=True))

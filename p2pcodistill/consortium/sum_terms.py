@@ -29,10 +29,13 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
         only = "" if is_regression(config.task) else "if it runs `node --describe`, "
         yield (
             f"{only}the counts, means and deviations of its columns, in all and by class, and the categories that enough "
-            "people have; how many rows have gaps, which codes it uses, and which of them follow from others"
+            "people have; how many rows have gaps, and which codes it uses"
         )
+        if sums.thresholds:
+            yield f"{only}which categories follow from others, and whether the exceptions are few"
         if is_regression(config.task):
-            yield "the loss, gradient and Hessian of a regression"
+            border = ", and whether enough people lie between its classes" if sums.thresholds else ""
+            yield f"the loss, gradient and Hessian of a regression{border}"
             if isinstance(config.task, ReadsTables) and config.task.group_column:
                 yield "for each coefficient, the squared influence of its people, which clustered standard errors need"
     if config.uses_task and config.training.num_steps:
@@ -70,8 +73,8 @@ def among_whom(sums: SumsConfig) -> str:
 
 def what_is_left_open(sums: SumsConfig) -> str:
     """What `sums.thresholds` means for a regression."""
-    if sums.thresholds == "pairs":
-        return 'With sums.thresholds = "pairs", each pair of a regression\'s terms needs enough people, too.'
+    if sums.thresholds != "terms":
+        return "Each pair of a regression's terms needs enough people, too."
     return (
         'With sums.thresholds = "terms", a regression\'s cells are its single terms and their exact combinations, so '
         "members learn small counts of pairs, and may work out the row of somebody who is alone in a pair of terms or with "

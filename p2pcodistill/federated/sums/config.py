@@ -31,9 +31,10 @@ class SumsConfig(StrictModel):
     min_rows: PositiveInt = 5
     """With fewer rows than this, the site adds nothing to a sum, and only receives the total. In a classifier's head, no
     member sees the total of a class over fewer people of the other members than this."""
-    thresholds: Literal["terms", "pairs"] = "pairs"
+    thresholds: Literal["terms", "pairs"] | None = None
     """What needs `min_rows` people in a regression: each term and each exact combination of terms (`terms`), or each pair
-    of terms, too (`pairs`), which most models fail. The strictest site decides. `p2pcodistill new` writes `terms`."""
+    of terms, too (`pairs`), which most models fail. The strictest site decides. `p2pcodistill new` writes `terms`.
+    Without the key, `pairs` holds, and the site stops instead of telling which categories follow from others."""
     may_change: tuple[str, ...] = ()
     """The columns of a regression that the thresholds may merge, recode or leave out, the same at all sites; `["*"]`: any.
     If another column has too few people, all sites stop before the fit."""

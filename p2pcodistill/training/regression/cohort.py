@@ -181,7 +181,7 @@ class Cohort:
 class _Kind(IntEnum):
     """The first number of a key in the first sum."""
 
-    SETTING, MIN_ROWS, LOT, PAIRS = range(4)
+    SETTING, MIN_ROWS, LOT, RULE = range(4)
 
 
 @dataclass(slots=True)
@@ -275,17 +275,19 @@ def describe_cohort(
     min_rows: int,
     secret: bytes | None = None,
     declared: Mapping[str, Declared] | None = None,
-    checks_pairs: bool = True,
+    rule: str | None = "pairs",
 ) -> Summing[Cohort]:
     """The cohort of all sites, of which this one adds the rows `own`, which may be none.
 
     `settings` are phrases for all that has to be the same at every site; see `Thresholds` for the `secret`. The site
-    may have `declared` the categories of some columns. Raises ConfigError if the settings differ, DataError if there are too
-    few people or too many categories, and SumAnewError.
+    may have `declared` the categories of some columns, and its `rule` is `sums.thresholds`.
+
+    Raises ConfigError if the settings differ, DataError if there are too few people or too many categories, and
+    SumAnewError.
     """
     require_short_names(own)
     thresholds = yield from agree_on_thresholds(
-        len(own) > 0, settings, min_rows, secret or os.urandom(32), "0.4.0", checks_pairs
+        len(own) > 0, settings, min_rows, secret or os.urandom(32), "0.4.0", rule
     )
     screening = _Screening(own, (yield from find_common_values(own, thresholds, declared or {})), thresholds)
     classes = yield from _screen_all_rows(screening)
@@ -321,17 +323,16 @@ def agree_on_thresholds(
     min_rows: int,
     secret: bytes,
     release: str = "0.3.0",
-    checks_pairs: bool = False,
+    rule: str | None = None,
 ) -> Summing[Thresholds]:
     """The first sum, which has nothing of the rows. All sites need the `release` in which the later sums last changed.
     See `describe_cohort` for the other arguments and the errors."""
-    rules = f"p2pcodistill {release} or later"
-    settings = [*settings, rules]
+    version = f"p2pcodistill {release} or later"
+    settings = [*settings, version]
     lot: Key = (_Kind.LOT, 0, *hashed(f"lot {secret.hex()}"))
     keys = [lot, (_Kind.MIN_ROWS, min(min_rows, MAX_IN_KEY), 0, 0)]
     keys += [(_Kind.SETTING, 0, *hashed(setting)) for setting in settings]
-    pairs: Key = (_Kind.PAIRS, 0, 0, 0)
-    keys += [pairs] * checks_pairs
+    keys += [(_Kind.RULE, 0, *hashed(rule))] if rule else []
     counts = yield from tally("counts", dict.fromkeys(keys if adds else (), 0))
     if counts is None:
         raise DataError(
@@ -343,14 +344,21 @@ def agree_on_thresholds(
             "no site may add its rows: too few have the rows that their sums.min_rows asks for, or the company that "
             "sums.min_members does; add rows or members, or lower these keys"
         )
-    if (updated := counts.get((_Kind.SETTING, 0, *hashed(rules)))) is None:
+    if (updated := counts.get((_Kind.SETTING, 0, *hashed(version)))) is None:
         raise SumAnewError  # the stored total of an earlier release
-    if updated.num_sites < sum(asked.values()):
-        raise ConfigError(f"not all members have {rules}: update the others, and start all again")
-    _require_agreement(counts, settings, sum(asked.values()))
+    num_sites = sum(asked.values())
+    if updated.num_sites < num_sites:
+        raise ConfigError(f"not all members have {version}: update the others, and start all again")
+    _require_agreement(counts, settings, num_sites)
     lots = [key for key in counts if key[0] == _Kind.LOT]
+    rules = {key[2:]: count.num_sites for key, count in counts.items() if key[0] == _Kind.RULE}
     return Thresholds(
-        max(asked), sum(asked.values()), lots.index(lot) if lot in lots else None, secret, pairs in counts
+        max(asked),
+        num_sites,
+        lots.index(lot) if lot in lots else None,
+        secret,
+        checks_pairs=rules.get(hashed("terms")) != num_sites,
+        checks_jointly=num_sites in (1, sum(rules.values())),
     )
 
 
@@ -424,7 +432,7 @@ def _screen_combinations(screening: _Screening) -> Summing[None]:
     for number in itertools.count():
         title = f"combinations-{number}"
         sets = [each for each in sets[:_MAX_COMBINED] if each[0] not in screening.withheld]
-        found, people_RG = yield from find_combinations(title, own, sets, screening.thresholds.min_rows)
+        found, people_RG = yield from find_combinations(title, own, sets, screening.thresholds)
         cells = {"all": (people_RG[:, 0], True), "classes": (people_RG[:, 1:], False)}
         verdicts = yield from _judge(screening.thresholds, title, cells)
         for index, places in enumerate(found):

@@ -6,6 +6,8 @@ A site first searches its own rows, which usually settles the matter before any 
 see shows in these terms' block of the fit's first Hessian, from which each member subtracts its own, as a curious one
 would. A table with any other weights would be a further equation for the sites' parts.
 
+Unless all sites have agreed to tell combinations, each only refuses to go on if one of those that it finds may be few.
+
 Axes of arrays: N rows, S sets of rows, of which the first has all, R combinations, G groups (all rows, then each class).
 """
 
@@ -21,7 +23,7 @@ from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.likelihood import gram
 from p2pcodistill.training.regression.summing import Array, Summing, add_up, fits, symmetric, upper
 from p2pcodistill.training.regression.tally import hashed, tally
-from p2pcodistill.training.regression.thresholds import ROWS_PER_PARAMETER
+from p2pcodistill.training.regression.thresholds import ASK_FOR_JOINT_CHECKS, ROWS_PER_PARAMETER, Thresholds
 
 _MAX_FACTOR = 100
 _MAX_SQUARE = 4
@@ -32,7 +34,7 @@ def find_combinations(
     name: str,
     own: Columns,
     sets: Sequence[tuple[str, Array]],
-    min_rows: int,
+    thresholds: Thresholds,
     stratum_N: Array | None = None,
     first_hessian: Callable[[Array], Array] | None = None,
 ) -> Summing[tuple[list[list[int]], Array]]:
@@ -40,8 +42,9 @@ def find_combinations(
 
     Each of the `sets` is a column's name, and the rows of `own` in which its term is 1. With a `stratum_N`, only these
     rows count, and a combination may have another constant at each site. Given the site's `first_hessian` as a function
-    of the terms, its total is searched, instead of the site's rows.
+    of the terms, its total is searched, instead of the site's rows. Raises DataError if a site refuses.
     """
+    min_rows = thresholds.min_rows
     columns = np.array([column for column, _ in sets])
     min_columns = 1 if first_hessian and stratum_N is not None else 2
     if len({*columns}) < min_columns or min_rows == 1:
@@ -60,9 +63,29 @@ def find_combinations(
         """With one sign, the exceptions are a category of their own, which may be few in a class."""
         return bool(own.people_in(values_N != 0) < min_rows or values_N.min() * values_N.max() == 0)
 
+    def columns_in(factors_S: Array) -> set[str]:
+        return {*columns[factors_S[1:] != 0].tolist()}
+
+    def may_be_few(factors_S: Array) -> bool:
+        values_N = values_of(factors_S)
+        people_G = own.people_by_group(values_N != 0)
+        is_few_G = (people_G > 0) & (people_G < min_rows)
+        if hessian_SS is None:
+            return bool(is_few_G.any())
+        if not people_G[0] or np.count_nonzero(factors_S[1:]) < 2:
+            return False
+        # The weight of the site's own exceptions shows how many the others have. Pairs of columns have been judged.
+        weight = factors_S @ hessian_SS @ factors_S / (values_N @ values_N)
+        rest = factors_S @ rest_SS @ factors_S
+        is_rest_short = rest < (min_rows - 0.5) * weight
+        if is_few_G[0]:
+            return bool(is_rest_short or len(columns_in(factors_S)) > 2)
+        return bool(is_rest_short and rest > 1e-6 * weight)
+
     if hessian_SS is not None:
         (half,) = yield from add_up(f"{name}-table", upper(hessian_SS) * fits(hessian_SS))
-        proposed = [*_nearly_zero(symmetric(half, len(hessian_SS)) - hessian_SS, np.inf)]
+        rest_SS = symmetric(half, len(hessian_SS)) - hessian_SS
+        proposed = [*_nearly_zero(rest_SS, np.inf)]
     else:
         # The rows of one person weigh 1 together.
         weights_N = np.ones(len(own)) if own.groups_N is None else 1 / np.bincount(own.groups_N)[own.groups_N]
@@ -75,10 +98,19 @@ def find_combinations(
             for factors_S in _nearly_zero(gram_SS, _MAX_SQUARE * min_rows)
             if is_large and factors_S[is_common_S].any() and is_rule(values_of(factors_S))
         ]
+    proposed = [each for each in proposed if len(columns_in(each)) >= min_columns]
+    if not thresholds.checks_jointly:
+        doubtful = sorted({column for each in filter(may_be_few, proposed) for column in columns_in(each)})
+        if (yield from thresholds.is_refused(name, bool(doubtful))):
+            raise DataError(
+                f"nothing more is summed, since a combination of {', '.join(map(repr, doubtful)) or 'columns'} may pick "
+                f"out fewer than {min_rows} people (sums.min_rows). To check that together, {ASK_FOR_JOINT_CHECKS}: the "
+                "members then learn which categories follow from others"
+            )
+        return [], np.zeros((0, 1 + own.num_classes))
     keys = [
         (*hashed(str(factors_S.tolist())), place, int(factors_S[place]) + _MAX_FACTOR)
         for factors_S in proposed
-        if len({*columns[factors_S[1:] != 0]}) >= min_columns
         for place in np.flatnonzero(factors_S).tolist()
     ]
     if (told := (yield from tally(name, dict.fromkeys(keys, 0)))) is None:

@@ -19,7 +19,7 @@ from p2pcodistill.training.regression.pooling import Pooling, pool
 from p2pcodistill.training.regression.small_cells import clear_small_cells
 from p2pcodistill.training.regression.standard_errors import Errors, clustered_errors, independent_errors
 from p2pcodistill.training.regression.summing import Array, Summing, add_up
-from p2pcodistill.training.regression.thresholds import ROWS_PER_PARAMETER
+from p2pcodistill.training.regression.thresholds import ASK_FOR_JOINT_CHECKS, ROWS_PER_PARAMETER
 
 MAX_PARAMETERS = 1000
 _NEAR = 3.0
@@ -146,7 +146,13 @@ def _require_overlap(
     residuals_NK = sample.residuals(means_of(sample.family, sample.linear(point_P)))
     by_class = [residuals_NK.sum(axis=1), *residuals_NK.T]
     people = np.array([own.people_in(np.abs(each_N) > _MIN_RESIDUAL) for each_N in by_class])
-    if not (yield from cohort.thresholds.has_enough(f"{name}-border", people, subtracts=True)).all():
+    if not cohort.thresholds.checks_jointly:
+        if (yield from cohort.thresholds.is_refused(name, len(own) > 0 and people.min() < cohort.min_rows)):
+            raise DataError(
+                f"the columns nearly separate a site's outcomes, so a maximum-likelihood fit may show fewer than "
+                f"{cohort.min_rows} people (sums.min_rows). To check that together, {ASK_FOR_JOINT_CHECKS}"
+            )
+    elif not (yield from cohort.thresholds.has_enough(f"{name}-border", people, subtracts=True)).all():
         raise DataError(
             "the columns separate the outcomes completely, or so nearly that a maximum-likelihood fit would show fewer "
             f"than {cohort.min_rows} people (sums.min_rows): leave out a column that gives the outcome away, or remove "
@@ -185,10 +191,10 @@ def _choose_design(
         has_pairs = checks_pairs and (terms.causes.keys() - cohort.withheld.keys() or terms.codes)
         relax = 'try thresholds = "terms" or a lower min_rows' if has_pairs else "lower min_rows"
         raise DataError(
-            f"nothing is fitted, since sums.min_rows would change the model. To allow that, all sites add may_change = "
-            f"{columns} to [sums]; to keep the model, they {relax} there. Do not drop or edit the few rows, "
-            "not even for a new run: the difference of the totals would show them. People are also counted without each "
-            "site in turn. The changes: "
+            f"nothing is fitted, since sums.min_rows would change the model. To allow that, each site adds may_change = "
+            f"{columns} to [sums] in its own file; to keep the model, all {relax} there. Do not drop or edit the few "
+            "rows, not even for a new run: the difference of the totals would show them. A site can subtract its own "
+            "rows, so the others need enough people without it. The changes: "
             + "; ".join(f"{name!r} {changes[name].what}, since {changes[name].why}" for name in refused)
         )
     _require_size(design, cohort, question)

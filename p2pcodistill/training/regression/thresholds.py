@@ -23,6 +23,7 @@ from p2pcodistill.training.regression.summing import Array, SumAnewError, Summin
 
 ROWS_PER_PARAMETER = 3
 """With fewer, a model comes close to repeating its rows. DataSHIELD has the same default."""
+ASK_FOR_JOINT_CHECKS = 'each site adds thresholds = "pairs" to [sums] in its own file'
 _DEALER, _HOLDER, _JUDGE = _ROLES = range(3)
 _PRIME = (1 << 31) - 1
 _PAD_BITS, _KEY_WORDS = 48, 5
@@ -56,6 +57,9 @@ class Thresholds:
     secret: bytes = field(default=b"", repr=False)
     checks_pairs: bool = True
     """Whether any site asks that pairs of a regression's terms have enough people, too."""
+    checks_jointly: bool = True
+    """Whether all sites have agreed to the sums that check combinations and separation. If not, each checks its own rows,
+    and only tells whether it refuses to go on."""
 
     def judge(self, name: str, counts_C: Array, *, subtracts_C: Array | bool = True) -> Summing[Verdict]:
         """The verdict on cells in which this site has `counts_C` people. Each test of a series needs its own `name`.
@@ -91,6 +95,10 @@ class Thresholds:
             name, counts_C[:, None] * is_counted_B, np.arange(self.min_rows)
         )
         return np.logical_not(is_short_C)
+
+    def is_refused(self, name: str, refuses: bool) -> Summing[bool]:
+        """Whether any site `refuses` the sums from `name` on. Nobody is told which site. Unless one does, all add zeros."""
+        return not (yield from self.judge(f"refusal-{name}", np.array([refuses]))).is_empty_C[0]
 
     def _is_among(self, name: str, counts_CB: Array, small_T: Array) -> Summing[Array]:
         """For each cell, whether the total of any of its blocks is one of the numbers `small_T`."""

@@ -8,6 +8,7 @@ import pytest
 from lockstep import columns_of, studies_of
 from training.regression.test_cohort import table_at
 
+from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.cohort import describe_cohort
 from p2pcodistill.training.regression.summing import Part, alone, symmetric
 
@@ -23,10 +24,12 @@ def boxes(num_sites: int = 3, size: int = 150) -> pd.DataFrame:
     return frame.assign(site=site, age=random.normal(60, 10, len(site)), sex=sex, y=y)
 
 
-def largest_leverage(frame: pd.DataFrame, family: str = "binomial", **options: object) -> float:
+def largest_leverage(
+    frame: pd.DataFrame, family: str = "binomial", rule: str | None = "terms", **options: object
+) -> float:
     """Of any person, in the fitted terms and the outcome, once any site is subtracted. If a combination picks out k people,
     one of them has at least 1 / k."""
-    design = studies_of(frame, family, checks_pairs=False, **options)["0"].design
+    design = studies_of(frame, family, rule=rule, **options)["0"].design
     assert design.numbers["age"].deviation and design.numbers["sex"].deviation
     largest = 0.0
     for site in {*frame["site"]}:
@@ -36,6 +39,16 @@ def largest_leverage(frame: pd.DataFrame, family: str = "binomial", **options: o
         leverage = pd.Series((terms * np.linalg.pinv(terms, 1e-9).T).sum(axis=1), rest.index)
         largest = max(largest, leverage.groupby(rest.get("person", rest.index)).sum().max())
     return largest
+
+
+def sums_before_refusal(frame: pd.DataFrame, family: str = "binomial") -> list[str]:
+    """Among sites whose files lack `sums.thresholds`."""
+    log = list[Part]()
+    with pytest.raises(DataError, match='thresholds = "pairs"'):
+        studies_of(frame, family, rule=None, log=log)
+    names = [part.name for part in log]
+    assert all(name.endswith("-table") for name in names if name.startswith(("combinations", "newton")))
+    return names
 
 
 @pytest.mark.parametrize(
@@ -71,6 +84,10 @@ def test_no_combination_picks_out_a_few_people(kind: str) -> None:
         frame["person"] = np.minimum(frame.index, 425)
     limit = 0.99 if kind in ("visits", "unknown") else 0.25
     assert largest_leverage(frame) < limit <= largest_leverage(frame, min_rows=1)
+    if kind in ("outcome", "gaps"):  # two columns, which the rule on pairs covers
+        assert largest_leverage(frame, rule=None) < limit
+    else:
+        assert "columns" not in sums_before_refusal(frame)
 
 
 @pytest.mark.parametrize("num_visits", [1, 30])
@@ -79,6 +96,17 @@ def test_a_combination_that_no_site_can_see_by_itself_is_found(num_visits: int) 
     frame.loc[179, BOXES] = 0
     frame = frame.loc[[*range(179), *[179] * num_visits]].reset_index(names="person")
     assert largest_leverage(frame) < (0.25 if num_visits == 1 else 0.99)
+    assert sums_before_refusal(frame)
+
+
+@pytest.mark.parametrize("family", ["binomial", "cox"])
+def test_without_the_key_the_site_that_could_read_a_tiny_one_refuses(family: str) -> None:
+    frame = boxes()[:309]
+    frame = frame.assign(time=1.0 + frame.index % 7) if family == "cox" else frame.copy()
+    frame.loc[:119, BOXES] = 0
+    assert not studies_of(frame, family, rule=None)["0"].changes
+    frame.loc[308, BOXES] = 0
+    assert sums_before_refusal(frame, family)
 
 
 def test_with_strata_a_combination_may_have_another_constant_at_each_site() -> None:
@@ -86,6 +114,7 @@ def test_with_strata_a_combination_may_have_another_constant_at_each_site() -> N
     frame.loc[frame["site"] == 1, BOXES] = 1 - frame[BOXES]
     frame.loc[449, BOXES] = 0
     assert largest_leverage(frame, "cox") < 0.25 < largest_leverage(frame, "cox", min_rows=1)
+    assert sums_before_refusal(frame, "cox")
 
 
 @pytest.mark.parametrize("rows", [[], range(0, 450, 10)])

@@ -46,7 +46,7 @@ def test_a_curious_member_recovers_no_row(seed: int) -> None:
     def attack(min_rows: int) -> list[int]:
         log = list[Part]()
         with contextlib.suppress(DataError):
-            studies_of(frame, "binomial", min_rows=min_rows, checks_pairs=seed < 12, log=log)
+            studies_of(frame, "binomial", min_rows=min_rows, rule="pairs" if seed < 12 else "terms", log=log)
         assert any(part.name == "newton-0" for part in log)
         return recovered([{part.name: part.values for part in log}], frame)
 
@@ -159,9 +159,10 @@ def test_a_stored_design_with_codes_gives_the_same_terms() -> None:
     assert design.matrix(rows).ravel().tolist() == [-1, 1, 1, 0]
 
 
+@pytest.mark.parametrize("rule", ["pairs", None])
 @pytest.mark.parametrize("at_berlin", [[0, 1], [*range(12)]])
 def test_near_separation_leaves_nobody_alone_in_a_hessian(
-    at_berlin: list[int], monkeypatch: pytest.MonkeyPatch
+    at_berlin: list[int], rule: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     frame = plain_table().drop(columns="ward")
     frame["y"] = (frame["age"] > 60.5).astype(int)
@@ -176,7 +177,7 @@ def test_near_separation_leaves_nobody_alone_in_a_hessian(
 
     monkeypatch.setattr(Sample, "expand", note)
     for min_rows in (5, 1):
-        found = study_of(frame, min_rows=min_rows)
+        found = study_of(frame, min_rows=min_rows, rule=rule)
         odds = np.exp(-np.abs(found.design.matrix(columns_of(frame[100:], 2)) @ np.transpose(points)))
         weights = odds / (1 + odds) ** 2
         share = (weights / weights.sum(axis=0)).max()

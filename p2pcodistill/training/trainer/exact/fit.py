@@ -147,8 +147,8 @@ class ExactFit:
         if len(self._members) == 1:  # nothing is disclosed, so the smallest site has a model, too
             min_rows = max(1, min(min_rows, own.num_people // 4))
         settings = [*self._rows.settings, f"sums.may_change = {self._may_change}"]
-        checks_pairs = self._sums.thresholds == "pairs"
-        cohort = yield from describe_cohort(own, settings, min_rows, secret, self._declared, checks_pairs)
+        rule = self._sums.thresholds
+        cohort = yield from describe_cohort(own, settings, min_rows, secret, self._declared, rule)
         return cohort, (yield from review(own, self._rows, cohort))
 
     def _report_start(self, what: str) -> None:

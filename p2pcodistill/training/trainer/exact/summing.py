@@ -112,9 +112,9 @@ class Series:
         self._rows = rows.rows
         self._num_people = rows.rows.num_people
         rules = spec.sums or SumsConfig(min_rows=1)
+        rule = f'thresholds = "{rules.thresholds}"' if rules.thresholds else "no key thresholds"
         self._digest = (
-            f'{rows.digest} min_rows = {rules.min_rows}, thresholds = "{rules.thresholds}", '
-            f"may_change = {sorted(rules.may_change)}"
+            f"{rows.digest} min_rows = {rules.min_rows}, {rule}, may_change = {sorted(rules.may_change)}"
         )
         self._path = spec.training_folder / JOURNAL_FILE
         self._journal = _read(self._path)

@@ -59,17 +59,20 @@ def test_without_the_rule_on_pairs_only_single_terms_need_enough_people() -> Non
     frame = trial().rename(columns={"died": "y"})[["site", "y", "age", "ecog"]]
     frame["sex"] = np.where(frame.index % 4 == 0, "f", "m")
     frame.loc[201, "sex"] = "f"  # the only woman with ECOG 1
-    assert not studies_of(frame, "binomial", checks_pairs=False, may_change=())["lima"].changes
+    assert not studies_of(frame, "binomial", rule="terms", may_change=())["lima"].changes
     with pytest.raises(DataError, match='thresholds = "terms"'):
         studies_of(frame, "binomial", may_change=("age",))
     with pytest.raises(DataError, match=r'\["arm"\]'):
-        studies_of(frame.assign(arm=trial()["arm"]), "binomial", checks_pairs=False, may_change=())
+        studies_of(frame.assign(arm=trial()["arm"]), "binomial", rule="terms", may_change=())
 
 
 def test_one_site_that_asks_for_pairs_decides_and_one_of_an_earlier_release_stops_all() -> None:
     rows = columns_of(trial()[["site", "age"]])
-    cohorts = together([describe_cohort(rows, [], 5, checks_pairs=each) for each in (False, True, False)])
-    assert all(each.thresholds.checks_pairs for each in cohorts) and SumsConfig().thresholds == "pairs"
+    for strict in ("pairs", SumsConfig().thresholds):
+        for cohort in together(
+            [describe_cohort(rows, [], 5, rule=each) for each in ("terms", strict, "terms")]
+        ):
+            assert cohort.thresholds.checks_pairs and cohort.thresholds.checks_jointly == bool(strict)
     with pytest.raises(ConfigError, match=r"0\.4\.0 .* update"):
         together([describe_cohort(rows, [], 5), agree_on_thresholds(True, [], 5, b"", "0.3.0")])
 
@@ -87,15 +90,16 @@ def test_changed_thresholds_are_refused_on_a_restart_and_hold_in_a_new_stage(
     for changed in (SumsConfig(min_rows=2), SumsConfig(thresholds="terms"), SumsConfig(min_rows=20)):
         sites.tables["sums"] = changed
         run_again(sites)
-        assert str(failures.pop("lima")) == Naming("min_rows = 5", '"pairs"', "continue")
+        assert str(failures.pop("lima")) == Naming("min_rows = 5", "no key thresholds", "continue")
     sites.tables["global_model"] = GlobalModelConfig(wait_s=60, stage=2)
     sites.copies.go_on()
     run_again(sites)
     assert str(failures["lima"]) == Naming("'asthma'", "20 people")
 
 
+@pytest.mark.parametrize("rule", ["terms", None])
 def test_a_run_makes_the_sums_that_the_page_lists_and_no_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    rule: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pcodistill.training.regression.forest.draw_forest", lambda *_arguments: None)
     frame = visits_of_patients().assign(day=lambda f: 20240101 + f.index % 28)
@@ -107,7 +111,7 @@ def test_a_run_makes_the_sums_that_the_page_lists_and_no_others(
         "group_column": "id",
         "site_intercepts": True,
     }
-    events = fit(tmp_path, frame, LOGISTIC | task | {"penalty": 1}, may_change=("*",), thresholds="terms")
+    events = fit(tmp_path, frame, LOGISTIC | task | {"penalty": 1}, may_change=("*",), thresholds=rule)
     made = {re.sub(r"-\d+", "", event.title.split("-", 2)[2]) for _, event in events["part-published"]}
     made = {
         re.sub("-(sizes|padded|terms|verdict)$", "", name) for name in made
@@ -115,6 +119,8 @@ def test_a_run_makes_the_sums_that_the_page_lists_and_no_others(
 
     page = (Path(__file__).parents[4] / "docs/explanations/what-leaves-a-site.md").read_text()
     rows = page.partition("| sum of a regression |")[2].partition("\n\n")[0].splitlines()[2:]
+    rows = [row for row in rows if ("without the key:" if rule else "with the key:") not in row]
+    made = {re.sub("^refusal-.*", "refusal", name) for name in made}
     assert made == {name for row in rows for name in re.findall("`(.+?)`", row.split("|")[1])}
 
 
