@@ -122,7 +122,11 @@ def _few_overlaps(
         )
     is_few_SS[np.ix_(is_outcome_S, is_outcome_S)] = False
     singles = verdict[np.flatnonzero(first == second)]
-    is_few_SS |= np.diag(singles.is_few_at_a_site_C & ~is_outcome_S & shows_parts)
+    # Rows that are centred by site give a further equation for the sites' totals of each column, or one for each class.
+    shows_values_S = (
+        has_values_S & (stratum_N is not None) & (singles.num_enough_C <= max(2, own.num_classes))
+    )
+    is_few_SS |= np.diag(singles.is_few_at_a_site_C & ~is_outcome_S & (shows_parts | shows_values_S))
     return is_few_SS, singles.size_C + cohort.min_rows
 
 

@@ -41,6 +41,8 @@ class Verdict:
     is_empty_C: Array
     size_C: Array
     is_few_at_a_site_C: Array
+    num_enough_C: Array
+    """How many sites have enough people by themselves."""
 
     def __getitem__(self, chosen: Array | slice | int) -> Verdict:
         return Verdict(*(getattr(self, each.name)[chosen] for each in fields(self)))
@@ -69,7 +71,7 @@ class Thresholds:
         """
         least, counts_C = self.min_rows, np.asarray(counts_C, np.int64)
         if not len(counts_C):
-            return Verdict(np.zeros(0, bool), np.zeros(0, bool), np.zeros(0), np.zeros(0, bool))
+            return Verdict(np.zeros(0, bool), np.zeros(0, bool), np.zeros(0), np.zeros(0, bool), np.zeros(0))
         has_enough_C = counts_C >= least
         size_C = has_enough_C * least * 2.0 ** np.floor(np.log2(np.maximum(counts_C / least, 1)))
         # Of any magnitude, so that the total hardly tells how many sites have a few.
@@ -85,7 +87,7 @@ class Thresholds:
             is_left_out_CB = subtracts_C[is_open_C, None] & (np.arange(self.num_sites) == self.place)
             counts_CB = counts_C[is_open_C, None] * ~is_left_out_CB
             is_few_C[is_open_C] = yield from self._is_among(name, counts_CB, np.arange(1, least))
-        return Verdict(is_few_C, (num_enough_C == 0) & (flags_C == 0), size_C, flags_C > 0)
+        return Verdict(is_few_C, (num_enough_C == 0) & (flags_C == 0), size_C, flags_C > 0, num_enough_C)
 
     def has_enough(self, name: str, counts_C: Array, *, subtracts: bool = False) -> Summing[Array]:
         """Which cells have `min_rows` people at all sites together, even if any member `subtracts` its own. Nobody learns

@@ -134,6 +134,41 @@ def test_rows_without_a_bearing_on_the_slopes_hide_nobody(options: dict[str, obj
     assert "ward=prison" not in [term.name for term in study_of(frame, **options).design.terms]
 
 
+@pytest.mark.parametrize("num_sites", [3, 4])
+@pytest.mark.parametrize("family", ["gaussian", "binomial", "cox"])
+def test_a_baseline_for_each_site_does_not_show_the_value_of_a_sites_only_smoker(
+    family: str, num_sites: int
+) -> None:
+    site, row = np.divmod(np.arange(100 * num_sites), 100)
+    frame = pd.DataFrame(
+        {"site": site, "packs": row * (row > 70) * (site < 2), "y": 1 * (row < 10 + 10 * site)}
+    )
+    frame.loc[299, "packs"] = 37
+    if family == "cox":  # all who survive are followed for equally long
+        frame["time"] = np.where(frame["y"], 1 + row, 365)
+    options = {"rule": "terms", "may_change": (), "has_site_intercepts": family != "cox"}
+    log = list[Part]()
+    scale = studies_of(frame, family, min_rows=1, log=log, **options)["0"].design.numbers["packs"]
+
+    # The first site reads the third one's total, given the pooled moments, and the sites' sizes and events.
+    first = next(part.values for part in log if part.name == "newton-0")
+    own = frame["packs"][:100].sum()
+    rest = scale.mean * len(frame) - own
+    if family == "gaussian":
+        squares = 100 * (len(frame) * (scale.mean**2 + scale.deviation**2) - first[-1] * scale.deviation**2)
+        read = (rest - np.sqrt(2 * (squares - own**2) - rest**2)) / 2
+    else:
+        weights = [(1 / (100 - np.arange(n) * (family == "cox"))).sum() for n in (10, 20, 30)]
+        gradient = first[3 if family == "cox" else 4] * scale.deviation
+        read = (gradient - weights[0] * own - weights[1] * rest) / (weights[2] - weights[1])
+    assert read == pytest.approx(37)
+
+    with pytest.raises(DataError, match="'packs' is left out"):
+        studies_of(frame, family, **options)
+    frame.loc[295:298, "packs"] = 20
+    assert not studies_of(frame, family, **options)["0"].changes
+
+
 def test_a_column_that_copies_another_but_for_one_row_is_left_out() -> None:
     frame = plain_table().assign(later=lambda f: f["age"] + (f.index == 250))
     found = study_of(frame)
