@@ -20,6 +20,9 @@ from p2pcodistill.training.regression.summing import Array, alone
 
 _LOOSE = 1e-6
 """A precision that only keeps a parameter finite."""
+_MIN_SHIFT = 0.25
+_MIN_SHIFT_ERRORS = 3.0
+"""A site's intercept differs if it is so far off in log odds, log rate or residual deviations, and in standard errors."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +86,19 @@ class OtherSites:
             arrays["dispersion"].item(),
         )
         return cls(arrays["parameters"], loss, pooling)
+
+
+def needs_own_intercept(study: Study, sample: Sample) -> bool:
+    """Whether the pooled fit misses the level of the outcomes in `sample`, by a score test. Its slopes may then carry
+    differences between the sites, and mislead the own model."""
+    if study.question.has_site_intercepts or sample.family == "cox":
+        return False
+    own = sample.expand(study.fit.parameters_P)
+    scores_K = np.abs(own.gradient_P[sample.is_intercept_P])
+    weights_K = own.hessian_PP.diagonal()[sample.is_intercept_P]
+    deviation = np.sqrt(study.pooling.dispersion)
+    is_large_K = scores_K > _MIN_SHIFT * weights_K * (deviation if sample.family == "gaussian" else 1.0)
+    return bool((is_large_K & (scores_K > _MIN_SHIFT_ERRORS * deviation * np.sqrt(weights_K))).any())
 
 
 def fit_alone(design: Design, sample: Sample) -> Array:

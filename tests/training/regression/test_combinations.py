@@ -101,11 +101,11 @@ def test_a_combination_that_no_site_can_see_by_itself_is_found(num_visits: int) 
 
 @pytest.mark.parametrize("family", ["binomial", "cox"])
 def test_without_the_key_the_site_that_could_read_a_tiny_one_refuses(family: str) -> None:
-    frame = boxes()[:309]
-    frame = frame.assign(time=1.0 + frame.index % 7) if family == "cox" else frame.copy()
-    frame.loc[:119, BOXES] = 0
+    frame = boxes(size=400)[:809].drop(columns="sex")
+    frame = frame.assign(time=1.0 + frame.index % 7) if family == "cox" else frame
+    frame.loc[:299, BOXES] = 0
     assert not studies_of(frame, family, rule=None)["0"].changes
-    frame.loc[308, BOXES] = 0
+    frame.loc[808, BOXES] = 0
     assert sums_before_refusal(frame, family)
 
 

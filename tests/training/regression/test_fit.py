@@ -13,7 +13,7 @@ from sklearn.linear_model import LogisticRegression, Ridge
 from wording import Naming
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.regression.at_home import OtherSites, fit_alone
+from p2pcodistill.training.regression.at_home import OtherSites, fit_alone, needs_own_intercept
 from p2pcodistill.training.regression.estimates import (
     REFERENCE,
     SEPARATED,
@@ -234,6 +234,7 @@ def test_the_own_model_beats_training_alone_and_follows_unlike_sites(
 ) -> None:
     train, test = patients(family, 0, (300, *[50] * 8), shift), patients(family, 1, (500,) * 9, shift)
     losses = []
+    num_advised = 0
     for site, found in studies_of(train, family, has_site_intercepts=is_adjusted).items():
         known, new = (
             found.question.sample(
@@ -241,11 +242,13 @@ def test_the_own_model_beats_training_alone_and_follows_unlike_sites(
             )
             for rows in (train, test)
         )
+        num_advised += needs_own_intercept(found, known)
         received = OtherSites.received(found.fit.parameters_P, found.design, known).pooling.fit(known)
         models = found.pooling.fit(known), received, found.fit.parameters_P, fit_alone(found.design, known)
         losses.append([new.losses(new.linear(parameters_P)).mean() for parameters_P in models])
     *own, common, lone = np.mean(losses, axis=0)
     # The sites' risks rise with their ages, so the pooled slope misleads unless it is adjusted for the site.
+    assert bool(num_advised) == (shift > 0 and not is_adjusted)
     is_warned = any("site_intercepts" in caution for caution in cautions_of(found))
     assert is_warned == (family == "poisson" and shift > 0 and not is_adjusted)
     assert max(own) < (1.03 if is_warned else 1.0 if shift and family == "binomial" else 0.98) * lone

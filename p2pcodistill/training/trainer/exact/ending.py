@@ -13,7 +13,7 @@ from p2pcodistill.federated.global_model.description import describe_summed_mode
 from p2pcodistill.federated.global_model.events import ModelsCompared
 from p2pcodistill.federated.sums.events import RegressionFitted
 from p2pcodistill.training.metrics.choice import GLOBAL, LONE, OWN
-from p2pcodistill.training.regression.at_home import OtherSites
+from p2pcodistill.training.regression.at_home import OtherSites, needs_own_intercept
 from p2pcodistill.training.regression.cohort import Cohort
 from p2pcodistill.training.regression.estimates import cautions_of, coefficients_of
 from p2pcodistill.training.regression.labels import Labels
@@ -82,6 +82,13 @@ class ExactEnding:
             wants_own = spec.global_model is not None and spec.global_model.own_model_share > 0
             models = [LONE, OWN] if wants_own or saved_as(folder / OWN_MODEL_FILE).exists() else [LONE]
         home = ExactHome(rows, Regression(rows.features, rows.config, saved_as(spec.model_path)), folder)
+        if needs_own_intercept(found, home.sample):
+            report(
+                WorkerWarned(
+                    "the outcome has another level at this site than the pooled fit predicts, so the global model and the "
+                    "sites' own can be worse than lone ones: set task.site_intercepts = true at all sites"
+                )
+            )
         yield from home.make(others, *models)
         if home.compared is not None:
             report(self._evaluated(*home.compared))
