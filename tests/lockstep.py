@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from p2pcodistill.training.regression.cohort import Coded, Columns, describe_cohort
+from p2pcodistill.training.regression.cohort import describe_cohort
+from p2pcodistill.training.regression.columns import Coded, Columns
 from p2pcodistill.training.regression.scales import Declared
 from p2pcodistill.training.regression.study import Question, Study, study
 from p2pcodistill.training.regression.summing import Part, Summing

@@ -33,19 +33,6 @@ from p2pcodistill.training.regression.summing import Array, SumAnewError, Summin
 from p2pcodistill.training.regression.tally import MAX_IN_KEY, MAX_KEYS, Count, Key, hashed, tally
 from p2pcodistill.training.regression.thresholds import Thresholds, Verdict, count_people
 
-__all__ = [
-    "GAP",
-    "JOINER",
-    "OTHER",
-    "Coded",
-    "Cohort",
-    "Columns",
-    "Numbers",
-    "agree_on_thresholds",
-    "describe_cohort",
-    "describe_site",
-]
-
 GAP, OTHER = "", "(Other)"
 """The category of empty cells, and that of all the rare ones. Those of the data are in lower case."""
 JOINER = " OR "

@@ -19,7 +19,8 @@ from pydantic import Field, FiniteFloat, model_validator
 
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.training.regression.cohort import GAP, JOINER, OTHER, Cohort, Columns
+from p2pcodistill.training.regression.cohort import GAP, JOINER, OTHER, Cohort
+from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.summing import Array
 
 OUTCOME = "(Outcome)"
@@ -205,14 +206,12 @@ def design_of(
     numbers: Sequence[str],
     label: str,
     references: Mapping[str, str],
-    terms: Terms | None = None,
+    terms: Terms,
 ) -> tuple[Design, dict[str, Change]]:
-    """The design with these columns of `numbers` and all categories of `cohort`, and the columns that it changes.
+    """The design with the `terms` of these `numbers` and of the categories of `cohort`, and the columns that it changes.
 
     `label` counts if it is a number. A column that is not in `references` has its most frequent category as the reference.
-    By default, the `terms` are all that the cohort tells.
     """
-    terms = terms or Terms.of(cohort, numbers, by_class=False)
     changes: dict[str, Change | None] = {}
     scales = dict.fromkeys(numbers, Scale())
     for name in numbers:

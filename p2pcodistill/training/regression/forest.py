@@ -56,13 +56,11 @@ def _figure(lines: Sequence[Line], family: str, caption: str) -> Figure:
     measure = measure_of(family).capitalize()
     labels = [_wrapped(line.label, _LABEL_CHARS, _MAX_LABEL_LINES) for line in lines]
     estimates, heading = [line.estimate.replace("-", "−") for line in lines], f"{measure} ({INTERVAL})"
-    has_tests = any(line.p_value for line in lines)
     widths = [_INDENT * line.depth + _width(label) for line, label in zip(lines, labels, strict=True)]
     plot_x = 2 * _GAP + max([*widths, _width(["Variable"], "bold")])
     estimate_x = plot_x + _PLOT + _GAP
     right_x = estimate_x + max(_width(estimates), _width([heading], "bold"))
-    if has_tests:
-        right_x += _GAP + _width(["P value"], "bold")
+    right_x += _GAP + _width(["P value"], "bold")
     edges = [*accumulate((_LINE + _FURTHER_LINE * (len(label) - 1) for label in labels), initial=0.4)]
     num_chars = int((right_x - _GAP) * 72 / (0.56 * _CAPTION_POINTS))
     notes = [line for note in caption.split("\n")[:MAX_LINES] for line in _wrapped(note, num_chars, 10)]
@@ -82,7 +80,7 @@ def _figure(lines: Sequence[Line], family: str, caption: str) -> Figure:
         page.text(estimate_x, y, estimate, va="center_baseline", **style)
         page.text(right_x, y, p_value, va="center_baseline", ha="right", **style)
 
-    write(top - 0.15, 0, "Variable", heading, "P value" if has_tests else "", fontweight="bold")
+    write(top - 0.15, 0, "Variable", heading, "P value", fontweight="bold")
     page.plot([_GAP / 2, width - _GAP / 2], [top, top], color="black", linewidth=0.8)
     is_shaded, column_depth = True, max(0, max((line.depth for line in lines), default=0) - 1)
     for line, label, estimate, upper, lower in zip(lines, labels, estimates, edges, edges[1:], strict=False):

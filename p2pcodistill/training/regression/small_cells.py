@@ -22,7 +22,8 @@ from enum import Enum, auto
 import numpy as np
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.regression.cohort import GAP, Cohort, Columns
+from p2pcodistill.training.regression.cohort import GAP, Cohort
+from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.combinations import find_combinations
 from p2pcodistill.training.regression.design import OUTCOME, Terms, recoded
 from p2pcodistill.training.regression.merging import taken_together

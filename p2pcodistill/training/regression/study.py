@@ -11,7 +11,8 @@ from functools import partial
 import numpy as np
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.regression.cohort import Cohort, Columns
+from p2pcodistill.training.regression.cohort import Cohort
+from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.design import Change, Design, Terms, design_of
 from p2pcodistill.training.regression.likelihood import Sample, means_of
 from p2pcodistill.training.regression.newton import Fit, Problem, fit_regression, part_at, with_own_intercepts

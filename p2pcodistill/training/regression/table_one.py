@@ -8,15 +8,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from p2pcodistill.training.regression.cohort import (
-    GAP,
-    JOINER,
-    OTHER,
-    Cohort,
-    Columns,
-    Numbers,
-    describe_site,
-)
+from p2pcodistill.training.regression.cohort import GAP, JOINER, OTHER, Cohort, Numbers, describe_site
+from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.design import shown
 from p2pcodistill.training.regression.labels import Labels
 from p2pcodistill.training.regression.paper_table import COUNT, MEAN, MERGED, PEOPLE, WITHHELD
@@ -132,10 +125,7 @@ def _lower_code(column: Numbers, min_rows: int) -> int | None:
         return None
     if column.is_binary:
         return 0
-    num_twos = column.count_G[0] - column.num_ones
-    sums = [column.num_ones + 2 * num_twos, column.num_ones + 4 * num_twos]
-    is_coded = np.allclose([column.sum_G[0], column.squares_G[0]], sums, rtol=0, atol=1e-6)
-    return 1 if is_coded and column.num_ones else None
+    return 1 if column.has_two_values and {*column.usual} == {1, 2} else None
 
 
 def _levels_of(cohort: Cohort, name: str, lower: int | None) -> dict[str, Array]:

@@ -12,7 +12,8 @@ import pandas as pd
 from lockstep import columns_of
 
 from p2pcodistill.errors import UserError
-from p2pcodistill.training.regression.cohort import Columns, describe_cohort
+from p2pcodistill.training.regression.cohort import describe_cohort
+from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.design import Design
 from p2pcodistill.training.regression.likelihood import Sample
 from p2pcodistill.training.regression.study import Question, study

@@ -13,7 +13,7 @@ from training.regression.curious import random_table, recovered
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.cohort import OTHER, Cohort, describe_cohort
-from p2pcodistill.training.regression.design import Design, design_of
+from p2pcodistill.training.regression.design import Design, Terms, design_of
 from p2pcodistill.training.regression.likelihood import Quadratic, Sample
 from p2pcodistill.training.regression.study import Study
 from p2pcodistill.training.regression.summing import Part
@@ -112,7 +112,7 @@ def test_the_model_has_no_count_that_table_one_withholds() -> None:
     frame = plain_table()
     frame.loc[250, "ward"], frame.loc[[105, 106], "age"] = "prison", np.nan
     cohort = cohort_of(frame)
-    design, _ = design_of(cohort, "binomial", ["age"], "y", {})
+    design, _ = design_of(cohort, "binomial", ["age"], "y", {}, Terms.of(cohort, ["age"], by_class=False))
     counts = {level: share * 300 for level, share in design.categories["ward"]}
     assert counts == pytest.approx(
         {level: cohort.categories["ward"][level][0] for level in ("east", "north")}

@@ -9,7 +9,7 @@ import numpy as np
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.federated.sums.added_rows import Keys, by_person, keys_of, mixed
-from p2pcodistill.training.regression.cohort import Columns
+from p2pcodistill.training.regression.columns import Columns
 
 PURPOSE = "table"
 """That of a table's `AddedRows`."""

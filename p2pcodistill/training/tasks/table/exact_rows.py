@@ -14,7 +14,7 @@ import numpy as np
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.config.table_format import simplified
-from p2pcodistill.training.regression.cohort import Coded, Columns
+from p2pcodistill.training.regression.columns import Coded, Columns
 from p2pcodistill.training.regression.study import Question
 from p2pcodistill.training.regression.summing import Array
 from p2pcodistill.training.tasks.table.categories import listed_categories

@@ -13,7 +13,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pcodistill.training.regression.cohort import GAP, OTHER, Cohort, Columns, Numbers, describe_site
+from p2pcodistill.training.regression.cohort import GAP, OTHER, Cohort, Numbers, describe_site
+from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.summing import Array, Summing, add_up
 from p2pcodistill.training.regression.table_one import without
 from p2pcodistill.training.regression.thresholds import Thresholds, Verdict

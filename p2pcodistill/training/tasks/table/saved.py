@@ -246,8 +246,8 @@ class SavedTableModel:
         """Log what there is to know of the outputs since the last call."""
         if self._lacks_intercept:
             _logger.warning(
-                "each site has an intercept of its own in this model, but none lies beside %s, so predictions use the mean "
-                "of all sites' intercepts and can be far off: use the run folder of a site that has added its rows, or fit "
+                "each site has an intercept of its own in this model, but none lies beside %s, so predictions use one "
+                "intercept for all sites and can be far off: use the run folder of a site that has added its rows, or fit "
                 "this site's intercept with `p2pcodistill own-model`",
                 escaped(str(self.folder)),
             )

@@ -22,7 +22,8 @@ from p2pcodistill.federated.sums.events import RowsLacking
 from p2pcodistill.federated.sums.summing import Steps
 from p2pcodistill.training.config.table_format import simplified
 from p2pcodistill.training.data.writing import write_table
-from p2pcodistill.training.regression.cohort import Cohort, Columns, describe_cohort, describe_site
+from p2pcodistill.training.regression.cohort import Cohort, describe_cohort, describe_site
+from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.labels import Labels
 from p2pcodistill.training.regression.paper_table import (
     CHANGED,

@@ -31,7 +31,7 @@ from p2pcodistill.federated.sums.added_rows import AddedRows
 from p2pcodistill.federated.sums.asking import FOR_ALL, UNTIL_ENOUGH, UNTIL_OVERDUE
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.summing import Steps, SumResult, Sums, attendance_of
-from p2pcodistill.training.regression.cohort import Columns
+from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.summing import Part, SumAnewError, Summing, alone
 from p2pcodistill.training.tasks.table.changes import PURPOSE, differs_in_few, refusal_of_changes, views_of
 
