@@ -57,7 +57,16 @@ def test_a_curious_member_recovers_no_row_from_its_totals_after_kills_and_repeat
         {"kind": "restart", "sites": [victim], "at_s": 3.0},
     ]
     task = {"label_column": "y", "classes": [0, 1], "features": ["age", "weight", "dose", "marker", "ward"]}
-    sites = Sites(tmp_path, frame, task, faults, lambda *_: None, min_rows=min_rows, may_change=("*",))
+    sites = Sites(
+        tmp_path,
+        frame,
+        task,
+        faults,
+        lambda *_: None,
+        min_rows=min_rows,
+        thresholds="pairs",
+        may_change=("*",),
+    )
     sites.copies.run()
     assert (tmp_path / "berlin/model").is_dir()
     sites.frame = pd.concat([frame, frame[-2:-1].assign(age=47.0, weight=93.4)], ignore_index=True)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
-from training.tasks.table.test_exact import LOGISTIC, Sites, assert_pooled
+from training.tasks.table.test_exact import LOGISTIC, Sites, assert_pooled, further_warnings
 from wording import Naming
 
 from p2pcodistill.assembly.config import FormerMembers
@@ -51,7 +51,7 @@ def test_a_stored_fit_opens_and_its_members_fit_anew_under_the_thresholds(state:
         "nothing is added to the old sums"
     )
     assert len(sites.events["global-model-finished"]) == len(NAMES)
-    assert len(sites.events["worker-warned"]) == (0 if state == "half-way" else len(NAMES))
+    assert len(further_warnings(sites)) == (0 if state == "half-way" else len(NAMES))
     if state != "half-way":
         assert results_in(folder / "lima/training/set-aside/earlier-release") == results
 

@@ -124,16 +124,6 @@ def test_a_run_makes_the_sums_that_the_page_lists_and_no_others(
     assert made == {name for row in rows for name in re.findall("`(.+?)`", row.split("|")[1])}
 
 
-def test_a_site_whose_outcome_has_another_level_is_advised_of_intercepts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("p2pcodistill.training.regression.forest.draw_forest", lambda *_arguments: None)
-    frame = patients({"berlin": 400, "lima": 40})
-    frame["sbp"] = 120 + frame.index % 20 + 8 * (frame["site"] == "lima")
-    events = fit(tmp_path, frame, {"label_column": "sbp", "features": ["died"]})
-    assert [site for site, event in events["worker-warned"] if "site_intercepts" in str(event)] == ["lima"]
-
-
 def test_new_writes_the_choice_of_thresholds_and_a_site_is_told_and_may_be_stricter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

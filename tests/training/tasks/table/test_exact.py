@@ -99,6 +99,13 @@ class Sites:
         return ExactStudent(spec, join, self._names, lambda: self.copies.now_s)
 
 
+def further_warnings(sites: Sites) -> list[tuple[str, Any]]:
+    """All but the advice that the higher risk of Lima's `patients` calls for."""
+    return [
+        (site, event) for site, event in sites.events["worker-warned"] if "site_intercepts" not in event.why
+    ]
+
+
 def fit(*arguments: Any, **sums: Any) -> dict[str, list[Any]]:
     """The events of such `Sites`, when they have finished."""
     sites = Sites(*arguments, **sums)
@@ -124,7 +131,10 @@ def test_all_end_with_the_model_of_the_pooled_rows_and_send_only_sums(fitted: tu
     folder, events = fitted
     assert_pooled(folder, [*SIZES], patients())
     assert 4 < sum(site == "lima" for site, _ in events["sum-taken"]) <= 28
-    assert not events["worker-warned"] and not events["frame-published"]
+    assert [(site, event.why) for site, event in events["worker-warned"]] == [
+        ("lima", Naming("site_intercepts"))
+    ]
+    assert not events["frame-published"]
     described = json.loads((folder / "lima/model/global-model.json").read_text())
     assert {event.digest for _, event in events["global-model-finished"]} == {described["digest"]}
     assert [*described["members"]] == [*SIZES]
@@ -325,7 +335,7 @@ def test_the_fit_is_made_anew_after_a_revocation_and_in_a_new_stage(tmp_path: Pa
     sites.copies.go_on()
     sites.copies.run()
     assert_pooled(tmp_path, ["berlin", "lima"], sites.frame)
-    assert not sites.events["worker-warned"]
+    assert not further_warnings(sites)
     described = json.loads((tmp_path / "lima/model/global-model.json").read_text())
     assert described["lineage"] == [{"stage": 1, "digest": first}]
 
@@ -385,7 +395,7 @@ def test_a_retired_member_stays_in_the_fit_until_that_is_made_anew(tmp_path: Pat
     sites.copies.revoke("tokyo", keeps_contribution=True)
     sites.copies.run()
     assert_pooled(tmp_path, ["berlin", "lima"], frame)
-    assert len(sites.events["sum-taken"]) == num_sums and not sites.events["worker-warned"]
+    assert len(sites.events["sum-taken"]) == num_sums and not further_warnings(sites)
     assert sites.events["global-model-finished"][-1][1].retired == ["tokyo"]
 
     sites.tables["global_model"] = GlobalModelConfig(wait_s=60, stage=2)
@@ -419,7 +429,7 @@ def test_old_totals_are_never_taken_for_other_rows_in_silence(tmp_path: Path) ->
     sites.copies.run()
     befall_lima("replace")
     assert_pooled(tmp_path, ["berlin", "lima"], sites.frame)
-    ((site, warning),) = sites.events["worker-warned"]
+    ((site, warning),) = further_warnings(sites)
     assert site == "lima" and warning.why == Naming("lost", "run folder")
     sites.frame = patients({"berlin": 100, "lima": 70})
     with pytest.raises(DataError, match=r"rows have changed .* `p2pcodistill continue"):
