@@ -599,7 +599,7 @@ class Member:
             importance_N = owners.make(with_importance, owners, importance_N, exponents_N, turns)
         metadata = self.partitions.count(own, absent, level)
         step = self._step(pseudo_gradient_N, factor, present, absent)
-        if self.outer is not None and self.config.max_share is None:  # a cap would undo the balance
+        if self.config.max_share is None:  # a cap would undo the balance
             others = {name: self.known.counted[name] for name in self.others}
             steps = {turn: gain * verdict.factor * length for turn, length in lengths.items()}
             step, ledger = rebalanced(step, self.roster.site, own, others, steps, owners)

@@ -25,6 +25,9 @@ from p2pcodistill.federated.global_model.vectors import Amounts
 
 HORIZON_INTERVALS = 128
 """A younger contribution is left as it is."""
+_PLAIN_HORIZONS = 4
+"""Without an outer optimizer, it is left so many times as long. Most such runs end before, so that `guards.harm` can tell
+what each member has added."""
 _UNIT = 2.0**-24
 """Rates are whole multiples of this, so that their sums are exact."""
 _MAX_SIZE_RATIO = 1024
@@ -58,7 +61,8 @@ def rebalanced(
     (rms) of a whole outer step in each turn that is exchanged. The moves shrink with it as the learning rate decays."""
     ledger = dict(own.metadata.history.rebalanced)
     oldest = max(each.metadata.num_exchanges for each in (own, *others.values()))
-    if oldest < HORIZON_INTERVALS * owners.num_turns:
+    num_horizons = _PLAIN_HORIZONS if own.metadata.work.outer_optimizer == "none" else 1
+    if oldest < num_horizons * HORIZON_INTERVALS * owners.num_turns:
         return step, ledger
     moves = []
     for turn, length in lengths.items():

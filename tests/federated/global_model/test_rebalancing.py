@@ -13,6 +13,7 @@ from p2pcodistill.federated.global_model import member, rebalancing
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts, rms
+from p2pcodistill.federated.global_model.work import Work
 
 SIZE = 256
 STEP = 0.01
@@ -23,7 +24,12 @@ def tug(num_rounds: int, takes_part: Callable[[int], bool]) -> tuple[float, floa
     `takes_part`. Returns the size of a's contribution and that of the sum, in steps."""
     owners = Owners([SIZE])
     pull_N = STEP * torch.randn(SIZE, generator=torch.Generator().manual_seed(0)).sign()
-    held = dict.fromkeys("ab", Contribution(Metadata(), Amounts(torch.zeros(SIZE).half()), Tensor(), {}))
+    held = dict.fromkeys(
+        "ab",
+        Contribution(
+            Metadata(work=Work(outer_optimizer="nesterov")), Amounts(torch.zeros(SIZE).half()), Tensor(), {}
+        ),
+    )
     for index in range(num_rounds):
         before = dict(held)
         for name, other, sign in (("a", "b", 1), ("b", "a", -1)):
@@ -40,8 +46,9 @@ def tug(num_rounds: int, takes_part: Callable[[int], bool]) -> tuple[float, floa
     return rms(a_N) / STEP, rms(a_N + b_N) / STEP
 
 
-def test_contributions_stop_growing() -> None:
-    size, error = tug(1000, lambda _: True)
+@pytest.mark.parametrize("num_rounds", [1000, pytest.param(20_000, marks=pytest.mark.soak)])
+def test_contributions_stop_growing(num_rounds: int) -> None:
+    size, error = tug(num_rounds, lambda _: True)
 
     assert size < 1.05 * rebalancing.HORIZON_INTERVALS
     assert error < 0.1
@@ -74,3 +81,15 @@ def test_unequal_sites_train_as_well_through_a_kill(monkeypatch: pytest.MonkeyPa
     assert old.differ() == []
     assert old.loss() != young.loss()
     assert old.loss() < 1.03 * young.loss()
+
+
+def test_sites_without_an_outer_optimizer_begin_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    losses = []
+    for horizon in (128, 4, 2):  # the run has 15 intervals
+        monkeypatch.setattr(rebalancing, "HORIZON_INTERVALS", horizon)
+        run = train(outer_optimizer="none", num_steps=75, interval_steps=5, late_steps=1)
+        assert run.differ() == []
+        losses.append(run.loss())
+
+    assert losses[0] == losses[1] != losses[2]
+    assert losses[2] < 1.01 * losses[0]
