@@ -52,6 +52,7 @@ from p2pcodistill.federated.global_model.vectors import (
     empty_halves,
     pieces,
     sum_of_squares,
+    trim_heap,
     zeros,
 )
 
@@ -143,6 +144,7 @@ class SeriesEncoder(ChainEncoder[Publication]):
             self._encoders = self._new_encoders(config)
         elif chain.is_long and not is_resuming:  # nobody could make a copy of another launch's version
             yield from self.copy()
+        owners.each(trim_heap)
         fragments, record = self._encoders
         amounts, importance_N = own.amounts, own.importance_N if self._tells_importance else None
         changed = sorted(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import bisect
 import collections
 import contextlib
+import ctypes
 import functools
 import itertools
 import math
@@ -83,6 +84,13 @@ def empty_halves(size: int) -> Tensor:
     lent = memory[:]  # lives as long as any view of the tensor
     weakref.finalize(lent, _idle.append, memory)
     return torch.from_numpy(lent)
+
+
+@remote
+def trim_heap() -> None:
+    """Return the holes of glibc's heap to the system. Large temporary tensors leave more of them at every step."""
+    with contextlib.suppress(AttributeError, OSError, TypeError):  # another C library
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 def sum_of_squares(parts: Iterable[Tensor]) -> float:
