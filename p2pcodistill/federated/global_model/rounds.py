@@ -44,7 +44,7 @@ class Rounds:
         self.own = 0
         """The round of the site's last exchange."""
         self.taken: dict[str, int] = {}
-        """For each other member, the round of its version that counts here."""
+        """For each other member, the round of its newest version that has arrived."""
         self.announced: Mapping[str, int] = {}
         """For each other member, the round of the newest version that it has announced."""
         self._expected: set[str] = set()
