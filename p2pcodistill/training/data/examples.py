@@ -5,7 +5,7 @@ Files of text are split by other rules (`text`).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
@@ -103,14 +103,21 @@ def _hash_of(numbers: Indices) -> NDArray[np.uint64]:
     return mixed ^ (mixed >> np.uint64(31))
 
 
-def half_of(num_examples: int, half: str | None) -> Indices:
-    """Ascending indices of the held-out examples in a task's `held_out_half`. Raises DataError if they cannot be halved."""
-    indices = np.arange(num_examples)
+def half_of(num_examples: int, half: str | None, groups: Iterable[Hashable] | None = None) -> Indices:
+    """Ascending indices of the held-out examples in a task's `held_out_half`. Those with equal `groups` stay together.
+
+    Raises DataError if they cannot be halved.
+    """
     if half is None:
-        return indices
-    if num_examples < 2:
+        return np.arange(num_examples)
+    numbers: dict[Hashable, int] = {}
+    owners = [
+        numbers.setdefault(key, len(numbers)) for key in (range(num_examples) if groups is None else groups)
+    ]
+    if len(numbers) < 2:
         raise DataError("the held-out data are too few to be halved: add more, or remove task.held_out_half")
-    return np.sort(np.argsort(_hash_of(indices))[int(half == "second") :: 2])
+    chosen = np.argsort(_hash_of(np.arange(len(numbers))))[int(half == "second") :: 2]
+    return np.flatnonzero(np.isin(owners, chosen))
 
 
 def spread_evenly(num_chosen: int, num_examples: int) -> Tensor:

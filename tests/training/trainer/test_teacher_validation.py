@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from gpu.test_tasks import TABLES
+from gpu.test_tasks import TABLES, WORDS
 from safetensors.torch import load_file
 from simulation.test_virtual_scenario import scenario
 
@@ -36,6 +36,18 @@ def test_each_example_is_either_evaluated_or_fitted_on(name, tmp_path):
     assert sorted(rows_of(halved.offers) + rows_of(halved.fit_offers)) == sorted(rows_of(whole.fit_offers))
     assert halved.fit_offers.num_held_out == whole.offers.num_held_out // 2
     assert halved.offers.num_examples == whole.offers.num_examples
+
+
+@pytest.mark.parametrize("name", ["table", "text-classification"])
+def test_a_patient_is_in_one_half_only(name, tmp_path):
+    task = {"name": name, **TABLES[name](tmp_path), "group_column": "patient", "held_out_half": "first"}
+    for key, first in (("data", 0), ("held_out", 100)):
+        rows = [f"{row // 4},{row % 7},{WORDS[row // 4 % 2]}\n" for row in range(first, first + 40)]
+        (tmp_path / f"{key}.csv").write_text("patient,text,label\n" + "".join(rows))
+        task[key] = [str(tmp_path / f"{key}.csv")]
+    learner = learner_of(task)
+    evaluated = set(learner.offers.held_out_groups or learner.task._site.held_out_groups)
+    assert len(evaluated) == 5 and learner.offers.num_held_out == learner.fit_offers.num_held_out == 20
 
 
 def test_text_is_halved_in_passages(tmp_path):

@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -134,7 +134,10 @@ def load_site_clicks(task: ClicksConfig) -> SiteClicks:
     if not len(held_out):  # all of the chosen rows were malformed, and skipped
         where = ", ".join(map(str, task.held_out or task.data))
         raise DataError(f"{where}: all rows to evaluate on are malformed: fix them, or list other files")
-    return SiteClicks(train, held_out.take(half_of(len(held_out), task.held_out_half)), shared)
+    if task.held_out_half:
+        half = held_out.take(half_of(len(held_out), task.held_out_half))
+        held_out = replace(half, num_skipped=held_out.num_skipped, num_padded=held_out.num_padded)
+    return SiteClicks(train, held_out, shared)
 
 
 class ClicksTask:

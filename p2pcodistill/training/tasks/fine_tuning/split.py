@@ -51,4 +51,4 @@ def split_site(
     held_out = [held_out[index] for index in chosen.tolist()]
     trained, held = ([each.key for each in part] for part in (train, held_out))
     warn_of_overlap(trained, held, ", ".join(map(str, config.held_out)), by=config.group_column)
-    return train, [held_out[index] for index in half_of(len(held_out), config.held_out_half)]
+    return train, [held_out[index] for index in half_of(len(held_out), config.held_out_half, held)]

@@ -215,7 +215,9 @@ def _choose_images(
         held_out = [examples[index] for index in chosen.train]
     place = ", ".join(source.place for source in held_out_sources or sources)
     warn_of_overlap(_identities(train), _identities(held_out), place, by=task.group_column)
-    return train, [held_out[index] for index in half_of(len(held_out), task.held_out_half)], shared
+    groups = _identities(held_out) if task.group_column else []
+    half = half_of(len(held_out), task.held_out_half, groups if len(groups) == len(held_out) else None)
+    return train, [held_out[index] for index in half], shared
 
 
 def _split(task: ImagesConfig, examples: Sequence[_Example], *, keeps_held_out: bool) -> ExampleSplit:

@@ -93,7 +93,7 @@ def load_site_rows(config: TableConfig, features: Features, *, is_exact: bool = 
     else:
         chosen = _choose_held_out(rows, keys_N, config)
         held_out, held_out_keys_N, is_trained_N[chosen] = rows.take(chosen), keys_N[chosen], False
-    half = half_of(len(held_out), config.held_out_half)
+    half = half_of(len(held_out), config.held_out_half, held_out_keys_N if config.group_column else None)
     held_out = held_out.take(half)
     held_out_keys_N = held_out_keys_N[half]
     train = np.arange(len(rows), dtype=np.uint32)[is_trained_N]

@@ -37,7 +37,7 @@ class ClassificationData:
         """Read and split the texts, and cut them after `max_tokens`, or as their lengths suggest, but at most after the
         model's `limit`. Raises DataError."""
         train, held_out, self.shared = split_texts(config)
-        held_out = held_out.take(half_of(len(held_out.texts), config.held_out_half))
+        held_out = held_out.take(half_of(len(held_out.texts), config.held_out_half, held_out.groups or None))
         self.max_tokens = max_tokens = min(max_tokens or length_for(train.texts, tokenizer), limit)
         self.train_groups, self.held_out_groups = train.groups, held_out.groups
         self.train = TokenizedTexts(train.texts, tokenizer, max_tokens=max_tokens)
