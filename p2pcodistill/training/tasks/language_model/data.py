@@ -114,10 +114,8 @@ class LanguageData:
             self.held_out = as_tensor(vocabulary.encode_documents(held_out))
             self.num_held_out_bytes = sum(map(len, held_out))
         if config.held_out_half:
-            passages = torch.split(self.held_out, _HALVED_WINDOWS * config.window_tokens)
-            self.held_out = torch.cat(
-                [passages[index] for index in half_of(len(passages), config.held_out_half)]
-            )
+            parts = torch.split(self.held_out, _HALVED_WINDOWS * config.window_tokens)
+            self.held_out = torch.cat([parts[index] for index in half_of(len(parts), config.held_out_half)])
             self.num_held_out_bytes = max(1, vocabulary.count_bytes(self.held_out.tolist()))
         require_held_out(len(self.held_out), config)
         self.unlabelled: Streams | None = None
