@@ -37,12 +37,14 @@ def find_combinations(
     thresholds: Thresholds,
     stratum_N: Array | None = None,
     first_hessian: Callable[[Array], Array] | None = None,
+    num_further_visits: int = 0,
 ) -> Summing[tuple[list[list[int]], Array]]:
     """The places in `sets` that each proposed combination has, and this site's people_RG among its exceptions.
 
     Each of the `sets` is a column's name, and the rows of `own` in which its term is 1. With a `stratum_N`, only these
     rows count, and a combination may have another constant at each site. Given the site's `first_hessian` as a function
-    of the terms, its total is searched, instead of the site's rows. Raises DataError if a site refuses.
+    of the terms, its total is searched, instead of the site's rows. All sites together have `num_further_visits` more
+    rows than people. Raises DataError if a site refuses.
     """
     min_rows = thresholds.min_rows
     columns = np.array([column for column, _ in sets])
@@ -74,13 +76,17 @@ def find_combinations(
             return bool(is_few_G.any())
         if not people_G[0] or np.count_nonzero(factors_S[1:]) < 2:
             return False
-        # The weight of the site's own exceptions shows how many the others have. Pairs of columns have been judged.
+        # The weight of the site's own exceptions shows how many the others have.
         weight = factors_S @ hessian_SS @ factors_S / (values_N @ values_N)
         rest = factors_S @ rest_SS @ factors_S
-        is_rest_short = rest < (min_rows - 0.5) * weight
-        if is_few_G[0]:
-            return bool(is_rest_short or len(columns_in(factors_S)) > 2)
-        return bool(is_rest_short and rest > 1e-6 * weight)
+        most = min_rows - 0.5
+        if len(columns_in(factors_S)) > 2:  # pairs of columns have been judged by their people
+            if is_few_G[0]:
+                return True
+            if stratum_N is not None:  # at a site with more events, a row weighs more: p(1 - p) is up to 1/4
+                weight = max(weight, 0.25)
+            most = (most + num_further_visits) * _MAX_SQUARE
+        return bool(rest < most * weight and (is_few_G[0] or rest > 1e-6 * weight))
 
     if hessian_SS is not None:
         (half,) = yield from add_up(f"{name}-table", upper(hessian_SS) * fits(hessian_SS))

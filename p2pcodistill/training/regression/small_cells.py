@@ -147,7 +147,7 @@ def _few_combinations(
         name = f"combinations-{search}-{number}"
         chosen = [(sets[place].column, sets[place].is_in_N) for place in places]
         found, people_RG = yield from find_combinations(
-            name, own, chosen, cohort.thresholds, stratum_N, hessian
+            name, own, chosen, cohort.thresholds, stratum_N, hessian, cohort.num_rows - cohort.num_people
         )
         verdict = yield from cohort.thresholds.judge(name, people_RG[:, 0])
         is_few_R = verdict.is_few_at_a_site_C if shows_parts else verdict.is_few_C

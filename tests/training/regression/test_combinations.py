@@ -100,12 +100,14 @@ def test_a_combination_that_no_site_can_see_by_itself_is_found(num_visits: int) 
 
 
 @pytest.mark.parametrize("family", ["binomial", "cox"])
-def test_without_the_key_the_site_that_could_read_a_tiny_one_refuses(family: str) -> None:
+@pytest.mark.parametrize("num_visits", [1, 5, 60])
+def test_without_the_key_the_site_that_could_read_a_tiny_one_refuses(family: str, num_visits: int) -> None:
     frame = boxes(size=400)[:809].drop(columns="sex")
     frame = frame.assign(time=1.0 + frame.index % 7) if family == "cox" else frame
     frame.loc[:299, BOXES] = 0
     assert not studies_of(frame, family, rule=None)["0"].changes
     frame.loc[808, BOXES] = 0
+    frame = frame.loc[[*range(808), *[808] * num_visits]].reset_index(names="person")
     assert sums_before_refusal(frame, family)
 
 
