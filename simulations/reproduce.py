@@ -31,6 +31,7 @@ ORIGINS_FILE = "origins.json"
 """In a run folder: the commit and the processor of each start that had something left to train."""
 CLAIMS = (
     "private_data",
+    "private_data_fitted",
     "private_data_alone",
     "private_data_shrunk",
     "private_data_unlike",

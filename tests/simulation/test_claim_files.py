@@ -26,6 +26,7 @@ VARIANTS = {
     "fine_tuning_unlike",
     "large_batch",
     "private_data_alone",
+    "private_data_fitted",
     "private_data_outer",
     "private_data_shrunk",
     "private_data_unlike",
