@@ -251,6 +251,8 @@ def _describe(model: type[StrictModel], error: Any, table: Mapping[str, Any]) ->
     message = str(error["msg"]).removeprefix("Value error, ")
     if error["type"] in ("list_type", "tuple_type"):
         message = 'write a list in square brackets, such as ["a", "b"] or [1, 2]'
+        if isinstance(error["loc"][-1], int):
+            message = "write a list of lists, such as [[1, 2]] or [[1, 2], [3, 4]]"
     given = error.get("input")
     # This package's own messages already show what was given, where it helps.
     is_shown = isinstance(given, str | int | float | bool) and error["type"] != "user_error"

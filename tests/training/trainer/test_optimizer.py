@@ -253,7 +253,7 @@ def test_decay_that_drops_to_zero_pulls_no_more() -> None:
         ({"learning_rate_drops": [[20, 0.1], [10, 0.1]]}, r"in ascending order, not \[20, 10\]"),
         ({"weight_decay_changes": [[20, 0.1], [20, 0.1]]}, r"must list each step once.*\[20, 20\]"),
         ({"learning_rate_drops": [[20, 0.0]]}, "learning_rate_drops.0.1: .*greater than 0"),
-        ({"learning_rate_drops": [20, 0.1]}, "learning_rate_drops.0: .*array"),
+        ({"learning_rate_drops": [20, 0.1]}, "learning_rate_drops.0: write a list of lists"),
         ({"label_smoothing": 1.0}, "training.label_smoothing: .*less than 1"),
         ({"label_smoothing_prior": "bigram"}, "label_smoothing_prior: .*'unigram', got 'bigram'"),
         ({"average_decay": 1.0}, "training.average_decay: .*less than 1"),
