@@ -12,7 +12,6 @@ in, by every rank of the group at the same step.
 from __future__ import annotations
 
 import contextlib
-import math
 import sys
 import time
 import warnings
@@ -604,10 +603,10 @@ class CoreCodistiller:
         know its own batches by heart.
 
         Args:
-            loss: A number or a scalar tensor. One that is not finite is passed over.
+            loss: A number or a scalar tensor. The gate passes over one that is not finite.
         """
-        if self.is_connected and math.isfinite(number := to_float(loss)):
-            self._collaboration.note_held_out_loss(number)
+        if self.is_connected:
+            self._collaboration.note_held_out_loss(to_float(loss))
 
     def reset_state(self) -> None:
         """Let every teacher start its next batch without a carried state, as the student does after a document or an

@@ -46,7 +46,7 @@ class Collaboration:
         return True
 
     def note_held_out_loss(self, loss: float) -> None:
-        """The student has this finite `loss` on held-out data."""
+        """The student has this `loss` on held-out data, which may not be finite."""
 
     # --- between two updates -----------------------------------------------------------------------------------------
 

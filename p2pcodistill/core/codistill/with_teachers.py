@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -148,7 +149,8 @@ class WithTeachers(Collaboration):
 
     def note_held_out_loss(self, loss: float) -> None:
         """The gate learns of the loss at the next round."""
-        self.rounds.held_out_loss = loss
+        if math.isfinite(loss):
+            self.rounds.held_out_loss = loss
 
     def sync(self, step: int) -> None:
         """See `Link`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -180,9 +181,10 @@ def event_in_words(event: Event, site: str) -> str | None:
             start = f"the checkpoint {event.checkpoint}" if event.checkpoint else "the initial weights"
             rate = "" if event.rate_factor == 1 else f", with {event.rate_factor:g} times its learning rate"
             return f"trains on from {start}, to which the run has been rolled back{rate}"
-        case SetbackFound(checkpoint, float(best_loss), float(loss)):
+        case SetbackFound(checkpoint, float(best_loss), loss):
+            size = "that is not finite" if loss is None or not math.isfinite(loss) else f"of {loss:.3f}"
             return (
-                f"has measured a validation loss of {loss:.3f}, far above the global model's best of {best_loss:.3f}. To "
+                f"has measured a validation loss {size}, far above the global model's best of {best_loss:.3f}. To "
                 f"go back to that checkpoint: p2pcodistill continue FILE --from {checkpoint}"
             )
         case TroublesChanged() if event.troubles or event.recovered:

@@ -182,7 +182,8 @@ def test_one_labs_weights_are_everybodys_start(tmp_path: Path, monkeypatch: pyte
     assert run.of(GlobalModelFinished, "a")[-1].confirmed == ["b", "c"] and not run.differ()
 
 
-def test_the_summary_names_the_best_checkpoint(tmp_path: Path) -> None:
+@pytest.mark.parametrize("loss", [2.9, float("nan")])
+def test_the_summary_names_the_best_checkpoint(tmp_path: Path, loss: float) -> None:
     run = Labs(tmp_path, num_tokens=BUDGET // 2)
     run.start("abc", 3.0)
     codistiller = run.launches["a"][-1].codistiller
@@ -192,7 +193,7 @@ def test_the_summary_names_the_best_checkpoint(tmp_path: Path) -> None:
         assert run.holds("a", best.digest)
     run.wait(10.0)
     assert not run.of(SetbackFound, "a")
-    codistiller.log(val_loss=2.9)
+    codistiller.log(val_loss=loss)
     state = GlobalModelState(run.of(GlobalModelJoined, "a")[0])
     for event in (*run.of(GlobalModelFinished, "a"), *run.of(SetbackFound, "a")):
         state.update(event)
