@@ -97,7 +97,9 @@ def _as_the_lead(options: argparse.Namespace) -> None:
             signed = lead.sign(settings=changed, start=start)
             tell(way.cost(start.checkpoint))
             tell(
-                "To undo this, go back to the last checkpoint that `p2pcodistill checkpoints` then lists as abandoned."
+                f"The learning rate is {start.rate_factor:g} times its schedule. To undo this, go back to the last "
+                "checkpoint that `p2pcodistill checkpoints` then lists as abandoned, with "
+                f"--rate-factor {present.rate_factor:g}."
             )
             warn_of_older_releases(lead.former, signed.listed)
         elif changed != settings:
