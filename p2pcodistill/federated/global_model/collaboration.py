@@ -62,6 +62,7 @@ from p2pcodistill.federated.global_model.mismatches import (
     DIRECTION_STEPS,
     Mismatches,
     direction_sums,
+    last_linear_of,
     output_layer_of,
 )
 from p2pcodistill.federated.global_model.owners import Owners
@@ -77,11 +78,12 @@ from p2pcodistill.federated.global_model.training.local_training import (
     counts_of,
     weight_of,
 )
+from p2pcodistill.federated.global_model.training.optimizer_state import forget_moments
 from p2pcodistill.federated.global_model.training.outer_memory import TRIED_AFTER_UPDATES, lack_of_room
 from p2pcodistill.federated.global_model.training.saving import Saving
 from p2pcodistill.federated.global_model.training.site_state import SiteState
 from p2pcodistill.federated.global_model.training.start import EarlierLaunch, StartWeights
-from p2pcodistill.federated.global_model.training.weights import Weights, forget_moments
+from p2pcodistill.federated.global_model.training.weights import Weights
 from p2pcodistill.federated.global_model.work import Interval, Work
 
 if TYPE_CHECKING:
@@ -361,8 +363,6 @@ class GlobalModel(Collaboration):
             self._interval = Interval()
             self._due = frozenset()
             self._has_rest = False
-        if orders.resets_optimizer and self._optimizers is not None:
-            forget_moments(self._optimizers)
         if orders.replaces:
             weights.write(self._global_model())
             if not self._has_begun:
@@ -370,6 +370,8 @@ class GlobalModel(Collaboration):
                 self._interval = Interval()
                 self._has_rest = False
                 self._state.own = None
+        if orders.resets_optimizer and self._optimizers is not None:
+            forget_moments(self._optimizers)
         if orders.subtracts:  # here, the outer steps reach the weights
             weights.subtract(weights.from_owners(self._correction_N, orders.subtracts, as_shards=True))
             weights.barrier()
@@ -529,6 +531,7 @@ class GlobalModel(Collaboration):
             self._num_spent(),
             self._state.start.fitted_to is not None,
             checkpoint,
+            last_linear_of(self._part, layout),
         )
         pace = BudgetPace if self._budget_tokens else Pace
         member = Member(self._roster, self._config, origin, saved, self._link, context.clock, pace)

@@ -85,6 +85,8 @@ class Origin:
     is_pooled: bool = False
     checkpoint: Manifest | None = None
     """The checkpoint of the global model that has these weights, after a rollback."""
+    output_layer: str | None = None
+    """The name of the matrix that seems to make the predictions."""
 
     @property
     def num_tokens(self) -> int:
@@ -123,7 +125,7 @@ class Member:
         self._start_rms = owners.rms(origin.weights_N, owners.all_turns)
         self.known = ContributionSum(origin.weights_N, config.max_share, owners)
         self.vetting = Vetting(roster, config, self.known, self._start_rms, owes_all=origin.is_pooled)
-        self.guard = SpikeGuard(self.known, origin.held)
+        self.guard = SpikeGuard(self.known, origin.held, origin.output_layer)
         self._troubles: dict[str, str] = {}
         self.partitions = Partitions(
             roster.site, {} if saved is None else saved.before, config.max_share, owners

@@ -199,18 +199,23 @@ class Mismatches:
 def output_layer_of(part: ModelPart, layout: Layout) -> str | None:
     """The name of the trained matrix by which a language model predicts its tokens. None for any other model, and for one
     whose vocabulary the members compare anyway."""
-    modules = [*part.module.modules()]
-    sizes = {each.num_embeddings for each in modules if isinstance(each, nn.Embedding)}
-    last = next((each for each in reversed(modules) if isinstance(each, nn.Linear)), None)
-    if part.knows_vocabulary or last is None or last.out_features < _MIN_VOCABULARY:
+    name = last_linear_of(part, layout)
+    if part.knows_vocabulary or name is None or (num_outputs := layout.shapes[name][0]) < _MIN_VOCABULARY:
         return None
-    if not any(size <= last.out_features <= 1.01 * size for size in sizes):  # it may be padded
-        return None
+    sizes = {each.num_embeddings for each in part.module.modules() if isinstance(each, nn.Embedding)}
+    return name if any(size <= num_outputs <= 1.01 * size for size in sizes) else None  # it may be padded
+
+
+def last_linear_of(part: ModelPart, layout: Layout) -> str | None:
+    """The name of the last linear layer's matrix, if that is trained."""
+    last = next((each for each in reversed([*part.module.modules()]) if isinstance(each, nn.Linear)), None)
+    # Reading `weight` would run a parametrisation, such as a spectral norm.
+    matrix = None if last is None else dict(last.named_parameters(recurse=False)).get("weight")
     own_name = own_names(part.module)
     names = (
         own_name(name)
         for name, weight in part.module.named_parameters(remove_duplicate=False)
-        if weight is last.weight
+        if weight is matrix
     )
     return next((name for name in names if name in layout.shapes), None)
 

@@ -6,7 +6,16 @@ from typing import Any
 
 import pytest
 import torch
-from federated.global_model.language_sites import FREQUENCIES_V, INTERVAL_STEPS, NUM_IDS, Script, Site
+from federated.global_model.language_sites import (
+    FREQUENCIES_V,
+    INTERVAL_STEPS,
+    NUM_IDS,
+    Model,
+    Script,
+    Site,
+    adam,
+)
+from schedulefree import AdamWScheduleFree
 
 from p2pcodistill.core.node.prometheus import metrics_of, render
 from p2pcodistill.errors import MalformedError
@@ -26,13 +35,15 @@ from p2pcodistill.simulation.board import MemoryBoard
 class Pair:
     """The sites a and b, after a few sound intervals."""
 
-    def __init__(self, rate: float = 0.001, num_intervals: int = 5, **table: Any) -> None:
+    def __init__(
+        self, rate: float = 0.001, num_intervals: int = 5, make_optimizers: Any = adam, **table: Any
+    ) -> None:
         self.rate = rate
         self.board = MemoryBoard()
-        self.script = Script(1)
+        self.script = Script(1, make_optimizers=make_optimizers)
         self.table = {"outer_optimizer": "orthogonal"} | table
         self.a = Site("a", "ab", self.board, self.script, **self.table)
-        self.b = Site("b", "ab", self.board, Script(2), **self.table)
+        self.b = Site("b", "ab", self.board, Script(2, make_optimizers=make_optimizers), **self.table)
         self.train(num_intervals)
 
     def train(self, num_intervals: int, at_a: float = 1, at_b: float = 1) -> float:
@@ -129,6 +140,58 @@ def test_data_that_look_like_garbage_only_become_the_norm_at_most_sites(
 
     assert num_dropped(pair.a) == MAX_DROPPED
     assert bool(pair.a.metadata.work.num_outliers) != is_common
+
+
+@pytest.mark.parametrize(
+    ("num_intervals", "num_other_weights"), [(6, 1), (7, 1), (8, 1), (12, 1), (6, 650_000)]
+)
+def test_garbage_is_dropped_while_cosines_drift_and_if_the_output_layer_is_small(
+    num_intervals: int, num_other_weights: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Larger(Model):
+        def __init__(self) -> None:
+            super().__init__()
+            self.rest = torch.nn.Parameter(torch.zeros(num_other_weights))
+
+    monkeypatch.setattr("federated.global_model.language_sites.Model", Larger)
+    pair = Pair(rate=0.01, num_intervals=num_intervals)
+    assert not num_dropped(pair.a)
+    pair.script.frequencies_V = torch.ones(NUM_IDS)
+    pair.train(3, at_a=0.5)
+
+    assert (num_dropped(pair.a), num_dropped(pair.b)) == (3, 0)
+    pair.script.frequencies_V = FREQUENCIES_V
+    pair.train(3)
+    assert num_dropped(pair.a) == 3
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.:DeprecationWarning")
+@pytest.mark.parametrize("name", ["Adafactor", "RMSprop", "Adagrad", "Adamax", "schedule-free", "ZeRO"])
+def test_a_site_recovers_from_an_interval_of_nans(name: str, request: pytest.FixtureRequest) -> None:
+    def make(model: Model) -> list[torch.optim.Optimizer]:
+        if name == "ZeRO":
+            from torch.distributed.optim import ZeroRedundancyOptimizer
+
+            return [ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW)]
+        if name == "schedule-free":
+            optimizer = AdamWScheduleFree(model.parameters())
+            optimizer.train()
+            return [optimizer]
+        return [getattr(torch.optim, name)(model.parameters())]
+
+    if name == "ZeRO":
+        torch.distributed.init_process_group(
+            "gloo", store=torch.distributed.HashStore(), rank=0, world_size=1
+        )
+        request.addfinalizer(torch.distributed.destroy_process_group)
+    pair = Pair(make_optimizers=make)
+    pair.script.loss_factor = float("nan")
+    pair.train(1)
+    pair.script.loss_factor = 1.0
+    pair.train(6)
+
+    assert num_dropped(pair.a) == 1
+    assert not pair.a.metadata.work.num_outliers
 
 
 def test_a_cosine_that_drifts_is_no_sign_of_garbage() -> None:

@@ -22,6 +22,7 @@ from p2pcodistill.federated.global_model.checkpoints.tensors import read_tensors
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.events import RolledBack
 from p2pcodistill.federated.global_model.history import History, Roster
+from p2pcodistill.federated.global_model.training.optimizer_state import clear_states, unwrapped
 from p2pcodistill.federated.global_model.training.weights import Weights
 
 
@@ -68,7 +69,7 @@ class RunStart:
         if config.rollback:
             context.report(RolledBack(self._digest, config.rate_factor))
             if optimizers is not None:
-                _reset_states(optimizers)
+                clear_states(optimizers)
         if self.store is None or not self._digest:
             return False
         tensors = read_tensors(self.store, self._digest)
@@ -120,22 +121,10 @@ def _open_start(store: CheckpointStore, digest: str, roster: Roster) -> Manifest
     return manifest
 
 
-def _reset_states(optimizers: Optimizers) -> None:
-    """Let the optimizers begin afresh. Unlike zeroed moments, that also drops their copies of abandoned weights."""
-    for optimizer in map(_innermost, optimizers.each):
-        if not isinstance(
-            optimizer, torch.optim.Adagrad
-        ):  # which alone does not make its state at the first step
-            optimizer.state.clear()
-        for state in optimizer.state.values():
-            state["step"].zero_()
-            state["sum"].fill_(optimizer.defaults["initial_accumulator_value"])
-
-
 def _scale_rates(optimizers: Optimizers | None, factor: float) -> bool:
     """Multiply the learning rates during each step. Schedulers and training checkpoints never see the product, so it
     works with any of them. Returns whether the optimizers allow it."""
-    each = [] if optimizers is None else [*map(_innermost, optimizers.each)]
+    each = [] if optimizers is None else [*map(unwrapped, optimizers.each)]
     if not each or not all(hasattr(optimizer, "_optimizer_step_pre_hooks") for optimizer in each):
         return False
     # A subclass whose step calls that of its base class runs the hooks twice, one pair within the other.
@@ -154,8 +143,3 @@ def _scale_rates(optimizers: Optimizers | None, factor: float) -> bool:
         optimizer.register_step_pre_hook(scale)
         optimizer.register_step_post_hook(restore)
     return True
-
-
-def _innermost(optimizer: Any) -> Any:
-    """Without the wrappers of accelerate and Lightning."""
-    return _innermost(optimizer.optimizer) if hasattr(optimizer, "optimizer") else optimizer

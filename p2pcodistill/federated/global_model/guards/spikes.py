@@ -10,6 +10,7 @@ of its own.
 
 from __future__ import annotations
 
+import itertools
 import math
 import statistics
 from collections import deque
@@ -67,6 +68,8 @@ class _Turn:
     """In a row."""
     floors: str = ""
     """For each watched matrix, by name: how many tenths below 0 its cosine may be, while a launch has no history."""
+    suspect: str | None = None
+    """The matrix that it was last found to unlearn, until it no longer does."""
 
     @property
     def usual_speed(self) -> float:
@@ -82,17 +85,22 @@ class _Turn:
         if len(self.cosines) >= _MIN_COSINES:
             floors = [*map(_floor, zip(*self.cosines, strict=True))]
             self.floors = "".join(f"{min(10, math.ceil(-10 * floor)):x}" for floor in floors)
-        return next(
+            if self.suspect and self.num_outliers < MAX_DROPPED:
+                # The noise of a fresh optimizer dilutes the cosine, so garbage that goes on shows less.
+                floors = [_floor(recent, 0.5) for recent in zip(*self.cosines, strict=True)]
+        self.suspect = next(
             (name for name, floor in zip(cosines, floors, strict=False) if cosines[name] < floor), None
         )
+        return self.suspect
 
 
 class SpikeGuard:
     """The recent intervals of a site that knows the global model `known`, and whose ranks have `held` these tensors."""
 
-    def __init__(self, known: ContributionSum, held: Layout) -> None:
+    def __init__(self, known: ContributionSum, held: Layout, output_layer: str | None) -> None:
         self._known = known
         self._held = held
+        self._output_layer = output_layer
         self._turns = [_Turn() for _ in range(known.owners.num_turns)]
         self._sound_surplus = 0  # sound exchanges less outliers
 
@@ -137,7 +145,9 @@ class SpikeGuard:
         if is_too_fast and not is_familiar:
             return Verdict(DAMPED_RATIO * is_lasting / ratio, too_far)
         owners = self._known.owners
-        of_ranks = owners.each(_cosines, owners, self._held, self._known.sum(), pseudo_gradient_N, index)
+        of_ranks = owners.each(
+            _cosines, owners, self._held, self._known.sum(), pseudo_gradient_N, index, self._output_layer
+        )
         cosines = dict(sorted(item for of_rank in of_ranks for item in of_rank.items()))
         if unlearnt := turn.unlearnt(cosines):
             if not (is_lasting and statistics.median_low([work.num_outliers for work in others] or [1])):
@@ -176,11 +186,12 @@ def _is_common(speed: float, index: int, others: Sequence[Work], *, with_outlier
     return speed <= CLIP_RATIO * statistics.median_low(speeds) if speeds else with_outliers
 
 
-def _floor(recent: Sequence[float]) -> float:
+def _floor(recent: Sequence[float], tolerance: float = 1.0) -> float:
     """The cosine below which sound training does not fall at once, although it can drift there."""
     usual = statistics.median_low(recent)
-    deviation = statistics.median(abs(each - usual) for each in recent)
-    return min(0.0, min(usual, recent[-1]) - max(_MIN_COSINE_FALL, _MAX_DEVIATIONS * deviation))
+    # From successive differences, since the drift of early training is no noise.
+    deviation = statistics.median(abs(b - a) for a, b in itertools.pairwise(recent)) / math.sqrt(2)
+    return min(0.0, min(usual, recent[-1]) - tolerance * max(_MIN_COSINE_FALL, _MAX_DEVIATIONS * deviation))
 
 
 def _rounded(speed: float) -> float:
@@ -194,12 +205,13 @@ def _short(speeds: Sequence[float]) -> tuple[float, ...]:
 
 @remote
 def _cosines(
-    owners: Owners, held: Layout, model: Sum, pseudo_gradient_N: Tensor, turn: int
+    owners: Owners, held: Layout, model: Sum, pseudo_gradient_N: Tensor, turn: int, output_layer: str | None
 ) -> dict[str, float]:
-    """At one rank: between the pseudo-gradient and the weights, for each large matrix of this `turn`."""
-    least = max(_MIN_WATCHED_WEIGHTS, _MIN_WATCHED_SHARE * owners.num_weights)
+    """At one rank: between the pseudo-gradient and the weights, for the output layer and each large matrix of this
+    `turn`."""
     cosines = {}
     for name, place in held.places.items():
+        least = max(_MIN_WATCHED_WEIGHTS, (name != output_layer) * _MIN_WATCHED_SHARE * owners.num_weights)
         is_watched = len(held.shapes[name]) > 1 and place.stop - place.start >= least
         if is_watched and owners.turns[turn].start <= place.start < owners.turns[turn].stop:
             samples = (slice(piece.start, min(piece.stop, piece.start + _SAMPLE)) for piece in pieces(place))

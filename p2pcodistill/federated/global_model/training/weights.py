@@ -34,7 +34,6 @@ from p2pcodistill.federated.global_model.shares import root_exponents
 
 _SECOND_MOMENT = "exp_avg_sq"
 """Where Adam, AdamW and their relatives keep the moving average of squared gradients."""
-_MOMENTS = ("exp_avg", _SECOND_MOMENT, "max_exp_avg_sq", "step")
 _RUNNING = ("running_mean", "running_var", "num_batches_tracked")
 _BATCH = 1 << 22
 """About so many numbers go to the other ranks at a time, or through one kernel of a GPU."""
@@ -353,21 +352,6 @@ class Weights:
             # Blocking: the thread that waits leaves its core to training.
             self._copied[gpu] = used.record_event(torch.cuda.Event(blocking=True))  # type: ignore[no-untyped-call]
             stream.wait_event(self._copied[gpu])
-
-
-@torch.no_grad()
-def forget_moments(optimizer: torch.optim.Optimizer | Optimizers) -> None:
-    """After training has diverged: the moving averages of Adam or SGD would carry on in that direction, and make the site's
-    importance huge."""
-    for state in optimizer.state.values():
-        keys = _MOMENTS if _SECOND_MOMENT in state else ("momentum_buffer",)
-        for key in keys:
-            if isinstance(state.get(key), Tensor):
-                own = to_local(state[key])
-                if type(own) is Tensor:
-                    own.zero_()
-                else:  # quantised moments can only be copied into
-                    own.copy_(torch.zeros(own.shape, device=own.device))
 
 
 def _dequantized(moment: Any) -> Any:
