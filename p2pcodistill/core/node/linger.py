@@ -45,11 +45,15 @@ async def linger(
 
 
 async def wait_until_delivered(
-    is_delivered: Callable[[], bool], moved: asyncio.Event, *, linger_s: float
+    is_delivered: Callable[[], bool],
+    moved: asyncio.Event,
+    *,
+    linger_s: float,
+    delivered: Callable[[], Collection[Hashable]],
 ) -> None:
-    """Return when the peers have what they need of the site's services, or when time is up. They need not be students."""
-    deadline_s = time.monotonic() + min(linger_s, TELL_TIMEOUT_S)
-    await _wait_until(is_delivered, moved, lambda: deadline_s)
+    """Return when the peers have what they need of the site's services, or when nothing new has been `delivered` for a
+    while. They need not be students."""
+    await _wait_until(is_delivered, moved, _Progress(delivered, min(linger_s, TELL_TIMEOUT_S)).deadline_s)
 
 
 class _Progress:

@@ -325,7 +325,11 @@ class Node(Generic[ConfigT, StateT]):
     # --- the workers -----------------------------------------------------------------------------------------------
 
     async def _train(self) -> Outcome:
-        finished = await self._workers.run()
+        try:
+            finished = await self._workers.run()
+        except UserError:  # the others may need this site's last part of a sum to come to the same refusal
+            await self._deliver()
+            raise
         site = self._site
         await _until(self._stop.at_once, site.signer.drained())
         for service in self._services:  # before the others hear that this site has finished, and leave
@@ -337,11 +341,7 @@ class Node(Generic[ConfigT, StateT]):
             delivered = functools.partial(site.uploads.delivered, self._config.name)
             lingering = linger(site.gossip, site.moved, linger_s=self._config.linger_s, delivered=delivered)
             await _until(self._stop.requested, lingering)
-            for service in self._services:
-                delivery = wait_until_delivered(
-                    service.is_delivered, site.moved, linger_s=self._config.linger_s
-                )
-                await _until(self._stop.requested, delivery)
+            await self._deliver()
         self._folder.job_finished.unlink(missing_ok=True)  # the next start is meant for another job
         if self._stop.is_pressed:
             return Outcome("stopped", 128 + self._stop.signal)
@@ -349,6 +349,19 @@ class Node(Generic[ConfigT, StateT]):
             self._next_config()  # which raises ConfigError if there can be no successor
             return RESTARTING
         return Outcome("finished", UserError.exit_status if ending_of(self.state).is_fault else 0)
+
+    async def _deliver(self) -> None:
+        """Stay until the peers have what they need of the services."""
+        delivered = functools.partial(self._site.uploads.delivered, self._config.name)
+        for service in self._services:
+            if not service.is_delivered():
+                delivery = wait_until_delivered(
+                    service.is_delivered,
+                    self._site.moved,
+                    linger_s=self._config.linger_s,
+                    delivered=delivered,
+                )
+                await _until(self._stop.requested, delivery)
 
     def _is_needed_as_relay(self) -> bool:
         """A relay is needed until all sites have finished and left, also before a restart of this node."""
