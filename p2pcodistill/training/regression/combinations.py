@@ -43,7 +43,7 @@ def find_combinations(
 
     Each of the `sets` is a column's name, and the rows of `own` in which its term is 1. With a `stratum_N`, only these
     rows count, and a combination may have another constant at each site. Given the site's `first_hessian` as a function
-    of the terms, its total is searched, instead of the site's rows. All sites together have `num_further_visits` more
+    of the terms, its total is searched, instead of the site's rows. The other sites have `num_further_visits` more
     rows than people. Raises DataError if a site refuses.
     """
     min_rows = thresholds.min_rows

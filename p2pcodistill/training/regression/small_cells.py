@@ -146,8 +146,9 @@ def _few_combinations(
     for search, places, hessian in (("own", coded, None), ("pooled", in_hessian, first_hessian)):
         name = f"combinations-{search}-{number}"
         chosen = [(sets[place].column, sets[place].is_in_N) for place in places]
+        num_further_visits = cohort.num_rows - cohort.num_people - (len(own) - own.num_people)
         found, people_RG = yield from find_combinations(
-            name, own, chosen, cohort.thresholds, stratum_N, hessian, cohort.num_rows - cohort.num_people
+            name, own, chosen, cohort.thresholds, stratum_N, hessian, num_further_visits
         )
         verdict = yield from cohort.thresholds.judge(name, people_RG[:, 0])
         is_few_R = verdict.is_few_at_a_site_C if shows_parts else verdict.is_few_C

@@ -15,7 +15,14 @@ from p2pcodistill.training.regression.cohort import Cohort
 from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.design import Change, Design, Terms, design_of
 from p2pcodistill.training.regression.likelihood import Sample, means_of
-from p2pcodistill.training.regression.newton import Fit, Problem, fit_regression, part_at, with_own_intercepts
+from p2pcodistill.training.regression.newton import (
+    PENALTIES,
+    Fit,
+    Problem,
+    fit_regression,
+    part_at,
+    with_own_intercepts,
+)
 from p2pcodistill.training.regression.pooling import Pooling, pool
 from p2pcodistill.training.regression.small_cells import clear_small_cells
 from p2pcodistill.training.regression.standard_errors import Errors, clustered_errors, independent_errors
@@ -104,6 +111,14 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
         if question.penalty == 0:
             raise
         failure = str(error).partition(":")[0]
+        if (
+            question.penalty is not None
+            and question.penalty < PENALTIES[0]
+            and _guards_border(cohort, question)
+        ):
+            raise DataError(
+                f"{failure}. So small a penalty hides nobody either: remove task.penalty, or raise it to {PENALTIES[0]:.2f}"
+            ) from None
     else:
         to_own_units_PP = np.kron(np.eye(question.num_outputs), design.to_own_units())
         errors = independent_errors(fit, to_own_units_PP)
@@ -136,11 +151,15 @@ def _start_of(cohort: Cohort, question: Question, num_terms: int) -> Array:
     return start_KD.ravel()
 
 
+def _guards_border(cohort: Cohort, question: Question) -> bool:
+    return question.family in ("binomial", "multinomial") and 1 not in (cohort.num_sites, cohort.min_rows)
+
+
 def _require_overlap(
     own: Columns, cohort: Cohort, question: Question, sample: Sample, name: str, point_P: Array
 ) -> Summing[None]:
     """If the terms nearly separate the classes, the totals at `point_P` only have the people on the border."""
-    if question.family not in ("binomial", "multinomial") or 1 in (cohort.num_sites, cohort.min_rows):
+    if not _guards_border(cohort, question):
         return
     if question.has_site_intercepts:
         point_P = with_own_intercepts(sample, point_P)

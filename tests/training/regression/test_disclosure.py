@@ -217,6 +217,8 @@ def test_near_separation_leaves_nobody_alone_in_a_hessian(
         weights = odds / (1 + odds) ** 2
         share = (weights / weights.sum(axis=0)).max()
         assert (share < 0.6 and "min_rows" in found.failure) if min_rows > 1 else share > 0.999
+    with pytest.raises(DataError, match="hides nobody"):
+        study_of(frame, rule=rule, penalty=1e-4)
 
 
 def test_many_gaps_do_not_lose_their_term_unasked() -> None:

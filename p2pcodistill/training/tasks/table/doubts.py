@@ -95,7 +95,10 @@ def doubts_of_categories(name: str, sample: Sample, *, is_declared: bool) -> Ite
     texts = {*sample.texts}
     categories = {*map(unlisted_category, texts)}
     alike = Counter(_skeleton(category) for category in categories)
-    initials = Counter(category[0] for category in categories if category.isalpha())
+    # The blood group A is not short for AB.
+    initials = Counter(
+        category[0] for category in categories if category.isalpha() and category.lower() != "ab"
+    )
     has_initial = len(categories) <= _MIN_DISTINCT and any(
         initials[category] == 2 for category in categories if len(category) == 1
     )
