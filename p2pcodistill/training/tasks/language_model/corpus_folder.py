@@ -5,11 +5,12 @@ Many of those are text, tables or arrays of integers themselves, so only their n
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
-from p2pcodistill.errors import DataError
+from p2pcodistill.errors import DataError, escaped
 from p2pcodistill.training.data.folders import files_in, unreadable
 from p2pcodistill.training.data.plain_text import NotText, is_documentation, text_size, why_not_text
 from p2pcodistill.training.data.unpacking import PACKED_SUFFIXES, unpacked_name
@@ -17,6 +18,9 @@ from p2pcodistill.training.data.unpacking import PACKED_SUFFIXES, unpacked_name
 _BY_NAME = {
     "datatrove's index or metadata": re.compile(r".*\.ds\.(index|metadata)"),
     "a loss mask, which is not applied": re.compile(r".*\.ds\.loss|.*labels?_mask.*\.npy"),
+    "masks, lengths or offsets": re.compile(
+        r"(.*[-_.])?(attention_masks?|position_ids|token_type_ids|lengths|offsets)([-_.]\d+)*\.(npy|bin)"
+    ),
     "an index of Megatron or NeMo": re.compile(
         r".*[-_](doc|document|sample|shuffle|dataset)_(idx|index)\.npy|.*_indexmap_.*\.npy|.*\.idx\.(npy|info)"
         r"|[0-9a-f]{32}(-.*description\.txt|\.dsc|_index\.npy)"
@@ -45,6 +49,9 @@ _MAX_POINTER_BYTES = 1024
 _MAX_STATE_BYTES = 1 << 24
 VALIDATION_WORDS = frozenset({"val", "valid", "validation"})
 HELD_OUT_WORDS = VALIDATION_WORDS | {"test"}
+_DOUBTFUL_WORDS = frozenset({"eval", "dev", "heldout", "holdout", "removed", "excluded", "unshuffled"})
+"""Other names of validation data, and datatrove's for what its filters reject, and for shards before they are merged."""
+_logger = logging.getLogger("p2pcodistill")
 
 
 def list_corpus(path: Path, *, without: Collection[str] = ()) -> tuple[list[Path], dict[Path, str]]:
@@ -99,6 +106,23 @@ def _converted_beside_text(files: Sequence[Path], *, has_metadata: bool) -> dict
 def words_in(file: Path, root: Path) -> frozenset[str]:
     """The words in the path of `file` below `root`, which may name its split."""
     return frozenset(re.findall("[a-z]+", str(file.relative_to(root)).lower()))
+
+
+def warn_of_doubtful(words: Mapping[Path, frozenset[str]]) -> None:
+    """Say so if some shards, by the `words` in their names, seem less meant for training than the others."""
+    doubtful = [file for file in words if words[file] & _DOUBTFUL_WORDS]
+    if 0 < len(doubtful) < len(words):
+        _logger.warning(
+            "%d shard(s), such as %s, are trained on, although they seem to be held out, filtered out or duplicates: "
+            "if so, list only the training files in task.data",
+            len(doubtful),
+            escaped(str(min(doubtful))),
+        )
+
+
+def is_named_as_shard(file: Path) -> bool:
+    """Whether a file has the suffix of a shard, maybe before that of a compression."""
+    return not {*file.suffixes[-2:]}.isdisjoint((*_SHARD_SUFFIXES, ".json"))
 
 
 def _why_no_data(file: Path, beside: Collection[Path], listed: Mapping[Path, set[str]]) -> str | None:

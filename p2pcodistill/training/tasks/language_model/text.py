@@ -34,6 +34,7 @@ from p2pcodistill.training.data.plain_text import (
 )
 from p2pcodistill.training.data.unpacking import unpacked_name
 from p2pcodistill.training.tasks.language_model.corpus_folder import (
+    is_named_as_shard,
     list_corpus,
 )
 
@@ -139,6 +140,16 @@ def find_text(paths: Sequence[Path]) -> tuple[list[Path], dict[Path, str]]:
                     f"{path} has no text but notes such as {inside[0].name}, and its data cannot be read "
                     f"({describe_left_out(others)}): unpack or convert these files, or name the notes to train on them"
                 )
+            as_json = [file for file in inside if unpacked_name(file.name).lower().endswith(".json")]
+            if (
+                as_json
+                and 2 * _num_bytes(as_json) > _num_bytes(inside)
+                and all(map(_is_note, {*inside} - {*as_json}))
+            ):
+                raise DataError(
+                    f"{path} has only JSON without rows, such as {as_json[0].name}, whose braces a model would learn: write "
+                    'it as JSON lines, with one {"text": ...} on each line, or rename the files to .txt'
+                )
             left_out |= others
         else:
             require_text(path)
@@ -151,8 +162,15 @@ def find_text(paths: Sequence[Path]) -> tuple[list[Path], dict[Path, str]]:
 
 
 def _only_describe(texts: Sequence[Path], left_out: Collection[Path]) -> bool:
-    """Whether the `texts` of a folder are a README and the like, beside larger files that are left out."""
-    return bool(left_out) and all(map(is_documentation, texts)) and _num_bytes(left_out) > _num_bytes(texts)
+    """Whether the `texts` of a folder are a README and the like, beside larger files that are left out. Beside
+    shards, logs count as such, too."""
+    if not all(map(is_documentation, texts)):
+        left_out = [*filter(is_named_as_shard, left_out)]
+    return bool(left_out) and all(map(_is_note, texts)) and _num_bytes(left_out) > _num_bytes(texts)
+
+
+def _is_note(file: Path) -> bool:
+    return file.suffix in (".log", ".out", ".err", ".sh", ".slurm") or is_documentation(file)
 
 
 def _without_text(folder: Path, left_out: Mapping[Path, str]) -> str:

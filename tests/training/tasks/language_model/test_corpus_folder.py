@@ -152,3 +152,37 @@ def test_saved_data_sets_are_read_without_their_caches_and_stale_shards(tmp_path
 def test_other_formats_are_refused_by_name(tmp_path: Path, name: str, tool: str) -> None:
     with pytest.raises(DataError, match=tool):
         read(fill(tmp_path, {name: "LITPKDS\0" * 99, "index.json": "{}"}))
+
+
+@pytest.mark.parametrize("shard", ["0.tar", "0.jsonl.xz"])
+def test_a_log_beside_unreadable_shards_is_no_corpus(tmp_path: Path, shard: str) -> None:
+    with pytest.raises(DataError, match=r"slurm-1\.out.*unpack"):
+        documents_in(fill(tmp_path, {shard: "\0" * 90_000, "slurm-1.out": "".join(TEXTS)}))
+    (tmp_path / shard).unlink()
+    assert TEXTS[0] in "".join(documents_in(tmp_path))
+
+
+@pytest.mark.parametrize("content", [TEXTS, {"id": 1, "text": "".join(TEXTS)}])
+def test_json_without_rows_is_no_corpus(tmp_path: Path, content: object) -> None:
+    with pytest.raises(DataError, match="JSON lines"):
+        documents_in(fill(tmp_path, {"a.json": json.dumps(content, indent=2), "README.md": "Pages."}))
+
+
+def test_masks_and_lengths_are_no_ids(tmp_path: Path) -> None:
+    for name in ("input_ids", "attention_mask_00", "doc_lengths"):
+        np.save(tmp_path / f"{name}.npy", IDS)
+    assert np.array_equal(read(tmp_path), IDS)
+
+
+def test_shards_with_doubtful_names_are_not_trained_on_in_silence(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    folder = fill(tmp_path / "text", {"output/0.jsonl": LINES, "removed/0.jsonl": LINES})
+    assert summarise_data(LanguageModelConfig(data=(folder,)), **SIZES)[1] == Naming(
+        "removed/0.jsonl", "task.data"
+    )
+    (tmp_path / "ids").mkdir()
+    for name in ("train", "eval"):
+        np.save(tmp_path / f"ids/{name}.npy", IDS)
+    read(tmp_path / "ids")
+    assert Naming("eval.npy", "task.data") in caplog.messages
