@@ -54,25 +54,23 @@ async def test_a_job_and_a_script_sum_although_a_node_is_killed(sites, monkeypat
     )
 
 
-async def test_all_stop_before_a_changed_fit_although_one_site_has_a_slow_link(sites):
-    made = sites.make("berlin", "tokyo")
-    for number, site in enumerate(made):
-        rows = (
-            f"{40 + row * 0.37 + number},{row % 3 % 2},{'rare' if row == number == 0 else 'xy'[row % 4 // 2]},{row % 2}\n"
-            for row in range(120)
-        )
-        (sites.folder / f"{site.name}.csv").write_text("age,smokes,ward,died\n" + "".join(rows))
-        table = tomllib.loads(site.file.read_text())
-        task = {"name": "table", "data": [f"{site.name}.csv"], "label_column": "died", "classes": [0, 1]}
-        site.write(
-            {key: table[key] for key in ("name", "run", "listen", "peers")}
-            | {"task": task, "global_model": {}, "sums": {"thresholds": "terms"}}
-            | {"max_upload_mbit": 0.5 if number else 100}
-        )
+async def test_a_site_that_fails_after_a_sum_still_sends_its_part_over_a_slow_link(sites):
+    """As when all sites refuse a fit: the slow one has the total first."""
+    script = sites.folder / "refusing.py"
+    script.write_text(
+        "import os, torch, p2pcodistill\n"
+        "p2pcodistill.join(torch.nn.Linear(1, 1), weight=10).sum('ones', torch.ones(80_000, dtype=torch.float64))\n"
+        "os._exit(1)\n"
+    )
+    berlin, tokyo = sites.make("berlin", "tokyo", sums={}, linger_s=30.0)
+    tokyo.set(max_upload_mbit=1.0)
+    for site in (berlin, tokyo):
+        site.set(group={"script": str(script), "max_restarts": 0})
         await site.start()
 
-    assert [await site.wait() for site in made] == [2, 2]
-    assert [site.log() for site in made] == [Naming('may_change = ["ward"]')] * 2
+    assert await tokyo.wait() != 0
+    assert await berlin.wait() != 0
+    assert [taken["members"] for taken in berlin.all("sum-taken")] == [["berlin", "tokyo"]]
 
 
 async def test_sites_get_a_head_without_a_step_and_then_evaluate_it_together(sites):

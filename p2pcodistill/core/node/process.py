@@ -327,7 +327,7 @@ class Node(Generic[ConfigT, StateT]):
     async def _train(self) -> Outcome:
         try:
             finished = await self._workers.run()
-        except UserError:  # the others may need this site's last part of a sum to come to the same refusal
+        except* UserError:  # the others may need this site's last part of a sum to come to the same refusal
             await self._deliver()
             raise
         site = self._site
