@@ -35,6 +35,10 @@ _LOOSE, _FIXED = 1e-10, 1e9
 """Precisions that only keep a parameter finite, and that keep it where it is."""
 
 
+class SeparationError(DataError):
+    """The terms separate the outcomes, completely or nearly."""
+
+
 @dataclass(frozen=True, slots=True)
 class Problem:
     """What all sites know before the fit. The penalty is `penalty` / 2 times the quadratic form `ridge_PP`; None chooses
@@ -120,7 +124,7 @@ def fit_regression(
         if (
             not penalty and sample.family not in ("gaussian", "poisson") and best.value < math.log(2)
         ):  # no row is wrong
-            raise DataError(
+            raise SeparationError(
                 "the columns separate the outcomes completely, so there is no maximum-likelihood fit: leave out a column "
                 "that gives the outcome away, or remove task.penalty = 0"
             )

@@ -19,6 +19,7 @@ from p2pcodistill.training.regression.newton import (
     PENALTIES,
     Fit,
     Problem,
+    SeparationError,
     fit_regression,
     part_at,
     with_own_intercepts,
@@ -112,7 +113,8 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
             raise
         failure = str(error).partition(":")[0]
         if (
-            question.penalty is not None
+            isinstance(error, SeparationError)
+            and question.penalty is not None
             and question.penalty < PENALTIES[0]
             and _guards_border(cohort, question)
         ):
@@ -168,12 +170,12 @@ def _require_overlap(
     people = np.array([own.people_in(np.abs(each_N) > _MIN_RESIDUAL) for each_N in by_class])
     if not cohort.thresholds.checks_jointly:
         if (yield from cohort.thresholds.is_refused(name, len(own) > 0 and people.min() < cohort.min_rows)):
-            raise DataError(
+            raise SeparationError(
                 f"the columns nearly separate a site's outcomes, so a maximum-likelihood fit may show fewer than "
                 f"{cohort.min_rows} people (sums.min_rows). To check that together, {ASK_FOR_JOINT_CHECKS}"
             )
     elif not (yield from cohort.thresholds.has_enough(f"{name}-border", people, subtracts=True)).all():
-        raise DataError(
+        raise SeparationError(
             "the columns separate the outcomes completely, or so nearly that a maximum-likelihood fit would show fewer "
             f"than {cohort.min_rows} people (sums.min_rows): leave out a column that gives the outcome away, or remove "
             "task.penalty = 0"
