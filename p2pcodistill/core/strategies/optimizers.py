@@ -21,6 +21,8 @@ class Optimizers:
         """Raises ConfigError for anything but optimizers. Wrappers of libraries count as such."""
         several = given.values() if isinstance(given, Mapping) else given
         self.each: list[Any] = [*several] if isinstance(given, Sequence | Mapping) else [given]  # type: ignore[misc]
+        # The container of torchtitan has no state of its own.
+        self.each = [inner for each in self.each for inner in _contained(each)]
         for optimizer in self.each:
             if not hasattr(optimizer, "param_groups"):
                 raise ConfigError(
@@ -42,3 +44,8 @@ class Optimizers:
     def state(self) -> dict[Tensor, dict[str, Any]]:
         """As for one optimizer."""
         return {weight: state for optimizer in self.each for weight, state in optimizer.state.items()}
+
+
+def _contained(optimizer: Any) -> list[Any]:
+    inner = getattr(optimizer, "optimizers", None)
+    return inner if isinstance(inner, list) else [optimizer]

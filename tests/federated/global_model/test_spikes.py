@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,6 +19,7 @@ from federated.global_model.language_sites import (
 from schedulefree import AdamWScheduleFree
 
 from p2pcodistill.core.node.prometheus import metrics_of, render
+from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import (
@@ -28,6 +30,7 @@ from p2pcodistill.federated.global_model.events import (
 from p2pcodistill.federated.global_model.guards import spikes
 from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, _floor
 from p2pcodistill.federated.global_model.status import GlobalModelStatus, shortfalls_of, state_in_words
+from p2pcodistill.federated.global_model.training.optimizer_state import clear_states
 from p2pcodistill.federated.global_model.work import Work
 from p2pcodistill.simulation.board import MemoryBoard
 
@@ -192,6 +195,22 @@ def test_a_site_recovers_from_an_interval_of_nans(name: str, request: pytest.Fix
 
     assert num_dropped(pair.a) == 1
     assert not pair.a.metadata.work.num_outliers
+
+
+@pytest.mark.parametrize("kind", [torch.optim.Adagrad, torch.optim.RMSprop])
+def test_an_optimizer_without_bias_correction_keeps_its_scale_after_a_spike(kind: Any) -> None:
+    pair = Pair(num_intervals=20, make_optimizers=lambda model: [kind(model.parameters())])
+    pair.train(1, at_a=100)
+    pair.train(1)
+
+    assert (num_dropped(pair.a), pair.a.metadata.work.num_outliers) == (1, 0)
+
+
+def test_the_optimizers_in_a_container_like_that_of_torchtitan_are_reset() -> None:
+    (inner,) = Pair(num_intervals=1).a.optimizers
+    assert inner.state
+    clear_states(Optimizers(SimpleNamespace(optimizers=[inner], param_groups=[], state={})))
+    assert not inner.state
 
 
 def test_a_cosine_that_drifts_is_no_sign_of_garbage() -> None:

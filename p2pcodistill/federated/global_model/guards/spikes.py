@@ -81,7 +81,7 @@ class _Turn:
 
     def unlearnt(self, cosines: Mapping[str, float]) -> str | None:
         """The first matrix whose cosine has fallen below its floor. With enough history, this renews the `floors`."""
-        floors = [-int(digit, 16) / 10 for digit in self.floors]
+        floors = [-int(digit, 16) / 10 for digit in self.floors if len(self.floors) == len(cosines)]
         if len(self.cosines) >= _MIN_COSINES:
             floors = [*map(_floor, zip(*self.cosines, strict=True))]
             self.floors = "".join(f"{min(10, math.ceil(-10 * floor)):x}" for floor in floors)
