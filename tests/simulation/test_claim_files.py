@@ -17,6 +17,8 @@ ROOT = Path(__file__).parents[2]
 SIMULATIONS = ROOT / "simulations"
 VARIANTS = {
     "cheaper_teachers",
+    "fig2a_fitted",
+    "fig3_images_fitted",
     "fine_tuning",
     "fine_tuning_all_weights",
     "fine_tuning_fitted",
@@ -32,9 +34,13 @@ VARIANTS = {
     "private_data_unlike",
     "private_data_words",
     "shared_predictions",
+    "shared_predictions_fitted",
     "shared_predictions_models",
     "shared_predictions_unlike",
+    "table1_churn_fitted",
     "topologies_four",
+    "unlike_sites",
+    "versus_averaging_fitted",
     "versus_averaging_ring",
     "versus_averaging_unlike",
 }
