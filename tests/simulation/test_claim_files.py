@@ -27,6 +27,8 @@ VARIANTS = {
     "fine_tuning_random_start",
     "fine_tuning_unlike",
     "large_batch",
+    "large_batch_fitted",
+    "minor_changes_fitted",
     "private_data_alone",
     "private_data_fitted",
     "private_data_outer",
