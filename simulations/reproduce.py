@@ -52,9 +52,7 @@ CLAIMS = (
     "fig3_images_fitted",
     "fig4_intervals",
     "table1_churn",
-    "table1_churn_fitted",
     "minor_changes",
-    "minor_changes_fitted",
     "two_phase",
     "overfit_teacher",
     "topologies",
@@ -79,7 +77,7 @@ CLAIMS = (
     "shared_predictions_unlike",
 )
 """The scenarios, in the order in which they run."""
-WITH_OWN_DATA = ("fig3_photos", "table1_fine_tuning", "table1_banking77", "table1_banking77_fitted")
+WITH_OWN_DATA = ("fig3_photos", "table1_fine_tuning", "table1_banking77")
 """Scenarios with claims that only run if they are named: their first lines say which data to download for them."""
 
 
