@@ -33,7 +33,7 @@ from typing import Any, TypeAlias
 
 import tomli_w
 
-from p2pcodistill.assembly.config import NodeConfig, PeerConfig
+from p2pcodistill.assembly.config import NodeConfig, PeerConfig, TrainingConfig
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.topology.build import files_of, map_files
@@ -300,14 +300,22 @@ def _node_config(
         max_upload_mbit=own.max_upload_mbit,
         group=scenario.group.model_copy(update={"num_threads": job.num_threads, "device": _device(scenario)}),
         task=task_of_site(scenario, site.shards, folder, up),
-        training=seeded_training(
-            scenario.training, job.arm, job.seed, scenario.codistillation.averaging_share
-        ),
+        training=_training_of(site, job, scenario),
         codistillation=scenario.codistillation.model_copy(update={"start": _start_of(site, job, scenario)}),
         frames=scenario.frames,
         global_model=scenario.global_model,
         sums=scenario.sums if job.arm.of_kind.module is None else None,
     )
+
+
+def _training_of(site: SiteRun, job: Job, scenario: ScenarioConfig) -> TrainingConfig:
+    training = seeded_training(scenario.training, job.arm, job.seed, scenario.codistillation.averaging_share)
+    if job.arm.initialisation != "different":
+        return training
+    # Unless its file has a seed for them, a node draws the new weights of a pretrained model as all others do.
+    own = training.of_site(site.name)
+    seed = own.seed if own.initialisation_seed is None else own.initialisation_seed
+    return training.model_copy(update={"initialisation_seed": seed})
 
 
 def _start_of(site: SiteRun, job: Job, scenario: ScenarioConfig) -> str:

@@ -240,6 +240,20 @@ def test_codistilled_sites_that_average_start_alike(corpus: Path, tmp_path: Path
     assert seeds == {"averaged-seed0": 0, "distilled-seed0": None}
 
 
+@pytest.mark.parametrize("training", [{}, {"order_seed": 7}])
+def test_different_starts_also_hold_for_a_pretrained_model(
+    corpus: Path, tmp_path: Path, training: dict[str, int]
+) -> None:
+    arms = [{"name": kind, "kind": kind, "initialisation": "different"} for kind in ("codistilled", "alone")]
+    _, configs = prepare(load(corpus.parent, arms=arms, training=training), tmp_path / "runs")
+    seeds = {
+        (run, site): config.training.of_site(site, starts_alike=True).initialisation_seed
+        for (run, site), config in configs.items()
+    }
+    assert seeds["codistilled-seed0", "berlin"] == seeds["alone-seed0", "berlin"]
+    assert seeds["codistilled-seed0", "berlin"] != seeds["codistilled-seed0", "tokyo"]
+
+
 def test_what_an_arm_sets_reaches_its_nodes(corpus: Path, tmp_path: Path) -> None:
     scenario = load(corpus.parent, arms=ARMS, frames={"delta": "lossless", "target_error": 0.5})
     _, configs = prepare(scenario, tmp_path / "runs")

@@ -156,7 +156,8 @@ class ArmRun:
         task = task_of_site(self.scenario, shards, self._folder, Path("..", ".."))
         # These arms cannot be resumed, so one checkpoint at the end is enough.
         training = {"checkpoint_interval_steps": self.training.num_steps} | training
-        seeded = self.training.of_site(site if share[1] > 1 else name, starts_alike=task.starts_alike)
+        starts_alike = task.starts_alike and self.config.initialisation != "different"
+        seeded = self.training.of_site(site if share[1] > 1 else name, starts_alike=starts_alike)
         spec = spec.model_copy(
             update={
                 "site": name,

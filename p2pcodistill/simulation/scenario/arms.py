@@ -92,7 +92,8 @@ class ArmConfig(StrictModel):
     sharing: Sharing | None = None
     """Overrides `data.sharing`."""
     initialisation: Literal["same", "different"] | None = None
-    """Whether the sites start from the same model; none: only in arms that average weights."""
+    """Whether the sites start from the same model; none: only in arms that average weights, and in tasks whose nodes do
+    so, such as fine-tuning."""
     codistillation: dict[str, Any] = Field(default_factory=dict)
     """Keys of `[codistillation]` that differ in this arm."""
     frames: dict[str, Any] = Field(default_factory=dict)
