@@ -9,7 +9,7 @@ file fixes the weight, each of them has a weight of its own (`teachers.fit`), an
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -180,14 +180,15 @@ class Distillation(Teaching):
         logits, inputs, targets, _ = self._inference.check(batch) if self._bank.teachers else batch
         weight = self._weight(step)
         is_due = bool(self._bank.teachers and (weight > 0 or self._gate.on_trial))
-        shares, factor = self._weigh(self._eligible(step)) if weight > 0 else ({}, 1.0)
+        running = self.running(step)
+        shares, factor = self._weigh(self._eligible(step)) if weight > 0 and running else ({}, 1.0)
         if self.fit is not None:
             self.fit.note_batch(batch)
         psi = None
         if is_due or not self._has_dry_run:
             # What is not compared may be anything, such as the loss of the whole batch.
             share = 1.0 if self._gate.outputs.kind == "none" else self._config.teacher_batch_share
-            if self._has_dry_run and not self.running(step):  # nothing is compared, so nothing is gathered
+            if self._has_dry_run and not running:  # nothing is compared, so nothing is gathered
                 rows = _Batch(logits, inputs, targets, None, None)
             else:
                 rows = _Batch.of(self._gate.comparable(logits), inputs, targets, mask, share)
@@ -196,7 +197,7 @@ class Distillation(Teaching):
                 dry_run(*parts, logits=rows.logits, inputs=rows.inputs, targets=rows.targets)
                 self._has_dry_run = self._gate.has_batches = True
             if is_due:
-                psi = self._distil(rows, shares, step)
+                psi = self._distil(rows, running, shares, step)
         self.last_loss = None if psi is None else psi.detach()
         return None if psi is None else weight * factor * psi
 
@@ -218,9 +219,11 @@ class Distillation(Teaching):
         else:
             self._report(TeachersWeighed(0, {}, ""))
 
-    def _distil(self, batch: _Batch, weights: Mapping[str, float], step: int) -> Tensor | None:
-        """The psi of this batch; None if nobody teaches. Also runs the teachers that are being probed."""
-        predicted = self._bank.predict(batch.inputs, self.running(step))
+    def _distil(
+        self, batch: _Batch, running: Collection[str], weights: Mapping[str, float], step: int
+    ) -> Tensor | None:
+        """The psi of this batch; None if nobody teaches. Of the `running` teachers, those without `weights` are probed."""
+        predicted = self._bank.predict(batch.inputs, running)
         predicted = {name: gather_like(theirs, batch.logits) for name, theirs in predicted.items()}
         if batch.mask is not None:
             predicted = {name: _blank_out(theirs, batch.mask) for name, theirs in predicted.items()}

@@ -107,7 +107,8 @@ def in_training_mode(model: nn.Module) -> Iterator[None]:
     Afterwards, each module returns to its previous mode.
     """
     modes = {module: module.training for module in model.modules()}
-    model.train()
+    if not all(modes.values()):
+        model.train()
     try:
         yield
     finally:
@@ -128,10 +129,12 @@ def in_eval_mode(model: nn.Module) -> Iterator[None]:
 def restore_modes(modes: Mapping[nn.Module, bool]) -> None:
     """Put each module into its mode. `train` is called first, because some modules need the call."""
     for module, is_training in modes.items():
-        module.train(is_training)
+        if module.training != is_training:
+            module.train(is_training)
     # `train` also changes submodules, which two modules may share.
     for module, is_training in modes.items():
-        module.training = is_training
+        if module.training != is_training:
+            module.training = is_training
 
 
 def _hooks(model: nn.Module) -> Iterator[tuple[dict[int, Any], int, Any]]:

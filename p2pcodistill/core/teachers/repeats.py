@@ -13,6 +13,8 @@ _NUM_MARKED = 64
 _WINDOW_TOKENS = 16
 """Text is known by runs of so many tokens, because it may be cut at other places when it comes back."""
 _MIXER = 0x5851F42D4C957F2D
+_BULK_NUMBERS = 1 << 13
+"""Small batches are counted together, because counting each would slow down the steps of a small model."""
 
 
 def tensors_in(inputs: Any) -> list[Tensor]:
@@ -34,13 +36,25 @@ class Repeats:
     def __init__(self) -> None:
         self._marks = torch.zeros(0, dtype=torch.int64, device="cpu")
         self._counts = self._marks.clone()
+        self._uncounted: list[Tensor] = []
         self.told_passes: float | None = None
         """The completed passes over the data, if the training loop knows them."""
 
     def add(self, inputs: Any) -> None:
         """Count a training batch."""
-        if self.told_passes is not None or (prints_BW := _fingerprints(inputs)) is None:
+        if self.told_passes is not None or (rows_BN := _rows_of(inputs)) is None:
             return
+        if self._uncounted and not _are_alike(rows_BN, self._uncounted[0]):
+            self._count()
+        self._uncounted.append(rows_BN)
+        if len(self._marks) < _NUM_MARKED or len(self._uncounted) * rows_BN.numel() >= _BULK_NUMBERS:
+            self._count()
+
+    def _count(self) -> None:
+        if not self._uncounted:
+            return
+        prints_BW = _fingerprints(torch.cat(self._uncounted))
+        self._uncounted = []
         self._marks = self._marks.to(prints_BW.device, non_blocking=True)
         is_back = (prints_BW.flatten() == self._marks[:, None]).any(1)
         self._counts = self._counts.to(prints_BW.device, non_blocking=True) + is_back
@@ -53,30 +67,43 @@ class Repeats:
         """Whether batches are known to be mostly new to the student. An example may have come back to any of the ranks."""
         if self.told_passes is not None:
             return self.told_passes < 1
+        self._count()
         return int(self._counts.count_nonzero()) * num_ranks < 0.6 * len(self._marks)
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data."""
+        self._count()
         return {"marks": self._marks.tolist(), "counts": self._counts.tolist()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from `state`."""
+        self._uncounted = []
         self._marks = torch.tensor(state["marks"], dtype=torch.int64, device="cpu")
         self._counts = torch.tensor(state["counts"], dtype=torch.int64, device="cpu")
 
 
-def _fingerprints(inputs: Any) -> Tensor | None:
-    """Hashes for each row of the largest inputs. None unless these hold tokens or the columns of a table: pictures and the
-    like are usually augmented, so that they come back unrecognised."""
+def _rows_of(inputs: Any) -> Tensor | None:
+    """A copy of the largest inputs. None unless these hold tokens or the columns of a table: pictures and the like are
+    usually augmented, so that they come back unrecognised."""
     tensors = [each for each in tensors_in(inputs) if type(each) is Tensor and each.layout == torch.strided]
     largest = max(tensors, key=torch.numel, default=None)
     if largest is None or largest.ndim != 2 or largest.is_complex():
         return None
     if largest.is_floating_point():
-        windows = largest.detach().float().view(torch.int32).long()[:, None]
-    else:  # tokens may come with masks and positions
-        alike = [
-            each.long() for each in tensors if (each.shape, each.device) == (largest.shape, largest.device)
-        ]
-        windows = sum(alike[1:], alike[0]).unfold(1, min(_WINDOW_TOKENS, largest.shape[1]), 1)
+        return largest.detach().to(torch.float32, copy=True)
+    # Tokens may come with masks and positions.
+    alike = [each for each in tensors if (each.shape, each.device) == (largest.shape, largest.device)]
+    return sum((each.long() for each in alike[1:]), alike[0].to(torch.int64, copy=True))
+
+
+def _are_alike(first: Tensor, second: Tensor) -> bool:
+    return (first.shape, first.dtype, first.device) == (second.shape, second.dtype, second.device)
+
+
+def _fingerprints(rows_BN: Tensor) -> Tensor:
+    """Hashes for each row: one of a table's columns, and one for each run of tokens."""
+    if rows_BN.is_floating_point():
+        windows = rows_BN.view(torch.int32).long()[:, None]
+    else:
+        windows = rows_BN.unfold(1, min(_WINDOW_TOKENS, rows_BN.shape[1]), 1)
     return (windows * windows.new_full(windows.shape[-1:], _MIXER).cumprod(0)).sum(-1)

@@ -176,6 +176,20 @@ def test_text_is_recognised_wherever_it_is_cut(num_tokens: int, are_fresh: bool)
     assert repeats.are_fresh(1) == are_fresh
 
 
+@pytest.mark.parametrize("dtype", [torch.int64, torch.float32])
+@pytest.mark.parametrize("num_rows", [64, 640])
+def test_rows_are_recognised_in_a_reused_buffer_and_before_a_restart(
+    dtype: torch.dtype, num_rows: int
+) -> None:
+    rows = torch.randint(1000, (num_rows, 4), generator=torch.Generator().manual_seed(0)).to(dtype)
+    repeats, again, buffer = Repeats(), Repeats(), torch.empty_like(rows[:8])
+    for step in range(16):
+        repeats.add(buffer.copy_(rows[8 * step % num_rows :][:8]))
+    repeats.add(rows[:1, :3])
+    again.load_state_dict(repeats.state_dict())
+    assert again.are_fresh(1) == repeats.are_fresh(1) == (num_rows > 64)
+
+
 def test_a_teacher_of_the_rare_classes_passes_the_gate_and_teaches_mostly_on_their_rows() -> None:
     site = Site(model(0, bias=4), {"a": model(3)})
     site.truth = model(3, bias=8)
