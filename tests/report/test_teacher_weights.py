@@ -5,7 +5,12 @@ from __future__ import annotations
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.ending import _unlearnt, tell_teaching
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
-from p2pcodistill.core.telemetry.training_events import TeacherSwapped, TeachersWeighed, TeacherWrites
+from p2pcodistill.core.telemetry.training_events import (
+    TeachersUnmeasured,
+    TeacherSwapped,
+    TeachersWeighed,
+    TeacherWrites,
+)
 from p2pcodistill.report.terminal.progress import _others_in_words, describe
 from p2pcodistill.report.terminal.screen import _weight_lines
 
@@ -32,6 +37,26 @@ def test_that_nobody_could_teach_is_told_and_is_no_fault() -> None:
     state = taught_with(0.0, 0.0)
     assert "nobody could teach it" in tell_teaching("berlin", state)[0]
     assert _unlearnt(state, "tokyo") is None
+
+
+def test_many_teachers_that_share_a_weight_have_all_taught() -> None:
+    names = tuple(map(str, range(25)))
+    state = SiteState(neighbours=names, teachers=names)
+    for name in names:
+        state.learning.update(TeacherSwapped(0, name, 1, 0))
+    state.learning.update(TeachersWeighed(0, dict.fromkeys(names, 0.04), "validation"))
+    state.learning.step = 100
+    assert sum("in 100 of 100 steps" in told for told in tell_teaching("berlin", state)) == 25
+
+
+def test_a_teacher_has_not_taught_while_it_waited_for_its_first_weight() -> None:
+    state = taught_with()
+    state.learning.update(TeachersUnmeasured(0, ("tokyo",)))
+    state.learning.step = 100
+    assert "validate more often" in _unlearnt(state, "tokyo").text
+    state.learning.update(TeachersWeighed(100, {"tokyo": 1.0}, "validation"))
+    state.learning.step = 150
+    assert "in 50 of 150 steps" in tell_teaching("berlin", state)[0]
 
 
 def test_a_resting_teacher_that_writes_has_taught() -> None:

@@ -26,7 +26,7 @@ from p2pcodistill.core.teachers.head_logits import gather_like
 from p2pcodistill.core.teachers.outputs import Outputs
 from p2pcodistill.core.teachers.schedule import distillation_weight, teachers_due
 from p2pcodistill.core.teachers.staleness import weigh_by_age
-from p2pcodistill.core.telemetry.training_events import TeachersWeighed
+from p2pcodistill.core.telemetry.training_events import TeachersUnmeasured, TeachersWeighed
 from p2pcodistill.errors import ConfigError
 
 
@@ -117,6 +117,7 @@ class Distillation(Teaching):
         self._has_dry_run = not context.teachers.teachers
         self._inference = Inference(context, distils=context.config.fixed_weight > 0)
         self.fit = TeacherFit(context) if self._fits_weights and self._bank.teachers else None
+        self._unmeasured: tuple[str, ...] = ()
 
     def teacher_weights(self, step: int) -> dict[str, float]:
         """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank.
@@ -209,6 +210,13 @@ class Distillation(Teaching):
             self.fit.after_sync(step)
             if self.fit.is_reliable:  # it sees for itself whether a teacher that lags holds the student back
                 self._gate.outdated = frozenset()
+            is_waiting = (self.fit.weights or self.fit.awaits_validation) and self._weight(step) > 0
+            unmeasured = tuple(
+                name for name in self._bank.versions if is_waiting and name not in self.fit.weights
+            )
+            if unmeasured != self._unmeasured:
+                self._unmeasured = unmeasured
+                self._report(TeachersUnmeasured(step, unmeasured))
 
     def state_dict(self) -> dict[str, Any] | None:
         return None if self.fit is None else self.fit.state_dict()

@@ -176,6 +176,15 @@ class TeachersWeighed(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class TeachersUnmeasured(Event):
+    """After `step` updates, these `teachers`, and no others, are loaded, but do not teach until they have been measured."""
+
+    name: ClassVar[str] = "teachers-unmeasured"
+    step: int
+    teachers: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class TeacherWrites(Event):
     """After `step` updates, the student has begun to distil on text that `teacher` writes."""
 

@@ -21,6 +21,7 @@ _TO_CORRECT = frozenset(
 _MIN_TAUGHT_RATIO = 0.1
 """A gated teacher that has taught in a smaller share of the steps was kept out for good."""
 _MIN_MEAN_WEIGHT = 0.05
+"""Of all teachers together. One with less than its part of this has been of no help."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +77,7 @@ def _is_of_no_help(state: CoreState, name: str) -> bool:
     return (
         bool(teacher.weights)
         and not teacher.is_ruined
-        and teacher.mean_weight(state.learning.step) < _MIN_MEAN_WEIGHT
+        and teacher.mean_weight(state.learning.step) < _MIN_MEAN_WEIGHT / max(1, len(state.teachers))
     )
 
 
@@ -195,6 +196,11 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
     if teacher.gated and num_usable:
         return Shortfall(
             f"{never}the gate kept it out, as {teacher.gated}; start the sites together", is_fault=False
+        )
+    if teacher.is_unmeasured:
+        return Shortfall(
+            f"{never}training ended before its weight had been fitted; validate more often, or train for longer",
+            is_fault=False,
         )
     if teacher.in_use is not None:
         return Shortfall(f"{never}its first checkpoint came into use after the last step", is_fault=False)

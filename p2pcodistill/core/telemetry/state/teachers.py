@@ -18,6 +18,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherGated,
     TeacherReadmitted,
     TeacherRefused,
+    TeachersUnmeasured,
     TeacherSwapped,
     TeachersWeighed,
     TeacherWrites,
@@ -50,6 +51,8 @@ class TeacherState:
     """Whether that is only because the student is far ahead of it."""
     is_ruined: bool = False
     """Whether it is because its predictions are not finite."""
+    is_unmeasured: bool = False
+    """Whether it is kept out until its first weight has been fitted."""
     has_written: bool = False
     """Whether the student has distilled on text that it wrote."""
     expired: str | None = None
@@ -81,6 +84,7 @@ class TeacherState:
 
     def weigh(self, step: int, weight: float) -> None:
         """It has `weight` from `step` on, whatever it had there before a restart."""
+        self.is_unmeasured = False
         while self.weights and self.weights[-1][0] >= step:
             self.weights.pop()
         if len(self.weights) >= _MAX_WEIGHTS:
@@ -98,7 +102,11 @@ class TeacherState:
     @property
     def resting(self) -> str | None:
         """Why it does not teach although it is in use; None if it does, or is not in use."""
-        return self.gated or self.expired or ("its fitted weight is 0" if self.weight == 0 else None)
+        if why := self.gated or self.expired:
+            return why
+        if self.is_unmeasured:
+            return "its weight has not been fitted yet"
+        return "its fitted weight is 0" if self.weight == 0 else None
 
     @property
     def is_arriving(self) -> bool:
@@ -177,6 +185,11 @@ class TeacherTracker:
                 if not event.weights:
                     for teacher in self.teachers.values():
                         teacher.weights.clear()
+            case TeachersUnmeasured():
+                for name, teacher in self.teachers.items():
+                    if teacher.is_unmeasured != (name in event.teachers):
+                        teacher.is_unmeasured = name in event.teachers
+                        self._note(teacher, event.step)
             case TeacherWrites():
                 self.of(event.teacher).has_written = True
             case TeacherExpired():
@@ -196,6 +209,7 @@ class TeacherTracker:
             case GroupStarted():  # its ranks load their teachers again
                 for teacher in self.teachers.values():
                     teacher.num_taught_steps, teacher.teaching_since = self.num_taught_steps(teacher), None
+                    teacher.is_unmeasured = False
             case TrainingStarted():
                 self.step = event.start_step
                 if event.start_step == 0:  # these decisions are only kept in checkpoints
