@@ -807,3 +807,15 @@ def test_the_weights_are_fitted_on_the_evaluation_set(
     trainer.train()
     assert [event.batches for event in site.all(TeachersWeighed)] == [batches]
     assert any("eval_strategy" in getattr(event, "why", "") for event in site.events) == (strategy == "no")
+
+
+def test_dropout_does_not_raise_a_teachers_weight_on_training_batches(site: Site, tmp_path: Path) -> None:
+    student, teacher = (varied(gpt2, 1).half().float() for _ in range(2))  # as exact as a frame
+    student.transformer.drop.p = 0.5
+    site.teach(teacher)
+    settings = arguments(tmp_path, max_steps=8, learning_rate=0.0, per_device_train_batch_size=16)
+    trainer = Trainer(student, settings, train_dataset=texts(list, 200))
+    integration.codistil(trainer)
+    trainer.train()
+    (fit,) = site.all(TeachersWeighed)
+    assert (fit.batches, fit.weights) == ("training", {"tokyo": pytest.approx(1, abs=0.02)})

@@ -280,7 +280,7 @@ class TeacherBank:
         """The logits of one slot, by default the first, whatever its weights are, starting without a state. Its own carried
         state stays."""
         teacher = self.teachers[name or next(iter(self.teachers))]
-        logits, _ = self._forward(teacher.module, _own_containers(inputs), None)
+        logits, _ = self._forward(teacher.module, own_containers(inputs), None)
         return full_tensor(logits)
 
     @torch.no_grad()
@@ -292,7 +292,7 @@ class TeacherBank:
         logits = {}
         for name, teacher in self._slots.items():
             if name in names:
-                own_inputs = _own_containers(inputs)
+                own_inputs = own_containers(inputs)
                 predicted, teacher.state = self._forward(teacher.module, own_inputs, teacher.state)
                 logits[name] = full_tensor(predicted)
             else:
@@ -307,7 +307,7 @@ class TeacherBank:
             for name in names:
                 teacher = self.teachers[name]
                 predicted, teacher.validation_state = self._forward(
-                    teacher.module, _own_containers(inputs), teacher.validation_state
+                    teacher.module, own_containers(inputs), teacher.validation_state
                 )
                 logits[name] = full_tensor(predicted)
         return logits
@@ -345,10 +345,10 @@ class TeacherBank:
                 teacher.state = map_tensors(lambda tensor: tensor.to(self._device), saved[name]["state"])
 
 
-def _own_containers(inputs: Any) -> Any:
+def own_containers(inputs: Any) -> Any:
     """`inputs` for one run of a teacher, whose `Forward` may take entries out of a batch or replace them."""
     if type(inputs) is tuple:
-        return tuple(_own_containers(part) for part in inputs)
+        return tuple(own_containers(part) for part in inputs)
     return copy.copy(inputs) if isinstance(inputs, MutableMapping | list) else inputs
 
 

@@ -12,6 +12,7 @@ Axes of tensors: B rows of a batch, P predictions, C classes.
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 
 import torch
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
 
 _MAX_ROW_WEIGHT = 10.0
 _MIN_SKILL = 1.2
+_MIN_STANDARD_ERRORS = 2.0
+_ROUNDING = 1e-3
 
 
 def balanced(classes_P: Tensor) -> Tensor:
@@ -36,12 +39,16 @@ def balanced(classes_P: Tensor) -> Tensor:
 
 
 def tells_classes_apart(losses_P: Tensor, classes_P: Tensor) -> bool:
-    """Whether a model with these log losses gives the right class clearly more probability than any constant prediction
-    could. True if there is nothing to tell apart."""
-    num_classes = len(torch.unique(classes_P))
-    return (
-        num_classes == 1 or float((balanced(classes_P) * (-losses_P).exp()).mean()) * num_classes > _MIN_SKILL
-    )
+    """Whether a model with these log losses is clearly better than any constant prediction could be. True if there is
+    nothing to tell apart.
+
+    One that only knows some classes shows that by the probability that it gives the right class. Where the task is hard for
+    any model, only its loss does."""
+    num_classes, counts_P = len(torch.unique(classes_P)), balanced(classes_P)
+    if num_classes == 1 or float((counts_P * (-losses_P).exp()).mean()) * num_classes > _MIN_SKILL:
+        return True
+    gains_P = counts_P * (math.log(num_classes) - losses_P)
+    return bool(gains_P.mean() > _MIN_STANDARD_ERRORS * gains_P.std() / math.sqrt(len(gains_P)) + _ROUNDING)
 
 
 class ClassBalance:

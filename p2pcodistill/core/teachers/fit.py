@@ -14,6 +14,7 @@ A classifier's classes count equally (`class_balance`).
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
@@ -25,6 +26,7 @@ from p2pcodistill.core.distributed.meeting import have_all_met
 from p2pcodistill.core.teachers.batch_checks import MAX_LOGIT
 from p2pcodistill.core.teachers.class_balance import ClassBalance, balanced, tells_classes_apart
 from p2pcodistill.core.teachers.criterion import rewards_labels
+from p2pcodistill.core.teachers.dropout import has_dropout, predict_without_dropout
 from p2pcodistill.core.teachers.head_logits import gather_like
 from p2pcodistill.core.teachers.mixture import LabelSample, best_shares
 from p2pcodistill.core.teachers.repeats import Repeats
@@ -69,12 +71,13 @@ class TeacherFit:
         """Whether the training loop shows validation batches whenever the fit `wants_validation`."""
         self.awaits_validation = False
         """Whether nobody teaches yet, because a validation is going to bring the first weights; the same on every rank."""
-        # These five are the same on every rank.
+        # These six are the same on every rank.
         self._broken: set[str] = set()  # not finite, which the gate has to see and report
         self._due_step = 0
         self._has_repeated = False
         self._probe_step: int | None = None  # since when training batches are measured
         self._is_from_validation = False
+        self._can_validate = True
         # For each label: whether it is given, its class, the student's loss and underconfidence, and each teacher's,
         # or NaN if it did not run.
         self._samples: dict[bool, list[Tensor]] = {True: [], False: []}  # by whether they are of a validation
@@ -83,7 +86,8 @@ class TeacherFit:
         self._stride = 1
         self._suits_criterion = False
         self._has_failed = False
-        self._has_warned = False
+        self._has_told_failure = False
+        self._has_advised = False
 
     @property
     def _usable(self) -> list[str]:
@@ -97,7 +101,9 @@ class TeacherFit:
     def wants_validation(self, step: int) -> bool:
         """Whether validation batches would be measured after `step` updates."""
         is_measured = bool(self._samples[True]) and step != self._validation_step
-        return self._is_due(step) and not is_measured and bool(self._usable)
+        # Fits on training batches must not use up the turns that a rare validation would get.
+        is_better = bool(self.weights) and self._can_validate and not self._is_from_validation
+        return (is_better or self._is_due(step)) and not is_measured and bool(self._usable)
 
     def _is_due(self, step: int) -> bool:
         return (
@@ -156,11 +162,25 @@ class TeacherFit:
         try:
             if batch.targets is None:
                 raise ValueError("loss got no targets")
+            if not has_state:
+                batch = batch._replace(logits=self._without_dropout(batch))
             self._measure(batch, predicted, is_validation=False)
         except ValueError as error:
             # Single batches may lack labels.
             if step + 1 - self._probe_step >= INTERVAL_STEPS and not self._samples[False]:
                 self._warn_of(error, "a training batch")
+
+    def _without_dropout(self, batch: Batch) -> Tensor:
+        """The student's logits as a teacher would give them, if a second pass is needed and safe."""
+        model = self._context.model
+        # A sharded model would free the weights that its backward pass expects.
+        if self._bank.student.is_sharded or not has_dropout(model):
+            return batch.logits
+        with contextlib.suppress(Exception):  # the script's `forward` need only work on teachers
+            logits = predict_without_dropout(model, self._context.forward, batch.inputs)
+            if logits.shape == batch.logits.shape:
+                return gather_like(logits, batch.logits)
+        return batch.logits
 
     @torch.no_grad()
     def _measure(self, batch: Batch, predicted: Mapping[str, Tensor], *, is_validation: bool) -> None:
@@ -218,6 +238,7 @@ class TeacherFit:
         ranks.all_reduce(counts)
         num_validated, num_probed, is_validating, has_failed = counts.tolist()
         self.awaits_validation = bool(is_validating) and not (has_failed or self.is_served or self._due_step)
+        self._can_validate = bool(num_validated) or not has_failed
         if not self._is_due(step):
             return
         if num_validated:
@@ -244,10 +265,17 @@ class TeacherFit:
             self._weigh(pooled, step, has_repeats=batches == "repeated training")
             self._is_from_validation = batches == "validation"
             self._context.report(TeachersWeighed(step, dict(self.weights), batches))
-            if self.advice and self._validation_step < 0 and not self._is_from_validation:
-                self._warn(
-                    "the teachers' weights are fitted on training batches so far, which cannot show whether a teacher "
-                    f"helps once the data repeat: {self.advice}"
+            if (
+                self.advice
+                and self._validation_step < 0
+                and not (self._is_from_validation or self._has_advised)
+            ):
+                self._has_advised = True
+                why = "which cannot show whether a teacher helps once the data repeat"
+                self._context.report(
+                    WorkerWarned(
+                        f"the teachers' weights are fitted on training batches so far, {why}: {self.advice}"
+                    )
                 )
         rest_steps = 0 if any(self.weights.values()) else step // 4
         if self._probe_step is not None and not (self.weights and all(self.weights.values())):
@@ -297,8 +325,11 @@ class TeacherFit:
                 else (held_out_loss - own_P.mean()).clamp_min(0)
             )
         # Classifiers that are both underconfident have much left to learn from the labels, and slow each other down.
-        doubts_M = (counts_P @ pooled[:, 2::2] / len(pooled)).nan_to_num().clamp_min(0) * (not has_repeats)
-        penalties = dict(zip(self._bank.teachers, doubts_M[1:].minimum(doubts_M[0]), strict=True))
+        # That is less so the further the teacher is ahead: with label smoothing, it stays underconfident for good.
+        doubts_M = (counts_P @ pooled[:, 2::2] / len(pooled)).nan_to_num() * (not has_repeats)
+        leads_T = (counts_P @ (own_P[:, None] - pooled[:, 3::2]) / len(pooled)).nan_to_num().clamp_min(0)
+        penalties_T = (doubts_M[1:].minimum(doubts_M[0]) - leads_T).clamp_min(0)
+        penalties = dict(zip(self._bank.teachers, penalties_T, strict=True))
         if not pooled[:, 0].any():
             # A mixture gains from an overfitted model because its errors differ, but a student would learn these errors.
             level = max(own_P.mean(), best_P.mean())
@@ -341,15 +372,11 @@ class TeacherFit:
             }
 
     def _warn_of(self, error: Exception, batch: str) -> None:
-        why = " ".join(str(error).split())[:200]
-        self._warn(
-            f"the teachers' weights cannot be fitted on {batch} ({why}): correct that, or set codistillation.weight"
-        )
-
-    def _warn(self, text: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            self._context.report(WorkerWarned(text))
+        if not self._has_told_failure:
+            self._has_told_failure = True
+            why = " ".join(str(error).split())[:200]
+            failure = f"the teachers' weights cannot be fitted on {batch} ({why})"
+            self._context.report(WorkerWarned(f"{failure}: correct that, or set codistillation.weight"))
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data. Measurements that are under way are left out."""
@@ -361,7 +388,7 @@ class TeacherFit:
             "validation_step": self._validation_step,
             "is_from_validation": self._is_from_validation,
             "has_repeated": self._has_repeated,
-            "has_warned": self._has_warned,
+            "has_warned": self._has_advised,
             "repeats": self.repeats.state_dict(),
         }
 
@@ -374,5 +401,5 @@ class TeacherFit:
         self._validation_step = state["validation_step"]
         self._is_from_validation = state["is_from_validation"]
         self._has_repeated = state["has_repeated"]
-        self._has_warned = state["has_warned"]
+        self._has_advised = state["has_warned"]
         self.repeats.load_state_dict(state["repeats"])

@@ -20,7 +20,12 @@ from p2pcodistill.core.teachers.mixture import MAX_BATCH_LABELS, LabelSample, be
 from p2pcodistill.core.teachers.outputs import Outputs
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.repeats import Repeats
-from p2pcodistill.core.telemetry.training_events import TeacherGated, TeachersWeighed, WorkerWarned
+from p2pcodistill.core.telemetry.training_events import (
+    TeacherGated,
+    TeachersUnmeasured,
+    TeachersWeighed,
+    WorkerWarned,
+)
 from p2pcodistill.simulation.board import MemoryBoard
 
 
@@ -120,6 +125,34 @@ def test_nobody_teaches_unmeasured_in_a_loop_that_validates() -> None:
     site = Site(model(2), {"a": model(3)}).train(9)
     assert site.codistiller.teacher_versions and not site.codistiller.teacher_weights
     assert site.train(40, validates=False).codistiller.teacher_weights, "it does not wait for ever"
+    assert [event.teachers for event in site.all(TeachersUnmeasured)] == [("a",), ()]
+
+
+@pytest.mark.parametrize("interval_steps", [50, 125, 250, 313])
+def test_a_rare_validation_counts_whenever_it_comes(interval_steps: int) -> None:
+    site = Site(model(3), {"weak": model(1)})
+    inputs = torch.randn(64, 4)
+    repeated = inputs, inputs.argmax(1)
+    assert site.train(interval_steps, validates=False, batch=repeated).weights["weak"] > 0.9
+    with torch.no_grad():
+        site.loss(*site.draw(1024))
+    assert site.train(130, validates=False, batch=repeated).weights["weak"] < 0.2
+
+
+def test_a_validation_that_fails_is_told_after_the_advice_to_validate() -> None:
+    site = Site(model(3), {"a": model(3)}).train(30, validates=False)
+    with torch.no_grad():
+        site.codistiller.loss(torch.zeros(8, 4), torch.zeros(8, 5), torch.zeros(8).long())
+    advice, failure = site.train(60, validates=False).all(WorkerWarned)
+    assert "so far" in advice.why and "on a validation batch" in failure.why
+    assert site.all(TeachersWeighed)[-1].step > 60, "it goes on with training batches"
+
+
+def test_dropout_does_not_make_a_teacher_look_better_on_training_batches() -> None:
+    student = nn.Sequential(nn.Dropout(0.3), model(5))
+    site = Site(student, {"equal": copy.deepcopy(student)}).train(60, validates=False)
+    assert {event.weights["equal"] for event in site.all(TeachersWeighed)} == {1.0}
+    assert all(module.training for module in student.modules())
 
 
 def test_a_weaker_teacher_counts_less_while_the_data_are_new() -> None:
@@ -139,6 +172,17 @@ def test_a_teacher_that_is_behind_both_the_student_and_another_teacher_rests() -
 
 def test_an_underconfident_classifier_is_not_held_back_by_its_equal() -> None:
     assert Site(model(1), {"a": model(1)}).train().weights == {"a": 0.0}
+
+
+def test_a_teacher_that_is_far_ahead_teaches_although_both_are_underconfident() -> None:
+    """As with label smoothing."""
+    assert Site(model(0.3), {"a": model(1.5)}).train().weights["a"] > 1
+
+
+def test_a_teacher_that_knows_all_there_is_to_know_of_a_hard_task_teaches() -> None:
+    site = Site(model(0), {"a": model(0.45)})
+    site.truth = model(0.45)
+    assert site.train().weights["a"] > 1
 
 
 def test_a_number_is_the_weight_whatever_the_teacher_knows() -> None:
