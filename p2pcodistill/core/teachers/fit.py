@@ -271,12 +271,11 @@ class TeacherFit:
                 and not (self._is_from_validation or self._has_advised)
             ):
                 self._has_advised = True
-                why = "which cannot show whether a teacher helps once the data repeat"
-                self._context.report(
-                    WorkerWarned(
-                        f"the teachers' weights are fitted on training batches so far, {why}: {self.advice}"
-                    )
+                why = (
+                    f"no validation batch had come by step {step}, so the teachers' weights were fitted on training "
+                    "batches, which cannot show whether a teacher helps once the data repeat"
                 )
+                self._context.report(WorkerWarned(f"{why}: if none comes later, {self.advice}"))
         rest_steps = 0 if any(self.weights.values()) else step // 4
         if self._probe_step is not None and not (self.weights and all(self.weights.values())):
             rest_steps = max(rest_steps, 10 * (step - self._probe_step))

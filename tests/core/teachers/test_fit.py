@@ -144,7 +144,7 @@ def test_a_validation_that_fails_is_told_after_the_advice_to_validate() -> None:
     with torch.no_grad():
         site.codistiller.loss(torch.zeros(8, 4), torch.zeros(8, 5), torch.zeros(8).long())
     advice, failure = site.train(60, validates=False).all(WorkerWarned)
-    assert "so far" in advice.why and "on a validation batch" in failure.why
+    assert "no validation batch" in advice.why and "on a validation batch" in failure.why
     assert site.all(TeachersWeighed)[-1].step > 60, "it goes on with training batches"
 
 

@@ -60,8 +60,9 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
     ):
         told = [
             f"{site} has trained as if alone, because nobody could teach it: the predictions of {', '.join(names)} did not "
-            "help on its data. That is normal for a site with plenty of data. Otherwise, compare the sites' classes and "
-            "vocabularies; to learn from them anyway, set codistillation.weight"
+            "help on its data. That is normal for a site with plenty of data, or with few validation rows of what the others "
+            "know. Otherwise, check that the sites' outputs mean the same. To learn from them anyway, perhaps at a cost on "
+            "its own data, set codistillation.weight to a number such as 0.3"
         ]
     return [*map(printable, told)]
 
@@ -105,7 +106,8 @@ def tell_idle_teachers(site: str, state: CoreState) -> list[str]:
         return []
     for name in state.teachers:
         teacher = learning.teachers.get(name, TeacherState())
-        if _has_given_weights(state, name) or (state.has_finished and _unlearnt(state, name)):
+        is_told = state.has_finished and (_unlearnt(state, name) or _is_of_no_help(state, name))
+        if is_told or _has_given_weights(state, name):
             continue
         num_taught, num_usable = learning.num_taught_steps(teacher), learning.num_usable_steps(teacher)
         if teacher.resting and num_taught < _MIN_TAUGHT_RATIO * num_usable:
