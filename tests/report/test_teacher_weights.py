@@ -51,7 +51,7 @@ def test_many_teachers_that_share_a_weight_have_all_taught() -> None:
 
 def test_a_teacher_has_not_taught_while_it_waited_for_its_first_weight() -> None:
     state = taught_with()
-    state.learning.update(TeachersUnmeasured(0, ("tokyo",)))
+    state.learning.update(TeachersUnmeasured(0, ["tokyo"]))
     state.learning.step = 100
     assert "validate more often" in _unlearnt(state, "tokyo").text
     state.learning.update(TeachersWeighed(100, {"tokyo": 1.0}, "validation"))

@@ -117,7 +117,7 @@ class Distillation(Teaching):
         self._has_dry_run = not context.teachers.teachers
         self._inference = Inference(context, distils=context.config.fixed_weight > 0)
         self.fit = TeacherFit(context) if self._fits_weights and self._bank.teachers else None
-        self._unmeasured: tuple[str, ...] = ()
+        self._unmeasured: list[str] = []
 
     def teacher_weights(self, step: int) -> dict[str, float]:
         """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank.
@@ -210,10 +210,8 @@ class Distillation(Teaching):
             self.fit.after_sync(step)
             if self.fit.is_reliable:  # it sees for itself whether a teacher that lags holds the student back
                 self._gate.outdated = frozenset()
-            is_waiting = (self.fit.weights or self.fit.awaits_validation) and self._weight(step) > 0
-            unmeasured = tuple(
-                name for name in self._bank.versions if is_waiting and name not in self.fit.weights
-            )
+            is_waiting = self.fit.weights or self.fit.awaits_validation
+            unmeasured = sorted(self._bank.versions.keys() - self.fit.weights.keys()) if is_waiting else []
             if unmeasured != self._unmeasured:
                 self._unmeasured = unmeasured
                 self._report(TeachersUnmeasured(step, unmeasured))

@@ -26,7 +26,7 @@ from p2pcodistill.core.distributed.meeting import have_all_met
 from p2pcodistill.core.teachers.batch_checks import MAX_LOGIT
 from p2pcodistill.core.teachers.class_balance import ClassBalance, balanced, tells_classes_apart
 from p2pcodistill.core.teachers.criterion import rewards_labels
-from p2pcodistill.core.teachers.dropout import has_dropout, predict_without_dropout
+from p2pcodistill.core.teachers.dropout import can_run_again, has_dropout, predict_without_dropout
 from p2pcodistill.core.teachers.head_logits import gather_like
 from p2pcodistill.core.teachers.mixture import LabelSample, best_shares
 from p2pcodistill.core.teachers.repeats import Repeats
@@ -101,15 +101,14 @@ class TeacherFit:
     def wants_validation(self, step: int) -> bool:
         """Whether validation batches would be measured after `step` updates."""
         is_measured = bool(self._samples[True]) and step != self._validation_step
-        # Fits on training batches must not use up the turns that a rare validation would get.
-        is_better = bool(self.weights) and self._can_validate and not self._is_from_validation
-        return (is_better or self._is_due(step)) and not is_measured and bool(self._usable)
+        is_past_burn_in = step >= self._context.config.burn_in_steps
+        return is_past_burn_in and self._may_fit(step) and not is_measured
 
-    def _is_due(self, step: int) -> bool:
-        return (
-            step >= max(self._due_step, self._context.config.burn_in_steps)
-            and self._gate.outputs.kind != "none"
-        )
+    def _may_fit(self, step: int) -> bool:
+        """Weights from training batches are replaced by the next validation, which may be rare, whenever it comes."""
+        is_provisional = bool(self.weights) and self._can_validate and not self._is_from_validation
+        is_due = is_provisional or step >= self._due_step
+        return is_due and bool(self._usable) and self._gate.outputs.kind != "none"
 
     @property
     def probed(self) -> Collection[str]:
@@ -174,7 +173,7 @@ class TeacherFit:
         """The student's logits as a teacher would give them, if a second pass is needed and safe."""
         model = self._context.model
         # A sharded model would free the weights that its backward pass expects.
-        if self._bank.student.is_sharded or not has_dropout(model):
+        if self._bank.student.is_sharded or not (has_dropout(model) and can_run_again(model)):
             return batch.logits
         with contextlib.suppress(Exception):  # the script's `forward` need only work on teachers
             logits = predict_without_dropout(model, self._context.forward, batch.inputs)
@@ -220,7 +219,7 @@ class TeacherFit:
 
     def after_sync(self, step: int) -> None:
         """On every rank: fit the weights if enough has been measured, or else see to it that something is."""
-        if step < self._due_step or not self._usable or self._gate.outputs.kind == "none":
+        if not self._may_fit(step):
             return
         ranks = self._context.ranks
         # One before the first update, such as Lightning's sanity check, does not show that validations are frequent.
@@ -239,7 +238,7 @@ class TeacherFit:
         num_validated, num_probed, is_validating, has_failed = counts.tolist()
         self.awaits_validation = bool(is_validating) and not (has_failed or self.is_served or self._due_step)
         self._can_validate = bool(num_validated) or not has_failed
-        if not self._is_due(step):
+        if step < max(0 if num_validated else self._due_step, self._context.config.burn_in_steps):
             return
         if num_validated:
             self._has_failed = False

@@ -181,7 +181,7 @@ class TeachersUnmeasured(Event):
 
     name: ClassVar[str] = "teachers-unmeasured"
     step: int
-    teachers: tuple[str, ...]
+    teachers: list[str]
 
 
 @dataclass(frozen=True, slots=True)

@@ -125,7 +125,7 @@ def test_nobody_teaches_unmeasured_in_a_loop_that_validates() -> None:
     site = Site(model(2), {"a": model(3)}).train(9)
     assert site.codistiller.teacher_versions and not site.codistiller.teacher_weights
     assert site.train(40, validates=False).codistiller.teacher_weights, "it does not wait for ever"
-    assert [event.teachers for event in site.all(TeachersUnmeasured)] == [("a",), ()]
+    assert [event.teachers for event in site.all(TeachersUnmeasured)] == [["a"], []]
 
 
 @pytest.mark.parametrize("interval_steps", [50, 125, 250, 313])
@@ -136,6 +136,7 @@ def test_a_rare_validation_counts_whenever_it_comes(interval_steps: int) -> None
     assert site.train(interval_steps, validates=False, batch=repeated).weights["weak"] > 0.9
     with torch.no_grad():
         site.loss(*site.draw(1024))
+    assert site.train(5, validates=False, batch=repeated).weights["weak"] < 0.2, "at the next round"
     assert site.train(130, validates=False, batch=repeated).weights["weak"] < 0.2
 
 
@@ -153,6 +154,37 @@ def test_dropout_does_not_make_a_teacher_look_better_on_training_batches() -> No
     site = Site(student, {"equal": copy.deepcopy(student)}).train(60, validates=False)
     assert {event.weights["equal"] for event in site.all(TeachersWeighed)} == {1.0}
     assert all(module.training for module in student.modules())
+
+
+class Keeping(nn.Module):
+    """It keeps an auxiliary loss, and a cache in eval mode."""
+
+    def __init__(self, max_norm: float | None) -> None:
+        super().__init__()
+        self.table = nn.Embedding(4, 4, max_norm=max_norm)
+        self.dropout = nn.Dropout(0.1)
+        self.cache: dict[str, Tensor] = {}
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        hidden = self.dropout(inputs + self.table(inputs.argmax(1)))
+        self.auxiliary_loss = hidden.square().mean()
+        if not self.training:
+            self.cache["table"] = self.table.weight.detach().clone()
+        return functional.linear(hidden, self.table.weight)
+
+
+@pytest.mark.parametrize("max_norm", [None, 1.0])
+def test_measuring_without_dropout_leaves_no_trace_in_the_student(max_norm: float | None) -> None:
+    student = Keeping(max_norm)
+    site = Site(student, {"a": Keeping(max_norm)})
+    for _ in range(20):
+        inputs, targets = site.draw(64)
+        logits = student(inputs)
+        term = site.codistiller.loss(logits, inputs, targets)
+        assert student.auxiliary_loss.requires_grad and not student.cache
+        (functional.cross_entropy(logits, targets) + term).backward()
+        site.codistiller.step()
+    assert site.all(TeachersWeighed)[0].batches == "training"
 
 
 def test_a_weaker_teacher_counts_less_while_the_data_are_new() -> None:

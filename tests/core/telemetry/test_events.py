@@ -1,10 +1,13 @@
 """Events: records round trip, logs survive a killed writer, tails read only complete lines."""
 
 import json
+from dataclasses import fields
+from typing import get_args, get_origin, get_type_hints
 
 import pytest
 
-from p2pcodistill.assembly.events import EVENT_TYPES, from_record
+from p2pcodistill.assembly.events import EVENT_TYPES, from_record, is_training_record
+from p2pcodistill.core.telemetry import training_events
 from p2pcodistill.core.telemetry.log import EventLog, EventTail
 from p2pcodistill.core.telemetry.node_events import PeerConnected
 from p2pcodistill.core.telemetry.records import to_record
@@ -23,6 +26,24 @@ def test_records_round_trip():
         "teacher_step": 200,
     }
     assert from_record(json.loads(json.dumps(record))) == event
+
+
+def example_of(kind):
+    origin, inner = get_origin(kind), get_args(kind)
+    if origin is dict:
+        return {example_of(inner[0]): example_of(inner[1])}
+    if origin in (list, tuple):
+        return origin([example_of(inner[0])])
+    return example_of(inner[0]) if inner else kind()
+
+
+@pytest.mark.parametrize(
+    "cls", [cls for cls in EVENT_TYPES.values() if cls.__module__ == training_events.__name__]
+)
+def test_a_node_takes_each_event_of_training_from_its_job(cls):
+    kinds = get_type_hints(cls)
+    event = cls(**{field.name: example_of(kinds[field.name]) for field in fields(cls)})
+    assert is_training_record(json.loads(json.dumps(to_record(event))))
 
 
 def test_event_names_are_unique():

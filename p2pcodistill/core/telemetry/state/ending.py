@@ -60,9 +60,9 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
     ):
         told = [
             f"{site} has trained as if alone, because nobody could teach it: the predictions of {', '.join(names)} did not "
-            "help on its data. That is normal for a site with plenty of data, or with few validation rows of what the others "
-            "know. Otherwise, check that the sites' outputs mean the same. To learn from them anyway, perhaps at a cost on "
-            "its own data, set codistillation.weight to a number such as 0.3"
+            "help on its data. That is normal for a site with plenty of data, or with few validation rows of what the "
+            "others know. Otherwise, check that the sites' outputs mean the same. To learn from them anyway, perhaps at a "
+            "cost on its own data, set codistillation.weight to a number such as 0.3"
         ]
     return [*map(printable, told)]
 
