@@ -1,8 +1,8 @@
 """How a classifier with label skew learns the classes that are rare at its site, without unlearning the frequent ones.
 
 - All classes count equally when the teachers' weights are fitted (`balanced`).
-- They then count equally in the distillation loss, too (`weighted`): a teacher that has earned its weight on the rare
-  classes may be wrong on most rows of a batch.
+- Rows of frequent classes count less in the distillation loss (`weighted`): a teacher that has earned its weight on the
+  rare classes may be wrong on most rows of a batch. Rare rows do not count more, or their noise would drown the labels.
 - The fit takes the site's class frequencies out of the logits (`adjusted`; Menon et al. 2021, arXiv 2007.07314). Otherwise
   a teacher that has only learnt which classes are frequent at its own site would earn a high weight, and keep the student
   from learning anything else. For the same reason, a teacher rests until it `tells_classes_apart`.
@@ -25,7 +25,7 @@ from p2pcodistill.core.teachers.repeats import tensors_in
 if TYPE_CHECKING:
     from p2pcodistill.core.strategies.base import Batch
 
-_MAX_ROW_WEIGHT = 10.0
+_MAX_RARITY = 10.0
 _MIN_SKILL = 1.2
 _MIN_STANDARD_ERRORS = 2.0
 _ROUNDING = 1e-3
@@ -89,13 +89,13 @@ class ClassBalance:
     def adjusted(self, logits_BC: Tensor) -> Tensor:
         """What these logits would be if the site's classes were equally frequent. The rarest count as less rare."""
         counts_C = self.counts_C.to(logits_BC.device) + 1.0
-        return logits_BC - counts_C.clamp_min(counts_C.mean() / _MAX_ROW_WEIGHT).log()
+        return logits_BC - counts_C.clamp_min(counts_C.mean() / _MAX_RARITY).log()
 
     def weighted(self, batch: Batch) -> Tensor:
-        """The logits of a counted batch, whose rows get more of a loss's gradient the rarer their class is."""
+        """The logits of a counted batch, whose rows get less of a loss's gradient if their class is frequent."""
         classes_B, is_given_B = _classes_of(batch)
         factors_B = self.counts_C.sum() / ((self.counts_C > 0).sum() * self.counts_C[classes_B])
-        factors_B = factors_B.clamp_max(_MAX_ROW_WEIGHT).where(is_given_B, 1.0).to(batch.logits.dtype)
+        factors_B = factors_B.clamp_max(1).where(is_given_B, 1.0).to(batch.logits.dtype)
         logits_BC = batch.logits.view_as(batch.logits)
         if logits_BC.requires_grad:
             logits_BC.register_hook(lambda gradient: gradient * factors_B[:, None])  # type: ignore[no-untyped-call]

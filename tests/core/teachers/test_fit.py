@@ -266,7 +266,7 @@ def test_rows_are_recognised_in_a_reused_buffer_and_before_a_restart(
     assert again.are_fresh(1) == repeats.are_fresh(1) == (num_rows > 64)
 
 
-def test_a_teacher_of_the_rare_classes_passes_the_gate_and_teaches_mostly_on_their_rows() -> None:
+def test_a_teacher_of_the_rare_classes_passes_the_gate_and_teaches_less_on_frequent_ones() -> None:
     site = Site(model(0, bias=4), {"a": model(3)})
     site.truth = model(3, bias=8)
     site.train(70)
@@ -275,7 +275,8 @@ def test_a_teacher_of_the_rare_classes_passes_the_gate_and_teaches_mostly_on_the
     logits = site.student(inputs)
     (gradient,) = torch.autograd.grad(site.codistiller.loss(logits, inputs, targets), logits)
     factors = gradient.norm(dim=1) / (logits.softmax(1) - model(3)(inputs).softmax(1)).norm(dim=1)
-    assert factors[targets > 0].median() > 10 * factors[targets == 0].median()
+    assert factors[targets > 0].median() > 3 * factors[targets == 0].median()
+    assert factors[targets > 0].median() == pytest.approx(site.weights["a"] / len(targets), rel=0.01)
 
 
 def test_a_teacher_that_only_knows_which_classes_are_frequent_at_its_site_rests() -> None:
