@@ -176,9 +176,10 @@ class TeacherFit:
         if self._bank.student.is_sharded or not (has_dropout(model) and can_run_again(model)):
             return batch.logits
         with contextlib.suppress(Exception):  # the script's `forward` need only work on teachers
-            logits = predict_without_dropout(model, self._context.forward, batch.inputs)
+            predicted = predict_without_dropout(model, self._context.forward, batch.inputs)
+            logits: Tensor = gather_like(predicted, batch.logits)
             if logits.shape == batch.logits.shape:
-                return gather_like(logits, batch.logits)
+                return logits
         return batch.logits
 
     @torch.no_grad()

@@ -276,7 +276,7 @@ def test_a_teacher_of_the_rare_classes_passes_the_gate_and_teaches_less_on_frequ
     (gradient,) = torch.autograd.grad(site.codistiller.loss(logits, inputs, targets), logits)
     factors = gradient.norm(dim=1) / (logits.softmax(1) - model(3)(inputs).softmax(1)).norm(dim=1)
     assert factors[targets > 0].median() > 3 * factors[targets == 0].median()
-    assert factors[targets > 0].median() == pytest.approx(site.weights["a"] / len(targets), rel=0.01)
+    assert factors[targets > 0].median().item() == pytest.approx(site.weights["a"] / len(targets), rel=0.01)
 
 
 def test_a_teacher_that_only_knows_which_classes_are_frequent_at_its_site_rests() -> None:
