@@ -70,7 +70,6 @@ CLAIMS = (
     "fine_tuning_links",
     "fine_tuning_random_start",
     "fine_tuning_unlike",
-    "fine_tuning_fitted",
     "shared_predictions",
     "shared_predictions_fitted",
     "shared_predictions_models",

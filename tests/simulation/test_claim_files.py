@@ -21,7 +21,6 @@ VARIANTS = {
     "fig3_images_fitted",
     "fine_tuning",
     "fine_tuning_all_weights",
-    "fine_tuning_fitted",
     "fine_tuning_four",
     "fine_tuning_links",
     "fine_tuning_random_start",
