@@ -27,7 +27,7 @@ from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import Join
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.member import IMPORTANCE_INTERVALS
+from p2pcodistill.federated.global_model.stepping import IMPORTANCE_INTERVALS
 from p2pcodistill.simulation import copies as simulator
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.training.tasks.pretrained import load_network

@@ -50,7 +50,7 @@ from p2pcodistill.federated.global_model.checkpoints.store import Notes
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout, Metadata
 from p2pcodistill.federated.global_model.coordinator import Coordinator, Orders
-from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
+from p2pcodistill.federated.global_model.correction import CorrectionVector
 from p2pcodistill.federated.global_model.elastic import BudgetPace
 from p2pcodistill.federated.global_model.ending import Ending, Result
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
@@ -534,10 +534,8 @@ class GlobalModel(Collaboration):
             last_linear_of(self._part, layout),
         )
         pace = BudgetPace if self._budget_tokens else Pace
-        member = Member(self._roster, self._config, origin, saved, self._link, context.clock, pace)
-        coordinator = Coordinator(
-            member, Correction(member.known, vector), self._background, context, counts, self._state.gone
-        )
+        member = Member(self._roster, self._config, origin, saved, vector, self._link, context.clock, pace)
+        coordinator = Coordinator(member, self._background, context, counts, self._state.gone)
         coordinator.head_members = frozenset(self._state.start.fitted_to or [])
         if self._run_start.store is not None:
             coordinator.keeper = Keeper(self._run_start.store, member)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 import statistics
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 import torch
@@ -73,8 +73,6 @@ class ContributionSum:
         """The contributions that are part of the global model, in the order of the members' names."""
         self.factors: dict[str, float] = {}
         """What is left of those that the cap shortens."""
-        self.on_change: Callable[[Sum, Collection[int]], None] = lambda _before, _turns: None
-        """Called with the earlier sum and the turns in which that differs, whenever the global model has changed."""
 
     def put(self, member: str, contribution: Contribution) -> frozenset[int]:
         """Take a newer version of the contribution of `member`. Returns the turns in which the global model has changed."""
@@ -96,7 +94,6 @@ class ContributionSum:
             }
         if self.factors != factors:
             turns = owners.all_turns
-        self.on_change(before, turns)
         return turns
 
     def sum(self, without: str | None = None) -> Sum:

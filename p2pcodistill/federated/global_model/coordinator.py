@@ -14,7 +14,7 @@ from p2pcodistill.core.strategies.offers import PoolsBuffers
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.background import Background
 from p2pcodistill.federated.global_model.checkpoints.keeper import Keeper
-from p2pcodistill.federated.global_model.correction import Correction
+from p2pcodistill.federated.global_model.guards.intervals import PseudoGradient
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.mismatches import Mismatches
 from p2pcodistill.federated.global_model.shares import label_shift
@@ -68,14 +68,13 @@ class Coordinator:
     def __init__(
         self,
         member: Member,
-        correction: Correction,
         background: Background | None,
         context: Context,
         class_counts: Sequence[float] | None,
         gone: Sequence[str],
     ) -> None:
         self.member = member
-        self.correction = correction
+        self.correction = member.correction
         self._background = background
         self._context = context
         self._class_counts = class_counts
@@ -153,7 +152,9 @@ class Coordinator:
             self.mismatches.note_interval(pseudo_gradient_N, interval, turns)
         if self.keeper is not None and not (is_final or member.stop_requested):
             self.keeper.before_exchange()
-        member.contribute(pseudo_gradient_N, interval, turns, buffers, exponents_N, is_final=is_final)
+        member.contribute(
+            PseudoGradient(pseudo_gradient_N, turns, buffers, exponents_N), interval, is_final=is_final
+        )
         self._standing_in |= turns
         if member.has_diverged:
             correction.replace()
@@ -168,7 +169,7 @@ class Coordinator:
         A site that is held is corrected once it goes on, except in the turns that are `due`."""
         member = self.member
         correction = self.correction
-        resets_optimizer = member.fire(Trigger.OPTIMIZERS_RESET)
+        resets_optimizer = self._recover()
         drops_interval = member.falls_behind()
         if drops_interval:
             interval = Interval()
@@ -176,7 +177,7 @@ class Coordinator:
             correction.replace()
         is_held = member.must_wait(interval)
         if member.catch_up():
-            resets_optimizer |= member.fire(Trigger.OPTIMIZERS_RESET)
+            resets_optimizer |= self._recover()
             self._changed.add(member.roster.site)
             is_held = member.must_wait(Interval())
         orders = Orders(is_held, member.own.metadata.step, drops_interval=drops_interval)
@@ -219,6 +220,13 @@ class Coordinator:
                 told = [replace(metadata, weight=weights[name]) for name, metadata in metadata_of.items()]
                 orders.logit_shift = label_shift(self._class_counts, told).tolist()
         return orders
+
+    def _recover(self) -> bool:
+        """Let a member that has dropped an interval train on. Returns whether the ranks have to reset their optimizers."""
+        if not self.member.has_diverged:
+            return False
+        self.member.fire(Trigger.OPTIMIZERS_RESET)
+        return True
 
     def _omits_shift(self) -> bool:
         """The correction for label shift keeps a site from teaching the head its own class frequencies, but it also hides

@@ -114,7 +114,6 @@ class Correction:
         self.replaces = True
         """Whether the weights are to be replaced instead, with all their pseudo-gradient."""
         self._unfollowed: frozenset[int] = frozenset()
-        known.on_change = self._follow
 
     def clear(self, turns: Collection[int]) -> None:
         """The weights of these `turns` have been corrected. If they were to be replaced, these are all turns."""
@@ -146,7 +145,8 @@ class Correction:
         """What the weights would be without their pseudo-gradient, until the global model or the correction changes."""
         return self._known.owners.make(self._vector.synced_weights, self._known.sum(), self.excess)
 
-    def _follow(self, before: Sum, turns: Collection[int]) -> None:
+    def follow(self, before: Sum, turns: Collection[int]) -> None:
+        """The global model has changed in these `turns`. Subtract that change from the excess."""
         if not self.replaces and (followed := frozenset(turns) - self._unfollowed):
             self._each(self._vector.follow, before, self._known.sum(), followed, self.excess)
             self.excess |= followed

@@ -107,7 +107,7 @@ class Ending:
                     return False
                 self._is_sent_in_doubt = not is_encoded
             member.repeat()
-            member.known.put(member.roster.site, member.own)
+            member.apply(member.roster.site, member.own)
         self._has_sent = True
         return True
 

@@ -1,26 +1,22 @@
 """A site as a member of the global model: what it takes in, and what it contributes. Rank 0 runs this.
 
-`states` has the member's life cycle, and its `Pace` decides when it waits and exchanges.
+`contribute` is an outer step. `states` has the member's life cycle, and its `Pace` decides when it waits and
+exchanges.
 """
 
 from __future__ import annotations
 
-import copy
-import functools
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
-import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION, RAW_CODES_VERSION
-from p2pcodistill.core.checkpoint.codec.scan import find_largest
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.offer import Offer
-from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
 from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
 from p2pcodistill.federated.global_model import resuming
@@ -28,44 +24,38 @@ from p2pcodistill.federated.global_model.absence import Partitions
 from p2pcodistill.federated.global_model.arrivals import Arrivals, OtherStartError
 from p2pcodistill.federated.global_model.checkpoints.store import Manifest
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata, are_finite
-from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, digest_of
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
+from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
+from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
 from p2pcodistill.federated.global_model.events import (
     ContributionLeftOut,
     TrainingBegunAgain,
     TroublesChanged,
 )
-from p2pcodistill.federated.global_model.guards.soundness import MAX_UNVETTED_RATIO, progress_limit
-from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, SpikeGuard, Verdict
+from p2pcodistill.federated.global_model.guards.intervals import IntervalJudge, Judgement, PseudoGradient
+from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, SpikeGuard
 from p2pcodistill.federated.global_model.guards.vetting import Vetting
-from p2pcodistill.federated.global_model.history import MAX_BRANCHES, Branch
 from p2pcodistill.federated.global_model.history import Roster as Roster
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.pace import Pace
-from p2pcodistill.federated.global_model.rebalancing import Step, age_warning, rebalanced
+from p2pcodistill.federated.global_model.rebalancing import age_warning
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.series import (
     Publication,
     SeriesEncoder,
     steps_per_version,
 )
-from p2pcodistill.federated.global_model.shares import Shares, capped, highest_exponent, with_importance
 from p2pcodistill.federated.global_model.states import TRANSITIONS, State, Trigger
+from p2pcodistill.federated.global_model.stepping import Peers, Stepper
 from p2pcodistill.federated.global_model.vectors import (
-    Amounts,
-    StochasticRounding,
     StoredVector,
-    empty_halves,
     is_large,
 )
-from p2pcodistill.federated.global_model.work import Interval, Work, interval_sizes
+from p2pcodistill.federated.global_model.work import Interval, Work
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
-
-IMPORTANCE_INTERVALS = 3
-_MAX_AMOUNT = torch.finfo(torch.float16).max
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +93,7 @@ class Member:
         config: GlobalModelConfig,
         origin: Origin,
         saved: Saved | None,
+        vector: CorrectionVector,
         exchange: MemberExchange,
         clock: Callable[[], float],
         make_pace: Callable[[Member], Pace],
@@ -122,10 +113,15 @@ class Member:
         self._published: Contribution | None = None  # by an earlier launch
         self._stored: Offer | None = None
         self.owners = owners = origin.owners
-        self._start_rms = owners.rms(origin.weights_N, owners.all_turns)
+        start_rms = owners.rms(origin.weights_N, owners.all_turns)
         self.known = ContributionSum(origin.weights_N, config.max_share, owners)
-        self.vetting = Vetting(roster, config, self.known, self._start_rms, owes_all=origin.is_pooled)
+        self.correction = Correction(self.known, vector)
+        self.vetting = Vetting(roster, config, self.known, start_rms, owes_all=origin.is_pooled)
         self.guard = SpikeGuard(self.known, origin.held, origin.output_layer)
+        spikes = self.guard if self._guards_spikes else None
+        self._intervals = IntervalJudge(
+            owners, origin.empty.metadata.step, start_rms, config.outer_gain, spikes
+        )
         self._troubles: dict[str, str] = {}
         self.partitions = Partitions(
             roster.site, {} if saved is None else saved.before, config.max_share, owners
@@ -133,16 +129,15 @@ class Member:
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
         self.arrivals.before_copy = self.partitions.free_memory
         self.outer = owners.make(OuterOptimizer, config, origin.held) if config.has_outer_optimizer else None
+        self._stepper = Stepper(roster.site, config, owners, self.outer)
         self.series: SeriesEncoder | None = None
         if len(origin.layout.fragments) > 1:
             spread = origin.layout, origin.held, owners
-            self.series = SeriesEncoder(*spread, tells_importance=self._uses_importance)
+            self.series = SeriesEncoder(*spread, tells_importance=self._stepper.uses_importance)
         self._open_turns: frozenset[int] = frozenset()  # those with steps that have not been contributed
-        self._highest_exponents: dict[int, float] = {}  # of the turns whose importance this launch has told
         self.stop_requested = self.has_trained = False
         self.news: frozenset[int] = frozenset()
         """The turns in which the global model has changed by more than early frames since somebody last cleared them."""
-        self._has_branched = False
         self._has_checkpoint = saved is not None
         self._own_refusal: RefusedError | None = None
         self._unjudged: dict[str, tuple[Offer, Contribution | RefusedError]] = {}
@@ -155,11 +150,9 @@ class Member:
         """Called before a version of another member's contribution begins to count."""
         self.pace = make_pace(self)
 
-    def fire(self, trigger: Trigger) -> bool:
-        """Make the transition for this `trigger`. Returns whether the present state has one."""
-        before = self.state
-        self.state = TRANSITIONS.get((before, trigger), before)
-        return self.state is not before
+    def fire(self, trigger: Trigger) -> None:
+        """Make the transition for this `trigger`. Raises KeyError if the present state has none."""
+        self.state = TRANSITIONS[self.state, trigger]
 
     @property
     def has_greeted(self) -> bool:
@@ -205,7 +198,7 @@ class Member:
         if inbox.has_recovered:
             raise BeginAgainError("this site has fetched its contribution from the other members")
         self._stored = inbox.offers.get(self.roster.site)
-        if self._stored is None:
+        if self._stored is None and self.state is State.READING:
             self.fire(Trigger.OWN_FRAMES_READ)
         self.arrivals.remember(inbox)
         self.pace.on_inbox()
@@ -258,7 +251,8 @@ class Member:
         return changed
 
     def _take_own(self, offer: Offer, arrived: Contribution | RefusedError) -> None:
-        self.fire(Trigger.OWN_FRAMES_READ)
+        if self.state is State.READING:
+            self.fire(Trigger.OWN_FRAMES_READ)
         # No two versions have the same number, even if the last one has never been completed.
         newest = self.arrivals.newest.get(offer.teacher, offer.version)
         self.last_number = max(self.last_number, self.number_of(max(offer.step, newest.step)))
@@ -320,7 +314,7 @@ class Member:
         if self._guards_spikes:
             self.guard.resume(self.own.metadata.work)
         self.arrivals.leave_out(self.roster.site)
-        self.known.put(self.roster.site, self.own)
+        self.apply(self.roster.site, self.own)
         return True
 
     def _may_continue_chain(self, published: Metadata) -> bool:
@@ -380,7 +374,7 @@ class Member:
             return set()
         num_known = self.others.get(name, Metadata()).num_exchanges
         self.before_taking(name, arrived.metadata)
-        turns = self.known.put(name, arrived)
+        turns = self.apply(name, arrived)
         changed = {name} if turns else set()
         is_next = 0 < arrived.metadata.num_exchanges - num_known <= self.owners.num_turns
         if not (is_next and self.pace.is_early(offer, arrived.metadata)):
@@ -391,7 +385,7 @@ class Member:
         self.report(TeacherSwapped(step, name, *version))
         if (own := self.partitions.meet(self.own, name, arrived.metadata, self.known.weights)) is not None:
             self.own = own
-            if turns := self.known.put(self.roster.site, own):
+            if turns := self.apply(self.roster.site, own):
                 self.pace.returned_s.setdefault(name, now_s)
                 self.news |= turns
                 changed.add(self.roster.site)
@@ -422,11 +416,14 @@ class Member:
         """Stop training if this site cannot keep up with the run. Returns whether it has; the open interval is then void."""
         if self.stop_requested or self.state is not State.TRAINING:
             return False
-        if not self.pace.sits_out():
-            return self.pace.is_far_behind and self.fire(Trigger.LEFT_BEHIND)
-        self.fire(Trigger.LINK_TOO_SLOW)
-        self.pace.on_sitting_out()
-        self._report_troubles()
+        if self.pace.sits_out():
+            self.fire(Trigger.LINK_TOO_SLOW)
+            self.pace.on_sitting_out()
+            self._report_troubles()
+        elif self.pace.is_far_behind:
+            self.fire(Trigger.LEFT_BEHIND)
+        else:
+            return False
         return True
 
     def must_wait(self, interval: Interval) -> bool:
@@ -455,7 +452,9 @@ class Member:
             return False
         saved, self.unpublished = self.unpublished, None
         self._open_turns = turns = self.owners.all_turns
-        self.contribute(saved.pseudo_gradient_N, saved.interval, turns, saved.buffers, None, is_final=False)
+        self.contribute(
+            PseudoGradient(saved.pseudo_gradient_N, turns, saved.buffers), saved.interval, is_final=False
+        )
         self.pace.on_caught_up()
         if self.owners.num_turns > 1:  # later exchanges only replace one turn at a time
             self.partitions.set_aside()
@@ -463,22 +462,16 @@ class Member:
 
     @property
     def wants_importance(self) -> bool:
-        """Whether the next exchange tells the others this site's importance anew. It changes slowly, and costs bytes."""
-        own = self.own.metadata
-        num_intervals = own.num_exchanges // self.owners.num_turns
-        if self.owners.num_turns > 1 and own.num_exchanges and not own.work.budget_tokens:
-            num_intervals = own.step // own.interval_steps  # one exchange may sync several turns
-        is_due = num_intervals % IMPORTANCE_INTERVALS == 0
-        is_incomplete = 0 < len(self._highest_exponents) < self.owners.num_turns
-        return self._uses_importance and (is_due or is_incomplete)
-
-    @property
-    def _uses_importance(self) -> bool:
-        return self.config.uses_importance and self.outer is None
+        """See `Stepper`."""
+        return self._stepper.wants_importance(self.own.metadata)
 
     @property
     def _guards_spikes(self) -> bool:
-        return self.outer is not None if self.config.guards_spikes is None else self.config.guards_spikes
+        return (
+            self.config.has_outer_optimizer
+            if self.config.guards_spikes is None
+            else self.config.guards_spikes
+        )
 
     def note_training(self) -> None:
         """The site has made steps from the global model as it is now, and so owes something to all who are in it."""
@@ -488,48 +481,88 @@ class Member:
         heard = (self.own.metadata.history.heard or {}) | versions
         self.own = replace(self.own, metadata=self.own.metadata.with_history(heard=heard))
 
-    def contribute(
-        self,
-        pseudo_gradient_N: Tensor,
-        interval: Interval,
-        turns: frozenset[int],
-        buffers: Mapping[str, Tensor],
-        exponents_N: Tensor | None,
-        *,
-        is_final: bool,
-    ) -> None:
-        """Add this site's share of the pseudo-gradient of some `turns` to its contribution, and publish that. The
-        `interval` has the steps since the last exchange of any turn.
-
-        `exponents_N` are the `root_exponents` of its second moments, if it tells its importance anew.
-        """
+    def contribute(self, gradient: PseudoGradient, interval: Interval, *, is_final: bool) -> None:
+        """An outer step: judge, step, publish, apply. The `interval` has the updates since the last exchange of any turn."""
+        turns = gradient.turns
         work = self.pace.begin_exchange(interval, is_final=is_final)
         if interval.num_steps and self.outer is not None:
             work = work.after(interval)
-        if interval.num_steps:
-            self._open_turns = self.owners.all_turns
-        added = turns & self._open_turns
-        self._open_turns -= turns
-        if added:
+        gradient = replace(gradient, turns=self._close_turns(turns, interval))
+        if gradient.turns:
             level = self.pace.level()
-            self.note_training()
-            self.has_trained = True
-            now = self.origin.empty.metadata
-            step = self.own.metadata.step + interval.num_steps
-            self.tell(step=step, digest="", weight=now.weight, class_rarities=now.class_rarities)
-            is_only = is_final and not self.own.metadata.num_exchanges
-            self.guard.add_steps(interval.num_steps)
-            verdict = self._add(pseudo_gradient_N, added, buffers, exponents_N, level, is_only=is_only)
-            work = self.guard.close(added, verdict, work)
+            self._count(interval)
+            judgement = self._judge(gradient, is_final=is_final)
+            if judgement.factor:
+                self._step(gradient, judgement, level)
+            else:
+                self._drop(judgement)
+            work = self.guard.close(gradient.turns, judgement.verdict, work)
             self.pace.end_interval(interval)
         if is_final:
             self.partitions.end()
         self.tell(is_final=is_final, work=work)
-        # `put` also subtracts the step from the correction, which `GlobalModel._sync` will subtract from the weights.
-        self.news |= turns | self.known.put(self.roster.site, self.own)
-        self.publish(is_exact=not added)
+        self.publish(is_exact=not gradient.turns)
+        self.news |= turns | self.apply(self.roster.site, self.own)
         self.pace.end_exchange(turns)
         self._report_troubles()
+
+    def _close_turns(self, turns: frozenset[int], interval: Interval) -> frozenset[int]:
+        """Returns those of the `turns` that have had updates since their last exchange."""
+        if interval.num_steps:
+            self._open_turns = self.owners.all_turns
+        updated = turns & self._open_turns
+        self._open_turns -= turns
+        return updated
+
+    def _count(self, interval: Interval) -> None:
+        """The site has made these updates, whatever becomes of them."""
+        self.note_training()
+        self.has_trained = True
+        now = self.origin.empty.metadata
+        step = self.own.metadata.step + interval.num_steps
+        self.tell(step=step, digest="", weight=now.weight, class_rarities=now.class_rarities)
+        self.guard.add_steps(interval.num_steps)
+
+    def _judge(self, gradient: PseudoGradient, *, is_final: bool) -> Judgement:
+        others = self.others
+        along = [name for name in others if self.pace.is_present(name)]
+        is_only = is_final and not self.own.metadata.num_exchanges
+        clips_unvetted = bool(others.keys() - self.absent) and not is_only
+        return self._intervals.judge(gradient, self.own, others, along, clips_unvetted=clips_unvetted)
+
+    def _drop(self, judgement: Judgement) -> None:
+        """The last sound version of the contribution stays."""
+        self.fire(Trigger.INTERVAL_DROPPED)
+        self.report(ContributionLeftOut(self.own.metadata.step, self.roster.site, judgement.verdict.why))
+        self.tell(discarded_progress=judgement.size if math.isfinite(judgement.size) else 0.0)
+
+    def _step(self, gradient: PseudoGradient, judgement: Judgement, level: Sequence[str]) -> None:
+        """The members that are `level` with this site hold its contribution as it is before the step."""
+        absent = self.absent
+        counted = {name: self.known.counted[name] for name in self.others}
+        present = [each for name, each in counted.items() if name not in absent]
+        gone = [counted[name] for name in absent if not self._is_unsound(name)]
+        if not (why := judgement.verdict.why):
+            # Members that keep damping their intervals leave their shares to the others.
+            present = [each for each in present if each.metadata.work.num_outliers <= MAX_DROPPED]
+        elif self.guard.num_outliers == MAX_DROPPED:
+            warning = (
+                f"this site damps its intervals for as long as they are outliers ({why}): check its learning rate "
+                "and its data. If you want this change, restart the site with global_model.guards_spikes = false"
+            )
+            self.report(WorkerWarned(warning))
+        own = replace(self.own, metadata=self.partitions.count(self.own, absent, level))
+        self.own = self._stepper.step(own, gradient, judgement, Peers(counted, present, gone))
+        if advice := age_warning(self.own, self.owners):
+            self.report(WorkerWarned(advice))
+
+    def apply(self, name: str, contribution: Contribution) -> frozenset[int]:
+        """Make a version of a member's contribution part of the global model, and of the `correction`, which
+        `GlobalModel._sync` subtracts from the weights. Returns the turns that have changed."""
+        before = self.known.sum()
+        turns = self.known.put(name, contribution)
+        self.correction.follow(before, turns)
+        return turns
 
     def _report_troubles(self) -> None:
         active = {self.roster.site, *self.trusted} - self.vetting.refused.keys()
@@ -546,119 +579,6 @@ class Member:
     def tell(self, **changes: Any) -> None:
         """Replace these fields of the metadata that the site publishes next."""
         self.own = replace(self.own, metadata=replace(self.own.metadata, **changes))
-
-    def _add(
-        self,
-        pseudo_gradient_N: Tensor,
-        turns: frozenset[int],
-        buffers: Mapping[str, Tensor],
-        exponents_N: Tensor | None,
-        level: Sequence[str],
-        *,
-        is_only: bool,
-    ) -> Verdict:
-        """Add an interval, unless the guards drop it: then the last sound version stays."""
-        own = self.own
-        metadata = own.metadata
-        owners = self.owners
-        absent = self.absent
-        present = [self.known.counted[name] for name in self.others if name not in absent]
-        lengths = {turn: owners.rms(pseudo_gradient_N, [turn]) for turn in sorted(turns)}
-        size = vetted = lengths[min(turns)] if len(turns) == 1 else owners.rms(pseudo_gradient_N, turns)
-        limit = math.inf  # the first steps before a stop say nothing about an interval
-        if metadata.step - self.origin.empty.metadata.step >= metadata.interval_steps:
-            limit = progress_limit(metadata, self.others.values(), start_rms=self._start_rms)
-        factor = 1.0
-        unvetted_limit = MAX_UNVETTED_RATIO * self._start_rms
-        if (
-            limit == math.inf
-            and present
-            and not (is_only or metadata.discarded_progress)
-            and 0 < unvetted_limit < size
-        ):
-            factor, vetted = unvetted_limit / size, 0.0
-        gain = (factor or 1.0) * self.config.outer_gain
-        room = (_MAX_AMOUNT - max(owners.each(_largest, owners, own.amounts, turns))) / gain
-        fits = size * math.sqrt(owners.num_weights) < room or (
-            max(owners.each(_largest, owners, pseudo_gradient_N, turns)) < room
-        )
-        if not (are_finite(buffers) and math.isfinite(size) and fits):
-            verdict = Verdict(0.0, "its weights are no longer finite, or huge")
-        elif size > limit:
-            verdict = Verdict(0.0, f"its weights moved {size / limit:.1f} times as far as training can")
-        else:
-            verdict = self._judge_spike(pseudo_gradient_N, lengths) if self._guards_spikes else Verdict()
-        if not verdict.factor:
-            self.fire(Trigger.INTERVAL_DROPPED)
-            self.report(ContributionLeftOut(metadata.step, self.roster.site, verdict.why))
-            self.tell(discarded_progress=size if math.isfinite(size) else 0.0)
-            return verdict
-        factor *= verdict.factor
-        if not verdict.why:  # members that keep damping their intervals leave their shares to the others
-            present = [each for each in present if each.metadata.work.num_outliers <= MAX_DROPPED]
-        importance_N = own.importance_N
-        if exponents_N is not None and vetted and self._may_tell(exponents_N, turns):
-            importance_N = owners.make(with_importance, owners, importance_N, exponents_N, turns)
-        metadata = self.partitions.count(own, absent, level)
-        step = self._step(pseudo_gradient_N, factor, present, absent)
-        if self.config.max_share is None:  # a cap would undo the balance
-            others = {name: self.known.counted[name] for name in self.others}
-            steps = {turn: gain * verdict.factor * length for turn, length in lengths.items()}
-            step, ledger = rebalanced(step, self.roster.site, own, others, steps, owners)
-            metadata = metadata.with_history(rebalanced=ledger)
-        amounts = owners.make(
-            _with_step, owners, own.amounts, step, turns, metadata.num_exchanges // owners.num_turns
-        )
-        if not self._has_branched:
-            digests = owners.each(_digest_of_turns, owners, amounts, turns)
-            self._has_branched, name = True, f"{sum(int(digest[:8], 16) for digest in digests) % 16**8:08x}"
-            branches = (*metadata.history.branches, Branch(name, metadata.num_exchanges))[-MAX_BRANCHES:]
-            metadata = metadata.with_history(line=metadata.history.line or name, branches=branches)
-        metadata = replace(
-            metadata,
-            num_exchanges=metadata.num_exchanges + 1,
-            largest_progress=max(metadata.largest_progress, 0.0 if verdict.why else vetted),
-            discarded_progress=size - vetted,
-            has_importance=metadata.has_importance
-            or (len(self._highest_exponents) == owners.num_turns and any(self._highest_exponents.values())),
-        )
-        self.own = Contribution(metadata, amounts, importance_N, buffers)
-        if warning := age_warning(self.own, owners):
-            self.report(WorkerWarned(warning))
-        return verdict
-
-    def _judge_spike(self, pseudo_gradient_N: Tensor, lengths: Mapping[int, float]) -> Verdict:
-        others = [told.work for name, told in self.others.items() if self.pace.is_present(name)]
-        own = self.own.metadata
-        verdict = min(self.guard.judge(pseudo_gradient_N, *each, own, others) for each in lengths.items())
-        if verdict.why and self.guard.num_outliers == MAX_DROPPED:
-            warning = (
-                f"this site damps its intervals for as long as they are outliers ({verdict.why}): check its learning rate "
-                "and its data. If you want this change, restart the site with global_model.guards_spikes = false"
-            )
-            self.report(WorkerWarned(warning))
-        return verdict
-
-    def _may_tell(self, exponents_N: Tensor, turns: frozenset[int]) -> bool:
-        """Whether these `root_exponents` are an importance. Some turns may have none, such as the matrices under Muon."""
-        highest = max(self.owners.each(highest_exponent, self.owners, exponents_N, turns))
-        if highest == math.inf or (not highest and turns == self.owners.all_turns):
-            return False
-        self._highest_exponents |= dict.fromkeys(turns, highest)
-        return True
-
-    def _step(
-        self, pseudo_gradient_N: Tensor, factor: float, present: Sequence[Contribution], absent: Sequence[str]
-    ) -> Step:
-        """What `factor` times `pseudo_gradient_N` adds to the contribution."""
-        if self.outer is not None:
-            sizes = interval_sizes([each.metadata.work for each in (self.own, *present)])
-            counted = capped({str(index): size for index, size in enumerate(sizes)}, self.config.max_share)
-            share = counted["0"] / sum(counted.values())
-            return functools.partial(self.outer.step, pseudo_gradient_N, share=share, factor=factor)
-        gone = [self.known.counted[name] for name in absent if not self._is_unsound(name)]
-        shares = Shares(self.own, present, gone, self.config.max_share, self.owners)
-        return functools.partial(shares.step, pseudo_gradient_N, factor=factor)
 
     def repeat(self, digest: str | None = None, recipe: str = "") -> None:
         """Publish the contribution again without compression; if given, with the `digest` and the `recipe` of the model that
@@ -682,7 +602,7 @@ class Member:
         if amounts is None:
             return False
         self.own = replace(self.own, amounts=amounts)
-        self.known.put(self.roster.site, self.own)
+        self.apply(self.roster.site, self.own)
         if self.series is None:
             amounts.copy_parts()  # into the memory of those that they replace
         return True
@@ -711,7 +631,8 @@ class Member:
                     self.series, number, own, start, is_exact, tolerances, version, self.pace.fits_links
                 )
             )
-        self.fire(Trigger.PUBLISHED)
+        if self.state is State.RESUMING:
+            self.fire(Trigger.PUBLISHED)
 
     @property
     def _frames_version(self) -> int:
@@ -723,33 +644,3 @@ class Member:
         }
         is_faster = is_large(self.origin.layout.num_weights) and able.issuperset(self.trusted)
         return RAW_CODES_VERSION if is_faster else FORMAT_VERSION
-
-
-# --- at each owning rank ---------------------------------------------------------------------------------------------
-
-
-@remote
-def _largest(owners: Owners, vector_N: Tensor | Amounts, turns: Collection[int]) -> float:
-    return max((find_largest(vector_N[piece]) for piece in owners.pieces(turns)), default=0.0)
-
-
-@remote
-def _with_step(
-    owners: Owners, amounts: Amounts, step: Step, turns: Collection[int], num_intervals: int
-) -> Amounts:
-    """`amounts` with the `step` of these `turns` added, after so many intervals. Each fragment is rounded by itself, so its
-    bits do not depend on who owns it."""
-    amounts = copy.copy(amounts)  # a new version, even if this rank owns nothing of these turns
-    for place in (place for index, place in owners.places.items() if owners.turn_of[index] in turns):
-        grown_F = empty_halves(place.stop - place.start)
-        rounded = StochasticRounding(len(grown_F), num_intervals)
-        for piece, step_P in step(place):
-            sum_P = rounded(amounts[piece].float().add_(step_P))
-            grown_F[piece.start - place.start : piece.stop - place.start] = sum_P
-        amounts = amounts.replaced(place, grown_F)
-    return amounts
-
-
-@remote
-def _digest_of_turns(owners: Owners, amounts: Amounts, turns: Collection[int]) -> str:
-    return digest_of(amounts[piece] for piece in owners.pieces(turns))

@@ -28,9 +28,10 @@ from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
-from p2pcodistill.federated.global_model.member import IMPORTANCE_INTERVALS, Member, Origin
+from p2pcodistill.federated.global_model.member import Member, Origin
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.shares import NO_IMPORTANCE
+from p2pcodistill.federated.global_model.stepping import IMPORTANCE_INTERVALS
 from p2pcodistill.federated.global_model.vectors import Joined
 from p2pcodistill.federated.global_model.work import FirstUpdates, Interval, Work
 

@@ -12,9 +12,8 @@ earlier release leaves an error of at most one outer step, once.
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TypeAlias
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -33,8 +32,14 @@ _UNIT = 2.0**-24
 _MAX_SIZE_RATIO = 1024
 """If a contribution is this many times as large as a pseudo-gradient, float16 is about as coarse as that."""
 
-Step: TypeAlias = Callable[[slice], Iterator[tuple[slice, Tensor]]]
-"""What an exchange adds to a contribution within the place of a fragment, in pieces, each with its place."""
+
+@remote
+class Move(NamedTuple):
+    """In the fragments of a `turn`, a contribution goes this `rate` of the way `towards` another."""
+
+    turn: int
+    rate: float
+    towards: Amounts
 
 
 def age_warning(own: Contribution, owners: Owners) -> str | None:
@@ -49,21 +54,20 @@ def age_warning(own: Contribution, owners: Owners) -> str | None:
     )
 
 
-def rebalanced(
-    step: Step,
+def plan(
     site: str,
     own: Contribution,
     others: Mapping[str, Contribution],
     lengths: Mapping[int, float],
     owners: Owners,
-) -> tuple[Step, dict[str, tuple[int, ...]]]:
-    """`step` with the moves of `site` towards the `others`, and its `History.rebalanced` after them. `lengths` has the size
+) -> tuple[list[Move], dict[str, tuple[int, ...]]]:
+    """The moves of `site` towards the `others`, and its `History.rebalanced` after them. `lengths` has the size
     (rms) of a whole outer step in each turn that is exchanged. The moves shrink with it as the learning rate decays."""
     ledger = dict(own.metadata.history.rebalanced)
     oldest = max(each.metadata.num_exchanges for each in (own, *others.values()))
     num_horizons = _PLAIN_HORIZONS if own.metadata.work.outer_optimizer == "none" else 1
     if oldest < num_horizons * HORIZON_INTERVALS * owners.num_turns:
-        return step, ledger
+        return [], ledger
     moves = []
     for turn, length in lengths.items():
         own_rms = owners.rms(own.amounts, [turn])
@@ -75,16 +79,13 @@ def rebalanced(
             if units > 0:
                 ours[turn] += units
                 ledger[name] = tuple(ours)
-                moves.append((turn, units * _UNIT, other.amounts))
-    return functools.partial(_moved, owners, step, own.amounts, moves), ledger
+                moves.append(Move(turn, units * _UNIT, other.amounts))
+    return moves, ledger
 
 
-@remote
-def _moved(
-    owners: Owners, step: Step, own: Amounts, moves: Sequence[tuple[int, float, Amounts]], place: slice
-) -> Iterator[tuple[slice, Tensor]]:
-    here = [move for move in moves if owners.turns[move[0]].start <= place.start < owners.turns[move[0]].stop]
-    for piece, step_P in step(place):
-        for _, rate, other in here:
-            step_P.add_(other[piece], alpha=rate)
-        yield piece, step_P.sub_(own[piece], alpha=sum(rate for _, rate, _ in here))
+def add_moves(step_P: Tensor, moves: Sequence[Move], own: Amounts, piece: slice) -> None:
+    """Add the `moves` of a site's `own` contribution to this `piece` of its step."""
+    for move in moves:
+        step_P.add_(move.towards[piece], alpha=move.rate)
+    if moves:
+        step_P.sub_(own[piece], alpha=sum(move.rate for move in moves))

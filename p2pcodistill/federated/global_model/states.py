@@ -22,7 +22,7 @@ class State(Enum):
 
 
 class Trigger(Enum):
-    """What can happen to a member. A trigger that `TRANSITIONS` does not list for a state leaves that state as it is."""
+    """What can happen to a member. In a state for which `TRANSITIONS` does not list it, it is a bug."""
 
     OWN_FRAMES_READ = auto()
     PUBLISHED = auto()
@@ -42,5 +42,7 @@ TRANSITIONS = {
     (State.TRAINING, Trigger.INTERVAL_DROPPED): State.DIVERGED,
     (State.TRAINING, Trigger.LINK_TOO_SLOW): State.SITTING_OUT,
     (State.SITTING_OUT, Trigger.WAIT_OVER): State.JOINING,
+    (State.SITTING_OUT, Trigger.INTERVAL_DROPPED): State.SITTING_OUT,  # at a stop, or at the end
+    (State.DIVERGED, Trigger.INTERVAL_DROPPED): State.DIVERGED,
     (State.DIVERGED, Trigger.OPTIMIZERS_RESET): State.TRAINING,
 }

@@ -9,9 +9,11 @@ from federated.global_model.labs import BUDGET, STEP_S, train
 from torch import Tensor
 
 from benchmarks.as_if_large import in_fragments
-from p2pcodistill.federated.global_model import member, rebalancing
+from p2pcodistill.federated.global_model import rebalancing
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.shares import Shares
+from p2pcodistill.federated.global_model.stepping import with_step
 from p2pcodistill.federated.global_model.vectors import Amounts, rms
 from p2pcodistill.federated.global_model.work import Work
 
@@ -35,13 +37,21 @@ def tug(num_rounds: int, takes_part: Callable[[int], bool]) -> tuple[float, floa
         for name, other, sign in (("a", "b", 1), ("b", "a", -1)):
             own = before[name]
             others = {other: before[other]} if name == "a" or takes_part(index) else {}
-            step, ledger = rebalancing.rebalanced(
-                lambda place, sign=sign: [(place, sign * pull_N)], name, own, others, {0: 3 * STEP}, owners
-            )
+            moves, ledger = rebalancing.plan(name, own, others, {0: 3 * STEP}, owners)
             metadata = replace(own.metadata, num_exchanges=index + 1).with_history(rebalanced=ledger)
-            held[name] = replace(
-                own, metadata=metadata, amounts=member._with_step(owners, own.amounts, step, [0], index)
+            whole = Shares(own, [], owners=owners)
+            amounts = with_step(
+                owners,
+                own.amounts,
+                whole,
+                pull_N,
+                [0],
+                share=1,
+                factor=sign,
+                moves=moves,
+                num_intervals=index,
             )
+            held[name] = replace(own, metadata=metadata, amounts=amounts)
     a_N, b_N = (each.amounts.flat_N.float() for each in held.values())
     return rms(a_N) / STEP, rms(a_N + b_N) / STEP
 

@@ -1,0 +1,111 @@
+"""Judges each of a site's own intervals, before the outer step: how much of its pseudo-gradient goes in."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.codec.scan import find_largest
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.federated.global_model.contribution import Contribution, Metadata, are_finite
+from p2pcodistill.federated.global_model.guards.soundness import MAX_UNVETTED_RATIO, progress_limit
+from p2pcodistill.federated.global_model.guards.spikes import SpikeGuard, Verdict
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.vectors import Amounts
+
+_MAX_AMOUNT = torch.finfo(torch.float16).max
+
+
+@dataclass(frozen=True, slots=True)
+class PseudoGradient:
+    """What a site has learnt in the fragments of some `turns`, and the model's `buffers` after that. `exponents_N` are the
+    `root_exponents` of its second moments, if it tells its importance anew."""
+
+    values_N: Tensor
+    turns: frozenset[int]
+    buffers: Mapping[str, Tensor]
+    exponents_N: Tensor | None = None
+
+
+class Judgement(NamedTuple):
+    """The `verdict` on a pseudo-gradient of this `size` (rms), which has these `lengths` in its turns."""
+
+    verdict: Verdict
+    size: float
+    lengths: Mapping[int, float]
+    unvetted_factor: float
+    """Below 1 if it is clipped, because it is long and there is nothing to compare it with."""
+
+    @property
+    def factor(self) -> float:
+        """The factor by which it goes in."""
+        return self.unvetted_factor * self.verdict.factor
+
+    @property
+    def vetted_size(self) -> float:
+        """Its size, if later intervals may be compared with it; otherwise 0."""
+        return self.size if self.unvetted_factor == 1 else 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class IntervalJudge:
+    """For a site that has begun at `first_step`, from weights of the size `start_rms`. Outer steps are up to `gain` times
+    as long as a pseudo-gradient. Without a guard against `spikes`, only what has diverged outright is dropped."""
+
+    owners: Owners
+    first_step: int
+    start_rms: float
+    gain: float
+    spikes: SpikeGuard | None
+
+    def judge(
+        self,
+        gradient: PseudoGradient,
+        own: Contribution,
+        others: Mapping[str, Metadata],
+        along: Collection[str],
+        *,
+        clips_unvetted: bool,
+    ) -> Judgement:
+        """`along` names those of the `others` that train at the same time."""
+        values_N = gradient.values_N
+        lengths = {turn: self.owners.rms(values_N, [turn]) for turn in sorted(gradient.turns)}
+        size = lengths[min(lengths)] if len(lengths) == 1 else self.owners.rms(values_N, gradient.turns)
+        metadata = own.metadata
+        limit = math.inf  # the first steps before a stop say nothing about an interval
+        if metadata.step - self.first_step >= metadata.interval_steps:
+            limit = progress_limit(metadata, others.values(), start_rms=self.start_rms)
+        factor = 1.0
+        is_unvetted = limit == math.inf and not metadata.discarded_progress
+        if clips_unvetted and is_unvetted and 0 < MAX_UNVETTED_RATIO * self.start_rms < size < math.inf:
+            factor = MAX_UNVETTED_RATIO * self.start_rms / size
+
+        verdict = Verdict()
+        is_finite = are_finite(gradient.buffers) and math.isfinite(size)
+        if not (is_finite and self._fits(gradient, size, factor, own.amounts)):
+            verdict = Verdict(0.0, "its weights are no longer finite, or huge")
+        elif size > limit:
+            verdict = Verdict(0.0, f"its weights moved {size / limit:.1f} times as far as training can")
+        elif self.spikes is not None:
+            works = [others[name].work for name in along]
+            verdict = min(self.spikes.judge(values_N, *each, metadata, works) for each in lengths.items())
+        return Judgement(verdict, size, lengths, factor)
+
+    def _fits(self, gradient: PseudoGradient, size: float, factor: float, amounts: Amounts) -> bool:
+        """Whether float16 can hold the `amounts` after the step."""
+        owners = self.owners
+        largest_amount = max(owners.each(_largest, owners, amounts, gradient.turns))
+        room = (_MAX_AMOUNT - largest_amount) / (factor * self.gain)
+        if size * math.sqrt(owners.num_weights) < room:
+            return True
+        return max(owners.each(_largest, owners, gradient.values_N, gradient.turns)) < room
+
+
+@remote
+def _largest(owners: Owners, vector_N: Tensor | Amounts, turns: Collection[int]) -> float:
+    return max((find_largest(vector_N[piece]) for piece in owners.pieces(turns)), default=0.0)
