@@ -11,7 +11,7 @@ import math
 import struct
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,9 +19,9 @@ from p2pcodistill.assembly.config import NodeConfig, run_folder_of
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.codec import send
-from p2pcodistill.core.gossip.fetching.window import Window
+from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES, PieceRequests
 from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece, Statement
-from p2pcodistill.core.gossip.protocol import DEFAULT_STALL_TIMEOUT_S, DEFAULT_WINDOW_BYTES
+from p2pcodistill.core.gossip.protocol import DEFAULT_STALL_TIMEOUT_S
 from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.node.process import Node
 from p2pcodistill.core.node.service import Service
@@ -29,7 +29,7 @@ from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import AdmissionAwaited, PeerDisconnected, StartServed
 from p2pcodistill.errors import ChecksumError, MalformedError, RefusedError
-from p2pcodistill.federated.global_model.checkpoints.download import PIECE_BYTES, Download
+from p2pcodistill.federated.global_model.checkpoints.download import Download
 from p2pcodistill.federated.global_model.checkpoints.store import (
     MANIFEST_FILE,
     MAX_MANIFEST_BYTES,
@@ -67,11 +67,6 @@ class Holding(NamedTuple):
 class _Source:
     """A peer to fetch from. After each failure, it is left alone for twice as long."""
 
-    window: Window = field(
-        default_factory=lambda: Window(
-            window_bytes=DEFAULT_WINDOW_BYTES, stall_timeout_s=DEFAULT_STALL_TIMEOUT_S
-        )
-    )
     pause_s: float = DEFAULT_STALL_TIMEOUT_S
     due_s: float = -math.inf
 
@@ -91,7 +86,7 @@ class StartService(Service[NodeConfig, SiteState]):
         self._download: Download | None = None
         self._sources: defaultdict[str, _Source] = defaultdict(_Source)
         self._peer: str | None = None
-        self._next_asked = 0
+        self._requests = PieceRequests()
         self._told = self.awaited
 
     @classmethod
@@ -192,11 +187,9 @@ class StartService(Service[NodeConfig, SiteState]):
             self._start = given.digest.hex()
             await site.world.aside(self._store.set_initial, self._start)
         if self._peer is not None:
-            source = self._sources[self._peer]
-            if not source.window.is_stalled(now_s):
+            if self._peer not in self._requests.cancel_stalled(now_s):
                 return
-            source.window.stall(now_s)
-            source.due_s = now_s
+            self._sources[self._peer].due_s = now_s
         ready = site.gossip.peers_ready
         holders = [name for name in ready if name in held and held[name].digest.hex() == self._start]
         due = [name for name in holders if self._sources[name].due_s <= now_s]
@@ -204,36 +197,32 @@ class StartService(Service[NodeConfig, SiteState]):
         if peer is not None:
             self._download = self._download or Download(self._store, self._start, site.world.store.room_bytes)
             self._download.begin(held[peer].manifest_bytes)
-            self._sources[peer].window.void()
-            self._sources[peer].window.rest()
+            self._requests.cancel(peer)
             await self._ask(peer, self._download)
         elif not holders:
             await self._tell(self.awaited)
 
     async def _ask(self, peer: str, download: Download) -> None:
-        assert download.file is not None
-        window = self._sources[peer].window
-        body_id = MARK.hex() + download.file.digest
-        if not window.num_asked_bytes:
-            self._next_asked = download.next_index
-        while 0 < (num_bytes := download.piece_bytes(self._next_asked)) <= window.credit_bytes:
-            window.ask(body_id, self._next_asked, num_bytes, self.site.world.clock())
-            request = ServiceMessage(REQUEST.pack(bytes.fromhex(body_id), self._next_asked))
-            await self.site.perform(send(peer, request))
-            self._next_asked += 1
+        now_s = self.site.world.clock()
+        for file, missing in download.wanted():
+            body_id = MARK + bytes.fromhex(file.digest)
+            for index in self._requests.ask(peer, body_id.hex(), file.num_bytes, missing, now_s):
+                await self.site.perform(send(peer, ServiceMessage(REQUEST.pack(body_id, index))))
         percent = 10 * int(10 * download.done_share)
         await self._tell(f"fetches the checkpoint {self._start} from {peer}: {percent} %")
 
     async def _receive(self, peer: str, piece: ServicePiece) -> None:
-        """Any piece but the next one is the late answer to a request that is void."""
+        """A piece that is not under way is the late answer to a request that is void."""
         download, now_s = self._download, self.site.world.clock()
-        if download is None or peer != self._peer or piece.index != download.next_index:
+        if download is None or peer != self._peer:
             return
         source = self._sources[peer]
-        if not source.window.receive(piece.body_id, piece.index, now_s):
+        if not self._requests.receive(peer, piece.body_id, piece.index, now_s):
             return
         try:
-            await self.site.world.aside(download.append, piece.data)
+            await self.site.world.aside(
+                download.put, piece.body_id.removeprefix(MARK.hex()), piece.index, piece.data
+            )
         except RefusedError as error:
             advice = f". It {self.awaited}" if isinstance(error, ChecksumError) else ""
             self._peer = None
@@ -243,7 +232,7 @@ class StartService(Service[NodeConfig, SiteState]):
                 f"cannot take the checkpoint {self._start} from {peer}, and will try again: {error}{advice}"
             )
             return
-        if download.file is not None:
+        if not download.is_done:
             await self._ask(peer, download)
         else:
             self._is_missing = False

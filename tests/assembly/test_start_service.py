@@ -11,11 +11,12 @@ from core.node.worlds import BERLIN, IDENTITIES, Recorder
 from p2pcodistill.assembly.start_service import MARK, REQUEST, TOPIC_NAME, Holding, StartService
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.gossip.codec import decode_message, encode_message
+from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.core.gossip.messages import Lane, ServiceMessage, ServicePiece, Statement
 from p2pcodistill.core.node.site import Site
 from p2pcodistill.core.transport.base import Closed, Opened, Received
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.federated.global_model.checkpoints.download import PIECE_BYTES
+from p2pcodistill.federated.global_model.checkpoints import download
 from p2pcodistill.federated.global_model.checkpoints.store import (
     CheckpointStore,
     File,
@@ -136,7 +137,7 @@ async def test_initial_weights_travel_along_a_line_without_the_notes(labs):
 
 
 @pytest.mark.parametrize(
-    ("tail", "num_again"), [(b"torn", 1), (bytes(PIECE_BYTES), 13)], ids=["torn", "wrong"]
+    ("tail", "num_again"), [(b"torn", 1), (bytes(PIECE_BYTES), 13 + 2)], ids=["torn", "wrong"]
 )
 async def test_a_download_resumes_after_a_crash(labs, tail, num_again):
     berlin, tokyo, *_ = labs
@@ -154,7 +155,7 @@ async def test_a_download_resumes_after_a_crash(labs, tail, num_again):
 async def test_another_neighbour_takes_over(labs, fault):
     berlin, tokyo, oslo, _ = labs
     digest = await begin([berlin, oslo], tokyo)
-    await run(berlin, tokyo, until=lambda: len(tokyo.pieces) == 4)
+    await run(berlin, tokyo, until=lambda: len(tokyo.pieces) == 1)
     if fault == "damaged":
         (berlin.checkpoints.path(digest) / LARGE).write_bytes(bytes(SIZES[LARGE]))
     elif fault == "deleted":
@@ -163,6 +164,30 @@ async def test_another_neighbour_takes_over(labs, fault):
         berlin.site.uploads.serve = Mock()
     await run(berlin, tokyo, oslo)
     assert tokyo.holds(digest) and "from oslo" in tokyo.said
+
+
+@pytest.mark.parametrize("max_ahead", [4, download.MAX_PIECES_AHEAD])
+async def test_pieces_of_several_files_are_under_way_at_once_and_arrive_in_any_order(
+    labs, monkeypatch, max_ahead
+):
+    monkeypatch.setattr(download, "MAX_PIECES_AHEAD", max_ahead)
+    berlin, tokyo, *_ = labs
+    digest = await begin([berlin], tokyo)
+    await run(berlin, tokyo, until=lambda: tokyo.pieces)
+    flights = []
+    while tokyo.sent["berlin"]:
+        while tokyo.sent["berlin"]:
+            await berlin.site.receive(Received("tokyo", Lane.CONTROL, tokyo.sent["berlin"].popleft()))
+            await berlin.site.upload()
+        tokyo.now_s += 0.15
+        messages = map(decode_message, berlin.sent["tokyo"])
+        flights.append([each.body_id for each in messages if isinstance(each, ServicePiece)])
+        while berlin.sent["tokyo"]:
+            await tokyo.site.receive(Received("berlin", Lane.BULK, berlin.sent["tokyo"].pop()))
+
+    assert tokyo.holds(digest) and sum(map(len, flights)) == NUM_PIECES - 1
+    assert len(set(flights[0])) > 1
+    assert 4 <= max(map(len, flights)) <= max_ahead
 
 
 async def test_only_the_damaged_file_of_a_copy_is_fetched(labs):

@@ -40,11 +40,12 @@ from p2pcodistill.federated.sums.records import (
     sign_record,
 )
 from p2pcodistill.federated.sums.rules import MAX_OPEN_SUMS, Rules, scope_of
-from p2pcodistill.federated.sums.spreading import STALL_S, BodyTransfers
+from p2pcodistill.federated.sums.spreading import BodyTransfers
 from p2pcodistill.federated.sums.store import Kept, Own, SumStore
 from p2pcodistill.federated.sums.tally import Tally
 
 _MAX_CLOSED = 256
+_REMINDER_INTERVAL_S = 10.0
 _MAX_HELD_BYTES = 3 * MAX_PART_BYTES
 """In memory: of all closed sums, and of each member's parts and totals of open ones."""
 
@@ -105,7 +106,7 @@ class Party:
         self._last_parts: deque[list[Body]] = deque(maxlen=2)  # of closed sums: peers may be fetching them
         self._bodies = BodyTransfers()
         self._actions: list[Action] = []
-        self._reminded_s = -STALL_S
+        self._reminded_s = -_REMINDER_INTERVAL_S
         self._contributors = Contributors(store)
         self._own = OwnParts(
             name,
@@ -186,7 +187,7 @@ class Party:
     def tick(self, now_s: float) -> None:
         """Time has passed."""
         self._bodies.tick(now_s)
-        if now_s - self._reminded_s < STALL_S:
+        if now_s - self._reminded_s < _REMINDER_INTERVAL_S:
             return
         self._reminded_s = now_s
         for tally in self._open.values():  # whoever had the total may have to be asked for it again

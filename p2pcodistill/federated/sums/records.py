@@ -22,12 +22,12 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 import msgpack
 from blake3 import blake3
 
+from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.core.identity import KEY_BYTES, SIGNATURE_BYTES, PublicIdentity
 from p2pcodistill.errors import MalformedError, OversizedError
 from p2pcodistill.federated.global_model.config import MAX_MEMBERS
 from p2pcodistill.federated.sums.asking import MAX_PART_BYTES
 
-PIECE_BYTES = 256 << 10
 MAX_TEXT_CHARS = 100
 """Of a sum's name, its scope and its form."""
 MAX_NUMBER = 2**62

@@ -3,17 +3,12 @@ its pieces. So each node receives each body once, and a transfer that is cut goe
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
+from p2pcodistill.core.gossip.fetching.pieces import PieceRequests
 from p2pcodistill.errors import ChecksumError
 from p2pcodistill.federated.sums.records import Body, encode_wanted
-
-WINDOW_PIECES = 16
-"""Asked of one peer, and not received yet."""
-STALL_S = 10.0
-"""Pieces may be dropped on their way. A peer that has sent none for this long is asked again, after the others."""
 
 
 @dataclass(slots=True)
@@ -31,8 +26,7 @@ class BodyTransfers:
         self.held: dict[bytes, list[bytes]] = {}
         """The pieces of whole bodies, by their id."""
         self._downloads: dict[bytes, _Download] = {}
-        self._asked: defaultdict[str, set[tuple[bytes, int]]] = defaultdict(set)
-        self._heard_s: dict[str, float] = {}
+        self._requests = PieceRequests()
 
     def put(self, pieces: list[bytes]) -> Body:
         """Hold a body that was made here."""
@@ -69,7 +63,7 @@ class BodyTransfers:
 
     def close(self, peer: str) -> None:
         """The session with `peer` is over."""
-        self._asked.pop(peer, None)
+        self._requests.cancel(peer)
         for download in self._downloads.values():
             if peer in download.sources:
                 download.sources.remove(peer)
@@ -79,14 +73,13 @@ class BodyTransfers:
 
         Raises ChecksumError for a wrong piece. One that is late is disregarded.
         """
-        self._asked[peer].discard((body_id, index))
+        self._requests.receive(peer, body_id.hex(), index, now_s)
         download = self._downloads.get(body_id)
-        self._heard_s[peer] = now_s
         if download is None or peer not in download.sources or index in download.pieces:
             return False
         if not download.body.has(index, piece):
             download.sources.remove(peer)
-            self._asked[peer] = {asked for asked in self._asked[peer] if asked[0] != body_id}
+            self._requests.cancel(peer, body_id.hex())
             if piece:
                 raise ChecksumError(f"{peer} sent a piece of a sum that does not match its hash")
             return False
@@ -98,28 +91,17 @@ class BodyTransfers:
         return True
 
     def tick(self, now_s: float) -> None:
-        """Give up on requests that have stalled."""
-        for peer, asked in self._asked.items():
-            if asked and now_s - self._heard_s[peer] >= STALL_S:
-                asked.clear()
-                for download in self._downloads.values():
-                    download.sources.sort(key=peer.__eq__)
+        """A peer that has let its requests stall is asked again, after the others."""
+        for peer in self._requests.cancel_stalled(now_s):
+            for download in self._downloads.values():
+                download.sources.sort(key=peer.__eq__)
 
     def requests(self, wanted: Collection[Body], now_s: float) -> Iterator[tuple[str, bytes]]:
         """Pairs of a peer and a message, which ask for as much of the `wanted` bodies as the windows allow."""
         for body in wanted:
             if (download := self._downloads.get(body.id)) is None or not download.sources:
                 continue
-            asked = self._asked[peer := download.sources[0]]
-            if len(asked) > WINDOW_PIECES // 2:
-                continue
-            if not asked:
-                self._heard_s[peer] = now_s
-            indices = [
-                index
-                for index in range(body.num_pieces)
-                if index not in download.pieces and (body.id, index) not in asked
-            ][: WINDOW_PIECES - len(asked)]
-            if indices:
-                asked.update((body.id, index) for index in indices)
+            peer = download.sources[0]
+            missing = (index for index in range(body.num_pieces) if index not in download.pieces)
+            if indices := self._requests.ask(peer, body.id.hex(), body.num_bytes, missing, now_s):
                 yield peer, encode_wanted(body.id, indices)

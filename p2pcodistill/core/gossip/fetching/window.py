@@ -137,6 +137,10 @@ class Window:
         self._probe(asked, now_s)
         return True
 
+    def is_asked(self, frame_id: str, index: int) -> bool:
+        """Whether this chunk is under way."""
+        return (frame_id, index) in self._asked
+
     def is_stalled(self, now_s: float) -> bool:
         """Whether something is under way and nothing has arrived for too long."""
         return bool(self._asked) and now_s - self._deadline_from_s >= self.patience_s
