@@ -315,7 +315,8 @@ class LinkMeasured(Event):
     """The rates that recent frames have achieved to and from a neighbour, and the round trip; None: not measured yet.
 
     `num_connection_losses` counts sessions that have ended since the node started, except for goodbyes before the first
-    frame. `queued_bytes` of chunks have been asked of this site and have not reached the peer.
+    frame. `queued_bytes` of chunks have been asked of this site and have not reached the peer. They travel on
+    `num_streams` connections. `bottleneck` is what holds up uploads, if known: see `transport.bottleneck.Bottleneck`.
     """
 
     name: ClassVar[str] = "link-measured"
@@ -325,6 +326,8 @@ class LinkMeasured(Event):
     round_trip_ms: float | None
     num_connection_losses: int
     queued_bytes: int
+    num_streams: int = 1
+    bottleneck: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
