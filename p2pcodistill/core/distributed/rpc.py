@@ -52,9 +52,9 @@ _HEAD, _HEAD_BYTES = struct.Struct("<Q?"), 1024
 """Each part of a message begins with a head: its size, whether another follows, and all of it if it is short.
 A longer part follows by itself, and is not copied at either end."""
 _NEVER = timedelta(days=365)
-_CALLS = range(4)
-"""The channels for calls, as tags of gloo. Rank 0's threads that train, add, encode and decode get one each, and another
-rank has a thread for each, so these jobs overlap as they do at a single rank."""
+_CALLS = range(5)
+"""The channels for calls, as tags of gloo. Rank 0's threads that train, add, encode, decode and write get one each, and
+another rank has a thread for each, so these jobs overlap as they do at a single rank."""
 _WATCH = len(_CALLS)
 _FAREWELL, _PING = [b""], [b"?"]
 _LAST_ANSWER_S = 5.0

@@ -13,6 +13,7 @@ from p2pcodistill.errors import ConfigError
 
 _CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 _CGROUP_LINE = re.compile(r"^\d+:([^:\n]*):(.*)$", re.MULTILINE)
+_HELD_LINE = re.compile(r"^(?:anon|shmem|total_rss|total_shmem) (\d+)$", re.MULTILINE)
 # For each trained parameter.
 _SHARED_MODEL_BYTES, _MEMBER_BYTES, _MOMENTUM_BYTES = 15, 3, 4
 _PUBLISHING_BYTES, _REFERENCE_BYTES = 6, 2
@@ -60,9 +61,24 @@ def require_memory(num_bytes: float, num_parameters: int) -> None:
         )
 
 
+def spare_bytes() -> int:
+    """How much more memory this process could take now. Cached files count as spare."""
+    spare = [psutil.virtual_memory().available]
+    for folder, limit in _limited_cgroups().items():
+        held_bytes = psutil.virtual_memory().used
+        with contextlib.suppress(OSError):
+            held_bytes = sum(map(int, _HELD_LINE.findall((folder / "memory.stat").read_text())))
+        spare.append(limit - held_bytes)
+    return int(min(spare))
+
+
 def _cgroup_limits() -> list[int]:
-    """Those of this process's control group and of all above it, in both versions of Linux's interface."""
-    limits = []
+    return [*_limited_cgroups().values()]
+
+
+def _limited_cgroups() -> dict[Path, int]:
+    """The limits of this process's control group and of all above it, in both versions of Linux's interface."""
+    limits = {}
     with contextlib.suppress(OSError):
         for controllers, path in _CGROUP_LINE.findall(os.fsdecode(_OWN_CGROUPS.read_bytes())):
             if controllers and "memory" not in controllers.split(","):
@@ -71,5 +87,5 @@ def _cgroup_limits() -> list[int]:
             group = Path(path.lstrip("/"))
             for folder in (group, *group.parents):
                 with contextlib.suppress(OSError, ValueError):  # "max" is no limit
-                    limits.append(int((_CGROUPS / root / folder / name).read_text()))
-    return [limit for limit in limits if limit > 0]  # -1 is no limit either
+                    limits[_CGROUPS / root / folder] = int((_CGROUPS / root / folder / name).read_text())
+    return {folder: limit for folder, limit in limits.items() if limit > 0}  # -1 is no limit either
