@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.errors import ConfigError, escaped
+from p2pcodistill.report.columns import aligned_lines
 from p2pcodistill.training.metrics.scores import show
 
 
@@ -71,9 +72,7 @@ class Grid:
         )
 
     def __str__(self) -> str:
-        table = [[*map(escaped, row)] for row in self._texts()]
-        first, *widths = (max(map(len, column)) for column in zip(*table, strict=True))
-        lines = ["  ".join([name.ljust(first), *map(str.rjust, cells, widths)]) for name, *cells in table]
+        lines = aligned_lines([[*map(escaped, row)] for row in self._texts()])
         return "\n".join([escaped(self.title), *lines, *map(escaped, self.notes)])
 
     def _texts(self) -> list[list[str]]:

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
 
 from p2pcodistill.consortium.cards.overview import metric_in_words
 from p2pcodistill.report.arms import KINDS, Kind
+from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import (
     ABSENT,
     byte_count,
@@ -20,7 +24,6 @@ from p2pcodistill.report.figure_words import (
 from p2pcodistill.report.main_metric import NAMED_LOSSES, loss_in_words
 from p2pcodistill.report.notes import of_seed, seeds_without_gap, step_in_words
 from p2pcodistill.report.summary import Summary
-from p2pcodistill.report.terminal.columns import Column, FittedTable
 from p2pcodistill.training.metrics.scores import few_rows_caveat
 
 
@@ -150,20 +153,29 @@ def _with_spread(summary: Summary, name: str, factor: float, num_digits: int) ->
     return f"{figure} ± {factor * spread['half_range']:.{num_digits}f}" if spread else figure
 
 
+def site_table(summary: Summary, arms: Sequence[Mapping[str, Any]], figures: Sequence[Column]) -> FittedTable:
+    """A row for each site of these `arms` of the `summary`: whose it is, and then its `figures`."""
+    names: list[str] = []
+    ends = set()
+    for arm in arms:
+        ends.add(len(names) - 1)
+        names += [arm["name"], *[""] * (len(arm["sites"]) - 1)]
+    columns = []
+    if summary["is_compared"]:  # else there is only one
+        columns.append(Column("arm", names, is_text=True))
+    if len(summary["seeds"]) > 1:
+        columns.append(Column("seed", [str(arm["seed"]) for arm in arms for _ in arm["sites"]]))
+    sites = [site + ("" if of["finished"] else "*") for arm in arms for site, of in arm["sites"].items()]
+    columns.append(Column("site", sites, is_text=True))
+    caption = "* did not finish. " if any(site.endswith("*") for site in sites) else ""
+    return FittedTable("", [*columns, *figures], caption=caption, ends=frozenset(ends))
+
+
 def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
     """A line per arm and site. The caption is the headline, or if the table `follows_story`, what that has left out."""
-    rows = [
-        (arm, site, values, index == 0)
-        for arm in summary["arms"]
-        for index, (site, values) in enumerate(arm["sites"].items())
-    ]
-    sites = [values for _, _, values, _ in rows]
-    starts = [index for index, (_, _, _, is_first) in enumerate(rows) if is_first]
+    sites = [values for arm in summary["arms"] for values in arm["sites"].values()]
     metric = summary["main_metric"] or "accuracy"
     columns = [
-        Column(
-            "site", [site + ("" if values["finished"] else "*") for _, site, values, _ in rows], is_text=True
-        ),
         # Language models have none; it is the last to leave.
         Column(metric_in_words(metric), [score(metric, of["metrics"].get(metric)) for of in sites], leaves=9),
         Column(
@@ -188,22 +200,11 @@ def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
         Column("vs\nfp16", [times(of["bytes_vs_fp16_ratio"]) for of in sites], leaves=5),
         Column("steps\n/s", [speed(of["steps_per_s"]) for of in sites], leaves=2),
     ]
-    if len(summary["seeds"]) > 1:
-        columns.insert(0, Column("seed", [str(arm["seed"]) for arm, _, _, _ in rows]))
-    if summary["is_compared"]:  # else there is only one
-        columns.insert(
-            0, Column("arm", [arm["name"] if is_first else "" for arm, _, _, is_first in rows], is_text=True)
-        )
-    mark = "" if all(of["finished"] for of in sites) else "* did not finish. "
     caption = headline(summary)
     if follows_story:
         gap = [] if summary["gap_closed_ratio"] is None else [_gap_sentence(summary)]
         caption = " ".join([*gap, *_details(summary, with_time=False)])
     is_one_fit = summary.get("is_exact") and not summary["is_compared"]
     length = "exact fit" if is_one_fit else f"{summary['num_steps']} steps"
-    return FittedTable(
-        f"{summary['scenario']}: {length}",
-        columns,
-        caption=mark + caption,
-        ends=frozenset(start - 1 for start in starts),
-    )
+    shown = site_table(summary, summary["arms"], columns)
+    return replace(shown, title=f"{summary['scenario']}: {length}", caption=shown.caption + caption)

@@ -15,6 +15,7 @@ from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import GroupError, RunFolderError
 from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms
+from p2pcodistill.report.columns import FittedTable
 from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.recorded import loss_unit_of_task
@@ -22,7 +23,6 @@ from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, tell, write_su
 from p2pcodistill.report.story import story
 from p2pcodistill.report.summary import Summary, summarise
 from p2pcodistill.report.table import table
-from p2pcodistill.report.terminal.columns import FittedTable
 from p2pcodistill.simulation.files import SCENARIO_FILE, NodeFiles, node_files, simulator_events
 from p2pcodistill.simulation.finished import total_duration_s
 from p2pcodistill.simulation.jobs import Job, make_jobs

@@ -141,5 +141,5 @@ def test_classifiers_are_compared_by_accuracy_first() -> None:
     curves = {seed: [Point(100, 1.0, 10.0, 0, {"accuracy": share})] for seed, share in enumerate((0.6, 0.7))}
     ours = ArmFigures("ours", "alone", curves, {seed: {} for seed in curves})
     table = arms_table(compare({"ours": ours, "theirs": arm("theirs", 2.0)}))
-    assert (table.columns[1].heading, table.columns[1].cells) == ("accuracy", ("65.0% ± 5.0", "–"))
+    assert (table.columns[1].heading, table.columns[1].cells) == ("accuracy", ["65.0% ± 5.0", "–"])
     assert "accuracy" not in arms_table(example()).markdown()

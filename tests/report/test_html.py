@@ -199,7 +199,7 @@ def test_a_page_leads_with_the_metric_of_the_task_and_ends_with_transport(
 
     assert f"The final held-out {name} is 0.800 for codistilled sites, 0.500 for lone sites." in page.text
     assert f"codistilled0.800{worst}{best}" in page.text
-    assert (section["headings"][1], section["arms"][0][1]) == (name, "0.800")
+    assert (section["arms"].headings[1], section["arms"].rows[0][1]) == (name, "0.800")
     order = (
         "How good the models are",
         "Arms side by side",

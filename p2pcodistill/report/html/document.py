@@ -18,6 +18,7 @@ from p2pcodistill.consortium.cards.page import render_sections
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAIN_METRICS
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import (
     ABSENT,
     byte_count,
@@ -41,7 +42,7 @@ from p2pcodistill.report.main_metric import figure_in_words, loss_in_words
 from p2pcodistill.report.outgoing import Outgoing
 from p2pcodistill.report.regression import RegressionResults
 from p2pcodistill.report.summary import Summary
-from p2pcodistill.report.table import has_pooled_read_less, headline
+from p2pcodistill.report.table import has_pooled_read_less, headline, site_table
 from p2pcodistill.training.metrics.scores import few_rows_caveat, proportion
 
 
@@ -183,24 +184,17 @@ def _factor(ratio: float | None, smaller: str, larger: str) -> dict[str, str]:
     return {"value": times(1 / ratio), "meaning": larger}
 
 
-def _site_table(
-    summary: Summary, figures_of: Callable[[Mapping[str, Any]], dict[str, str]]
-) -> dict[str, Any]:
-    """Headings, and a row for each site; without figures that no site has, and without arms that have no figure."""
-    rows = []
+def _site_table(summary: Summary, figures_of: Callable[[Mapping[str, Any]], dict[str, str]]) -> FittedTable:
+    """A row for each site; without figures that no site has, and without arms that have no figure."""
+    arms = []
+    cells: dict[str, list[str]] = {}
     for arm in summary["arms"]:
-        sites = {site: figures_of(values) for site, values in arm["sites"].items()}
-        if any(figure != ABSENT for of in sites.values() for figure in of.values()):
-            rows += [
-                {"arm": arm["name"], "seed": arm["seed"], "site": site, "is_first": index == 0, "figures": of}
-                for index, (site, of) in enumerate(sites.items())
-            ]
-    headings = [
-        heading
-        for heading in (rows[0]["figures"] if rows else ())
-        if any(row["figures"][heading] != ABSENT for row in rows)
-    ]
-    return {"headings": headings, "rows": rows}
+        figures = [figure for values in arm["sites"].values() for figure in figures_of(values).items()]
+        if any(cell != ABSENT for _, cell in figures):
+            arms.append(arm)
+            for heading, cell in figures:
+                cells.setdefault(heading, []).append(cell)
+    return site_table(summary, arms, [Column(heading, of, leaves=0) for heading, of in cells.items()])
 
 
 def _training_figures(values: Mapping[str, Any], summary: Summary) -> dict[str, str]:

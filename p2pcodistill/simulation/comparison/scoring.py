@@ -22,6 +22,7 @@ import torch
 from p2pcodistill.consortium.cards.overview import metric_in_words
 from p2pcodistill.core.runfolder import OWN_MODEL_FILE, RunPaths
 from p2pcodistill.federated.own_model.own_training import own_steps
+from p2pcodistill.report.columns import aligned_lines
 from p2pcodistill.simulation.comparison.layout import ALL_SITES
 from p2pcodistill.simulation.files import NodeFiles, node_files
 from p2pcodistill.simulation.jobs import make_jobs
@@ -187,9 +188,7 @@ def _table(
         num_rows = num_test_rows[row]
         counts = [f"{num_training_rows[row]:,}", f"{num_rows:,}{'*' if few_rows_caveat(num_rows) else ''}"]
         table.append([row, *counts, *(_cell(by_arm.get(arm)) for arm in arms)])
-    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-    for first, *cells in table:
-        yield "  ".join([first.ljust(widths[0]), *map(str.rjust, cells, widths[1:])])
+    yield from aligned_lines(table)
 
 
 def _wins(metric: str, table: Mapping[str, Mapping[str, Sequence[float]]]) -> str:

@@ -13,17 +13,18 @@ from rich.text import Text
 
 from p2pcodistill.consortium.cards.overview import metric_in_words
 from p2pcodistill.errors import escaped
+from p2pcodistill.report.columns import Column, FittedTable, markdown_table
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number
 from p2pcodistill.report.main_metric import figure_in_words, main_metric_of
 from p2pcodistill.report.reaching import Point
-from p2pcodistill.report.terminal.columns import Column, FittedTable, markdown_table
 from p2pcodistill.simulation.report.arm_figures import ArmFigures, over_common_sites
 from p2pcodistill.simulation.report.claim_config import ClaimConfig, MeasureName
 from p2pcodistill.simulation.report.claims import Settled, settle, strongest
 from p2pcodistill.simulation.report.verdicts import Spread, paired_differences, spread_of
 
 _MAX_HEADING_CHARS = 24
-_DATA_PASSES = "data passes"
+_UNFINISHED = "* not finished: this is the newest loss, and it is not compared."
+_MEASURES_LEAVE = {"calibration-error": 6, "diversity": 7, "churn": 8}
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,11 +69,6 @@ class Comparison:
     def has_unlike_seeds(self) -> bool:
         """Whether some arms ran under other seeds than the rest."""
         return len({row.seeds for row in self.rows}) > 1
-
-    @property
-    def has_data_passes(self) -> bool:
-        """Whether any arm reports how often it has read its data."""
-        return any(row.data_passes is not None for row in self.rows)
 
     @property
     def metric(self) -> str | None:
@@ -256,95 +252,53 @@ def claims_table(comparison: Comparison) -> Table:
 
 
 def arms_table(comparison: Comparison, *, title: str = "Arms") -> FittedTable:
-    """The arms, for a terminal."""
-    cells = zip(*(arm_cells(row, comparison) for row in comparison.rows), strict=True)
-    columns = [
-        Column(_broken(heading), values, is_text=index == 0, leaves=_LEAVES.get(heading))
-        for index, (heading, values) in enumerate(zip(arm_headings(comparison), cells, strict=True))
+    """A row for each arm."""
+    rows = comparison.rows
+    columns = [Column("arm", [row.name for row in rows], is_text=True)]
+    if metric := comparison.metric:
+        columns.append(
+            Column(metric_in_words(metric), [_score_with_spread(metric, row.score) for row in rows])
+        )
+    losses = [with_spread(row.final_loss) + ("" if row.is_finished else "*") for row in rows]
+    columns += [
+        Column("final\nheld-out loss", losses),
+        Column(_minus(comparison.baseline), [_difference(row, comparison.baseline) for row in rows]),
     ]
-    is_finished = all(row.is_finished for row in comparison.rows)
-    return FittedTable(title, columns, caption="" if is_finished else UNFINISHED)
+    for measure, figures in comparison.measured.items():
+        if figures and measure != "final-loss":
+            cells = [with_spread(figures.get(row.name), 4) for row in rows]
+            columns.append(Column(measure.replace("-", " "), cells, leaves=_MEASURES_LEAVE.get(measure)))
+    if comparison.has_unlike_seeds:
+        columns.append(Column("seeds", [seeds_in_words(row.seeds) for row in rows], leaves=5))
+    columns += [
+        Column("steps", [f"{row.num_steps:,}" for row in rows], leaves=2),
+        Column("data passes", [number(row.data_passes, 2) for row in rows], leaves=1),
+        Column("seconds", [f"{row.seconds:,.0f}" for row in rows], leaves=3),
+        Column("sent", [byte_count(round(row.num_bytes)) for row in rows], leaves=4),
+    ]
+    return FittedTable(title, columns, caption="" if all(row.is_finished for row in rows) else _UNFINISHED)
 
 
-_LEAVES = {
-    _DATA_PASSES: 1,
-    "steps": 2,
-    "seconds": 3,
-    "sent": 4,
-    "seeds": 5,
-    "calibration error": 6,
-    "diversity": 7,
-    "churn": 8,
-}
-"""The order in which columns are dropped if there is no room."""
-
-
-def _broken(heading: str) -> str:
-    """`heading`, over two lines if it is long."""
-    if len(heading) <= _MAX_HEADING_CHARS // 2:
-        return heading
-    return heading.replace(" held-out ", "\nheld-out ").replace("minus ", "minus\n")
-
-
-UNFINISHED = "* not finished: this is the newest loss, and it is not compared."
-"""The footnote to the mark in `arm_cells`."""
-
-
-def arm_headings(comparison: Comparison) -> list[str]:
-    """The headings of `arm_cells`."""
-    baseline = comparison.baseline
+def _minus(baseline: str | None) -> str:
+    """The heading of the differences, over two lines if it is long."""
     if baseline is None:
-        minus = "difference"
-    else:
-        minus = f"minus {baseline}" if len(baseline) <= _MAX_HEADING_CHARS else "minus baseline"
-    seeds = ["seeds"] if comparison.has_unlike_seeds else []
-    passes = [_DATA_PASSES] if comparison.has_data_passes else []
-    others = [measure.replace("-", " ") for measure in _other_measures(comparison)]
-    metric = [metric_in_words(comparison.metric)] if comparison.metric else []
-    return [
-        "arm",
-        *metric,
-        "final held-out loss",
-        minus,
-        *others,
-        *seeds,
-        "steps",
-        *passes,
-        "seconds",
-        "sent",
-    ]
+        return "difference"
+    if len(baseline) > _MAX_HEADING_CHARS:
+        return "minus\nbaseline"
+    if len(baseline) > _MAX_HEADING_CHARS // 4:
+        return f"minus\n{baseline}"
+    return f"minus {baseline}"
 
 
-def _other_measures(comparison: Comparison) -> list[MeasureName]:
-    """Those with a column of their own: final losses have one anyway."""
-    return [measure for measure, told in comparison.measured.items() if told and measure != "final-loss"]
-
-
-def arm_cells(row: ArmRow, comparison: Comparison) -> list[str]:
-    """Name, main metric (if any), final loss, difference to the baseline, other measures, seeds (if arms have different
-    ones), steps, passes over the data (if known), seconds, bytes."""
+def _difference(row: ArmRow, baseline: str | None) -> str:
+    if row.name == baseline:
+        return "baseline"
     difference = with_spread(row.difference, signed=True)
-    if row.name == comparison.baseline:
-        difference = "baseline"
-    elif row.difference is not None and row.difference.num < len(row.seeds):
+    if row.difference is not None and row.difference.num < len(row.seeds):
         difference += f" ({row.difference.num} of {len(row.seeds)} seeds)"
     if row.num_compared_sites is not None:
         difference += f" ({row.num_compared_sites} of its sites)"
-    return [
-        row.name,
-        *([_score_with_spread(comparison.metric, row.score)] if comparison.metric else []),
-        with_spread(row.final_loss) + ("" if row.is_finished else "*"),
-        difference,
-        *(
-            with_spread(comparison.measured[measure].get(row.name), 4)
-            for measure in _other_measures(comparison)
-        ),
-        *([seeds_in_words(row.seeds)] if comparison.has_unlike_seeds else []),
-        f"{row.num_steps:,}",
-        *([number(row.data_passes, 2)] if comparison.has_data_passes else []),
-        f"{row.seconds:,.0f}",
-        byte_count(round(row.num_bytes)),
-    ]
+    return difference
 
 
 def markdown(comparison: Comparison, *, heading: str, facts: Sequence[str]) -> str:
@@ -362,8 +316,4 @@ def markdown(comparison: Comparison, *, heading: str, facts: Sequence[str]) -> s
             for settled in comparison.settled
         ]
         lines.append(markdown_table(("claim", "source", "seen", "claimed", "verdict"), claims))
-    arms = [arm_cells(row, comparison) for row in comparison.rows]
-    lines.append(markdown_table(arm_headings(comparison), arms).rstrip())
-    if any(not row.is_finished for row in comparison.rows):
-        lines += ["", UNFINISHED.replace("*", "\\*", 1)]
-    return "\n".join(lines) + "\n"
+    return "\n".join([*lines, arms_table(comparison).markdown()])

@@ -12,10 +12,8 @@ from matplotlib.figure import Figure
 from p2pcodistill.report.html.figures import save_png, to_svg
 from p2pcodistill.simulation.report.claim_config import MeasureName
 from p2pcodistill.simulation.report.comparison import (
-    UNFINISHED,
     Comparison,
-    arm_cells,
-    arm_headings,
+    arms_table,
     bound_in_words,
     measure_in_words,
     outcome_in_words,
@@ -89,8 +87,6 @@ def comparison_section(
             }
             for settled in comparison.settled
         ],
-        "headings": arm_headings(comparison),
-        "arms": [arm_cells(row, comparison) for row in comparison.rows],
-        "footnote": "" if all(row.is_finished for row in comparison.rows) else UNFINISHED,
+        "arms": arms_table(comparison),
         "pictures": [Markup(to_svg(figure, name)) for name, figure in pictures.items()],
     }

@@ -11,9 +11,9 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from p2pcodistill.errors import ConfigError, RunFolderError
+from p2pcodistill.report.columns import markdown_table
 from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.report.recorded import RecordedRun
-from p2pcodistill.report.terminal.columns import markdown_table
 from p2pcodistill.simulation.report.arm_figures import ArmFigures, arm_figures
 from p2pcodistill.simulation.report.comparison import (
     ArmRow,

@@ -8,11 +8,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
+from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import byte_count, number, percent
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.html.edges import EdgeResult
 from p2pcodistill.report.summary import Summary
-from p2pcodistill.report.terminal.columns import Column, FittedTable
 
 Curve: TypeAlias = list[list[float]]
 """Rows of a time in seconds, and the values at that time."""

@@ -1,5 +1,7 @@
-"""Tables that fit the terminal: columns are dropped if there is no room, and numbers are never broken. Markdown has them
-all."""
+"""A table that is described once, by its columns, and shown in a terminal, as Markdown, or in a page (`html/table.html`).
+
+A terminal drops columns if there is no room, and never breaks a number.
+"""
 
 from __future__ import annotations
 
@@ -60,12 +62,25 @@ class FittedTable:
     caption: str = ""
     ends: frozenset[int] = frozenset()
 
+    @property
+    def headings(self) -> list[str]:
+        """Of all columns that have values, each on one line."""
+        return [re.sub(r"-\n|\n(?=/)", "", of.heading).replace("\n", " ") for of in self._with_values()]
+
+    @property
+    def rows(self) -> list[tuple[str, ...]]:
+        """The cells below the `headings`."""
+        return list(zip(*(column.cells for column in self._with_values()), strict=True))
+
+    @property
+    def text_columns(self) -> list[int]:
+        """The indices of the `headings` that have no numbers below them."""
+        return [index for index, column in enumerate(self._with_values()) if column.is_text]
+
     def markdown(self) -> str:
         """All columns that have values, and `caption`, without the title."""
-        shown = self._with_values()
-        headings = [re.sub(r"-\n|\n(?=/)", "", column.heading).replace("\n", " ") for column in shown]
         caption = [self.caption.replace("*", "\\*"), ""] if self.caption else []
-        return "\n".join([*caption, markdown_table(headings, zip(*(of.cells for of in shown), strict=True))])
+        return "\n".join([*caption, markdown_table(self.headings, self.rows)])
 
     def _with_values(self) -> list[Column]:
         return [column for column in self.columns if column.leaves is None or column.has_values]
@@ -99,6 +114,12 @@ class FittedTable:
 
 def _leaves(column: Column) -> int:
     return column.leaves or 0
+
+
+def aligned_lines(rows: Sequence[Sequence[str]]) -> list[str]:
+    """A table in plain text, however wide it gets. Each row has a name, and then numbers."""
+    first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
+    return ["  ".join([name.ljust(first), *map(str.rjust, cells, widths)]) for name, *cells in rows]
 
 
 def markdown_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
