@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from p2pcodistill.assembly.config import CodistillationConfig as CodistillationConfig
     from p2pcodistill.assembly.evaluating import evaluate_teachers as evaluate_teachers
     from p2pcodistill.assembly.joining import join as join
+    from p2pcodistill.assembly.this_site import site as site
     from p2pcodistill.core.strategies.base import Strategy as Strategy
     from p2pcodistill.core.strategies.shared_examples.predictions import Shared as Shared
     from p2pcodistill.core.teachers.head_logits import HeadLogits as HeadLogits
@@ -53,6 +54,7 @@ _HOMES = {
     "load_model": "p2pcodistill.notebook.model",
     "load_table_model": "p2pcodistill.training.tasks.table.saved",
     "run_site": "p2pcodistill.notebook.site",
+    "site": "p2pcodistill.assembly.this_site",
 }
 
 __all__ = [
@@ -70,6 +72,7 @@ __all__ = [
     "load_model",
     "load_table_model",
     "run_site",
+    "site",
 ]
 
 

@@ -80,7 +80,7 @@ FUNCTIONS = {
         name: p2pcodistill._HOMES[name]
         for name in ("join", "Codistiller", "Shared", "PrivateTraining", "evaluate_teachers", "Strategy")
     },
-    **{name: p2pcodistill._HOMES[name] for name in ("compare", "run_site", "load_model")},
+    **{name: p2pcodistill._HOMES[name] for name in ("site", "compare", "run_site", "load_model")},
     "transformers.codistil": "p2pcodistill.transformers.trainer",
     "lightning.Codistillation": "p2pcodistill.lightning.callback",
 }

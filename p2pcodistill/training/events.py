@@ -1,4 +1,4 @@
-"""The events of the model that the reference loop trains alone after a run, for comparison."""
+"""The events by which a site's training is compared with training alone."""
 
 from __future__ import annotations
 
@@ -29,3 +29,14 @@ class BaselineCompared(Event):
     num_paired: int = 0
     num_won: int = 0
     num_lost: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class StartFingerprinted(Event):
+    """A script in a simulation makes its first update after `step` earlier ones. `weights` and `batch` are hashes of what
+    it begins with on rank 0, as far as that is known."""
+
+    name: ClassVar[str] = "start-fingerprinted"
+    step: int
+    weights: str | None
+    batch: str | None

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
 from p2pcodistill.federated.global_model.description import describe_global_model
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
@@ -46,6 +47,8 @@ def end_training(trainer: Any) -> None:
         trainer.is_trying_weights = False
         if codistiller.has_global_model and not codistiller.stop_requested:
             _end_at_home(trainer, evaluate() if can_evaluate else math.nan)
+        elif can_evaluate and read_simulation() is not None and not codistiller.stop_requested:
+            evaluate()  # a simulation compares the final models
     finally:
         trainer.is_in_train = trainer.is_trying_weights = False
 

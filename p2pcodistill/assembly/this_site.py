@@ -1,0 +1,105 @@
+"""What a training script may know of its site before it has data or a model."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pcodistill.core.config.site import RUN_FOLDER_VARIABLE
+from p2pcodistill.core.config.strict import StrictModel
+from p2pcodistill.core.group.job.key import is_in_job, read_job
+from p2pcodistill.errors import ConfigError
+
+NUMBER_VARIABLE = "P2PCODISTILL_SITE_NUMBER"
+NUM_SITES_VARIABLE = "P2PCODISTILL_NUM_SITES"
+SEED_VARIABLE = "P2PCODISTILL_SEED"
+SIMULATION_VARIABLE = "P2PCODISTILL_SIMULATION"
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """The site for which a script trains.
+
+    Attributes:
+        name: Its name.
+        number: Its place among the members that train, from 0.
+        num_sites: The number of these members.
+        seed: The seed of the run, which is `training.seed` in a site's file.
+        folder: Where the script should save its checkpoints and its model.
+    """
+
+    name: str
+    number: int
+    num_sites: int
+    seed: int
+    folder: Path
+
+
+def site() -> Site:
+    """Tell a script its site's name and number, the number of sites, the seed, and the folder for its files.
+
+    Any rank can call it at any time. In a simulation, a site has the same number and seed when it trains alone. A script
+    that is run by hand is site 0 of 1. The variables P2PCODISTILL_SITE_NUMBER, P2PCODISTILL_NUM_SITES and P2PCODISTILL_SEED
+    take precedence. A job that you launch yourself needs the first two, because it only meets its node in `join`.
+
+    Returns:
+        The site.
+
+    Raises:
+        ConfigError: One of these variables is missing or not valid.
+
+    Examples:
+        ```python
+        site = p2pcodistill.site()
+        torch.manual_seed(site.seed)
+        rows = rows[site.number :: site.num_sites]
+        ```
+    """
+    from p2pcodistill.assembly.joining import read_group_spec  # late: the simulator does not import torch
+
+    name = "alone"
+    told = {NUMBER_VARIABLE: 0, NUM_SITES_VARIABLE: 1, SEED_VARIABLE: 0}
+    if (spec := read_group_spec()) is not None:
+        name = spec.site
+        place = spec.place
+        told = {
+            NUMBER_VARIABLE: place.index,
+            NUM_SITES_VARIABLE: place.num_members,
+            SEED_VARIABLE: place.seed,
+        }
+    elif is_in_job():
+        name = read_job().key.site
+        if NUMBER_VARIABLE not in os.environ or NUM_SITES_VARIABLE not in os.environ:
+            raise ConfigError(
+                f"a job has to be told its place among the sites: export {NUMBER_VARIABLE} (from 0) and {NUM_SITES_VARIABLE}"
+            )
+    number, num_sites, seed = (_whole_number(variable, default) for variable, default in told.items())
+    if number >= num_sites:
+        raise ConfigError(
+            f"there is no site number {number} of {num_sites}: count {NUMBER_VARIABLE} from 0, and set {NUM_SITES_VARIABLE}"
+        )
+    return Site(name, number, num_sites, seed, Path(os.environ.get(RUN_FOLDER_VARIABLE, ".")))
+
+
+def _whole_number(variable: str, default: int) -> int:
+    text = os.environ.get(variable, str(default))
+    if not text.isdecimal() or len(text) > 20:
+        raise ConfigError(f"{variable} is {text[:40]!r}: set it to a whole number, from 0")
+    return int(text)
+
+
+class Simulation(StrictModel):
+    """What `simulate` tells the ranks of a script, as JSON in `SIMULATION_VARIABLE`."""
+
+    start_file: Path
+    """Exists once all sites are ready to train."""
+    num_tokens: int | None = None
+    """For a lone site: its share of the global model's budget."""
+
+
+def read_simulation() -> Simulation | None:
+    """None unless `simulate` has started this script."""
+    if SIMULATION_VARIABLE not in os.environ:
+        return None
+    return Simulation.model_validate_json(os.environ[SIMULATION_VARIABLE])
