@@ -364,7 +364,9 @@ class GlobalModel(Collaboration):
             self._due = frozenset()
             self._has_rest = False
         if orders.replaces:
-            weights.write(self._global_model())
+            if coordinator is not None:
+                coordinator.correction.fill_base()
+            weights.write(self._filled_weights())
             if not self._has_begun:
                 self._has_begun = True
                 self._interval = Interval()
@@ -420,6 +422,10 @@ class GlobalModel(Collaboration):
         """On every rank: its weights as rank 0 knows them, `without` the contribution of one member."""
         if self._coordinator is not None:
             self._coordinator.correction.fill(without)
+        yield from self._filled_weights()
+
+    def _filled_weights(self) -> Iterator[tuple[str, Tensor]]:
+        """On every rank: the weights with which rank 0 has filled the correction."""
         self._weights.barrier()
         yield from self._weights.from_owners(self._correction_N)
         self._weights.barrier()

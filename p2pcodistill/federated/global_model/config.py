@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
@@ -15,7 +16,10 @@ MAX_WEIGHT = 1e15
 MAX_STAGE = 1000
 MAX_BUDGET_TOKENS = 10**17
 _OUTER_SETTINGS = {"none": (1.0, 0.0), "nesterov": (0.7, 0.5), "orthogonal": (1.5, 0.6)}
-"""The default rate and momentum of each outer optimizer."""
+"""The default rate and momentum of each outer optimizer, for `_USUAL_MEMBERS` of equal size."""
+_SPARSE_RATES = {"nesterov": 2.2, "orthogonal": 6.0}
+_USUAL_MEMBERS = 4
+_MAX_RATE_SCALE = 2.0
 DIGEST_PATTERN = "^[0-9a-f]{32}$"
 
 CheckpointDigest = Annotated[str, Field(pattern=DIGEST_PATTERN)]
@@ -60,10 +64,13 @@ class GlobalModelConfig(StrictModel):
     """The optimizer that each site applies to its pseudo-gradient; the same at all sites. `orthogonal` is for
     training from scratch, `nesterov` is DiLoCo, and `none` is for fine-tuning. With an outer optimizer, shares go by the
     tokens of an interval, which the site tells the others, and not by `weight` and importance."""
-    outer_rate: Annotated[float, Field(gt=0, le=10)] | None = None
+    outer_rate: Annotated[float, Field(gt=0, le=20)] | None = None
     """The learning rate of the outer optimizer; none: 1.5 for `orthogonal`, and 0.7 for `nesterov`."""
     outer_momentum: Annotated[float, Field(ge=0, le=0.99)] | None = None
     """The Nesterov momentum of the outer optimizer; none: 0.6 for `orthogonal`, and 0.5 for `nesterov`."""
+    density: Annotated[float, Field(ge=0.005, le=0.1)] | None = None
+    """The share of each matrix that an outer step changes, such as 0.03; the same at all sites. Frames are then several
+    times smaller, and the interval should be shorter. It needs an outer optimizer. none: steps are dense."""
     num_tokens: Annotated[int, Field(gt=0, le=MAX_BUDGET_TOKENS)] | None = None
     """The tokens that all members together train on; the same at all sites. It needs an outer optimizer. Nobody then waits
     for a slow or offline site, and the share of this budget that is spent drives the learning rate and the end. none: each
@@ -106,11 +113,14 @@ class GlobalModelConfig(StrictModel):
             raise ConfigError(
                 "checkpoint needs the number of its rollback: let `p2pcodistill continue --from` set both"
             )
+        for key in ("outer_momentum", "max_share"):
+            if self.density is not None and getattr(self, key) is not None:
+                raise ConfigError(f"{key} only works with dense outer steps: remove it, or remove density")
         if self.has_outer_optimizer:
             if "own_model_share" not in self.model_fields_set:
                 self.__dict__["own_model_share"] = 0.0
             return self
-        for key in ("outer_rate", "outer_momentum", "num_tokens"):
+        for key in ("outer_rate", "outer_momentum", "density", "num_tokens"):
             if getattr(self, key) is not None:
                 raise ConfigError(
                     f'{key} needs an outer optimizer: add outer_optimizer = "orthogonal", or remove it'
@@ -121,7 +131,7 @@ class GlobalModelConfig(StrictModel):
     def _without_undecided(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Earlier jobs, which a node tells its settings, only take true or false for `corrects_label_shift`."""
         table: dict[str, Any] = serialize(self)
-        for key in ("corrects_label_shift", "guards_spikes"):
+        for key in ("corrects_label_shift", "guards_spikes", "density"):
             if getattr(self, key) is None:
                 table.pop(key, None)
         return table
@@ -145,8 +155,17 @@ class GlobalModelConfig(StrictModel):
     @property
     def outer_settings(self) -> tuple[float, float]:
         """The rate and the momentum of the outer optimizer."""
+        if self.density is not None:
+            return self.outer_rate or _SPARSE_RATES[self.outer_optimizer], 0.0
         rate, momentum = _OUTER_SETTINGS[self.outer_optimizer]
         return self.outer_rate or rate, momentum if self.outer_momentum is None else self.outer_momentum
+
+    def rate_scale(self, num_members: float) -> float:
+        """What multiplies the default outer rate if so many members of equal size train. The noise in the mean of their
+        steps falls with the root of their number."""
+        if self.outer_rate is not None or self.density is None:
+            return 1.0
+        return min(_MAX_RATE_SCALE, math.sqrt(num_members / _USUAL_MEMBERS))
 
     @property
     def outer_gain(self) -> float:

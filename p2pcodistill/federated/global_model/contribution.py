@@ -194,6 +194,14 @@ class Layout:
         held._place({name: self.shapes[name] for index in owners.places for name in self.fragments[index]})
         return held
 
+    def places_in(self, fragment: slice) -> dict[str, slice]:
+        """The places of the parameters within that of a `fragment`."""
+        return {
+            name: place
+            for name, place in self.places.items()
+            if fragment.start <= place.start and place.stop <= fragment.stop
+        }
+
     def split(self, vector_N: Tensor) -> dict[str, Tensor]:
         """Views of `vector_N` in the shapes of the parameters."""
         parts = vector_N.split_with_sizes(self._sizes)

@@ -8,6 +8,8 @@ Whatever changes the global model changes the excess by as much in the other dir
 leaves what they have learnt meanwhile, so training need not wait for any of this. While the excess stays in the weights,
 the site's own pseudo-gradient stands in for the frames that are still on their way.
 
+With `sparse` steps, the site trains on from the global model plus its lookahead, which here counts as a part of that model.
+
 Weights in half precision cannot hold the global model. For them, it counts as they would round it.
 
 Each turn of the fragments goes through this by itself, in its own place of the vector.
@@ -114,6 +116,18 @@ class Correction:
         self.replaces = True
         """Whether the weights are to be replaced instead, with all their pseudo-gradient."""
         self._unfollowed: frozenset[int] = frozenset()
+        self._lookahead: dict[str, Term] = {}
+
+    def base(self) -> Sum:
+        """The weights from which the site trains on, and from which its pseudo-gradient counts."""
+        model = self._known.sum()
+        return Sum(model.start_N, {**model.terms, **self._lookahead})
+
+    def look_ahead(self, lookahead: Term, turns: Collection[int]) -> None:
+        """Take a new `lookahead`, which differs from the last in these `turns`."""
+        before = self.base()
+        self._lookahead = {"": lookahead}  # no member has that name
+        self.follow(before, turns)
 
     def clear(self, turns: Collection[int]) -> None:
         """The weights of these `turns` have been corrected. If they were to be replaced, these are all turns."""
@@ -130,7 +144,7 @@ class Correction:
     def subtract_global_model(self, turns: Collection[int]) -> Tensor:
         """These `turns` of the vector have been filled with weights. Returns it with their pseudo-gradient, until the
         global model changes. Weights that are to be replaced have none."""
-        self._each(self._vector.subtract_global_model, self._known.sum(), turns)
+        self._each(self._vector.subtract_global_model, self.base(), turns)
         if self.replaces:
             self._each(self._vector.zero, turns)
         else:
@@ -141,14 +155,18 @@ class Correction:
         """Fill the vector with the global model, in place of any excess; `without` the contribution of one member."""
         self._each(self._vector.fill, self._known.sum(without))
 
+    def fill_base(self) -> None:
+        """Likewise with the `base`."""
+        self._each(self._vector.fill, self.base())
+
     def synced_weights(self) -> SyncedWeights:
         """What the weights would be without their pseudo-gradient, until the global model or the correction changes."""
-        return self._known.owners.make(self._vector.synced_weights, self._known.sum(), self.excess)
+        return self._known.owners.make(self._vector.synced_weights, self.base(), self.excess)
 
     def follow(self, before: Sum, turns: Collection[int]) -> None:
-        """The global model has changed in these `turns`. Subtract that change from the excess."""
+        """The `base` has changed in these `turns`. Subtract that change from the excess."""
         if not self.replaces and (followed := frozenset(turns) - self._unfollowed):
-            self._each(self._vector.follow, before, self._known.sum(), followed, self.excess)
+            self._each(self._vector.follow, before, self.base(), followed, self.excess)
             self.excess |= followed
 
 

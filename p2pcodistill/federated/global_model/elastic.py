@@ -233,8 +233,7 @@ class BudgetPace(Pace):
         num_missed = rounds.newest - rounds.own
         if num_missed > rounds.max_missed:
             self._member.unpublished = None  # it was learnt on a model that is long gone
-        if self._member.outer is not None:
-            self._member.owners.each(self._member.outer.skip, num_missed / self._num_turns)
+        self._member.skip(num_missed / self._num_turns)
         rounds.join(rounds.newest)
         self._joined_round = rounds.own
         self._needed_rounds.clear()

@@ -25,7 +25,7 @@ from p2pcodistill.federated.global_model.arrivals import Arrivals, OtherStartErr
 from p2pcodistill.federated.global_model.checkpoints.store import Manifest
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
-from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
+from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, Term
 from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
 from p2pcodistill.federated.global_model.events import (
     ContributionLeftOut,
@@ -46,6 +46,7 @@ from p2pcodistill.federated.global_model.series import (
     SeriesEncoder,
     steps_per_version,
 )
+from p2pcodistill.federated.global_model.sparse import LOOKAHEAD, SparseOptimizer
 from p2pcodistill.federated.global_model.states import TRANSITIONS, State, Trigger
 from p2pcodistill.federated.global_model.stepping import Peers, Stepper
 from p2pcodistill.federated.global_model.vectors import (
@@ -128,7 +129,11 @@ class Member:
         )
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
         self.arrivals.before_copy = self.partitions.free_memory
-        self.outer = owners.make(OuterOptimizer, config, origin.held) if config.has_outer_optimizer else None
+        self.outer: OuterOptimizer | SparseOptimizer | None = None
+        if config.density is not None:
+            self.outer = owners.make(SparseOptimizer, config, origin.held)
+        elif config.has_outer_optimizer:
+            self.outer = owners.make(OuterOptimizer, config, origin.held)
         self._stepper = Stepper(roster.site, config, owners, self.outer)
         self.series: SeriesEncoder | None = None
         if len(origin.layout.fragments) > 1:
@@ -296,6 +301,7 @@ class Member:
                     (own.metadata.num_exchanges - saved.own.metadata.num_exchanges) / self.owners.num_turns
                 )
                 self.owners.each(self.outer.resume, *saved.outer, saved.own.amounts, own.amounts, num_lost)
+                self._look_ahead(self.owners.all_turns)
             if published is not None and self._may_continue_chain(published.metadata):
                 self._exchange.continue_chain(self.roster.site)
             # Amounts that only a training checkpoint holds travel as their lost frame would have.
@@ -553,13 +559,26 @@ class Member:
             self.report(WorkerWarned(warning))
         own = replace(self.own, metadata=self.partitions.count(self.own, absent, level))
         self.own = self._stepper.step(own, gradient, judgement, Peers(counted, present, gone))
+        self._look_ahead(gradient.turns)
         if advice := age_warning(self.own, self.owners):
             self.report(WorkerWarned(advice))
+
+    def skip(self, num_intervals: float) -> None:
+        """The run has made so many intervals without this site, which makes its outer optimizer's state as much older."""
+        if self.outer is not None and num_intervals:
+            self.owners.each(self.outer.skip, num_intervals)
+            self._look_ahead(self.owners.all_turns)
+
+    def _look_ahead(self, turns: frozenset[int]) -> None:
+        """With sparse steps, let the weights follow the error, which has changed in these `turns`."""
+        if isinstance(self.outer, SparseOptimizer):
+            error = self.owners.make(self.outer.velocity)
+            self.correction.look_ahead(Term(error, LOOKAHEAD[self.config.outer_optimizer]), turns)
 
     def apply(self, name: str, contribution: Contribution) -> frozenset[int]:
         """Make a version of a member's contribution part of the global model, and of the `correction`, which
         `GlobalModel._sync` subtracts from the weights. Returns the turns that have changed."""
-        before = self.known.sum()
+        before = self.correction.base()
         turns = self.known.put(name, contribution)
         self.correction.follow(before, turns)
         return turns
@@ -620,15 +639,28 @@ class Member:
             () if self.outer is None else self.owners.each(self.outer.tolerances, is_last=metadata.is_final)
         ):
             tolerances |= of_rank
+        is_sparse = self.config.density is not None and bool(tolerances)
         if self.series is None:
             snapshot = self.origin.layout.to_snapshot(
                 own, step=number, start=start, is_exact=is_exact, tolerances=tolerances
             )
-            self._exchange.publish(replace(snapshot, format_version=version, fits_links=self.pace.fits_links))
+            self._exchange.publish(
+                replace(
+                    snapshot, format_version=version, fits_links=self.pace.fits_links, is_sparse=is_sparse
+                )
+            )
         else:
             self._exchange.publish_series(
                 Publication(
-                    self.series, number, own, start, is_exact, tolerances, version, self.pace.fits_links
+                    self.series,
+                    number,
+                    own,
+                    start,
+                    is_exact,
+                    tolerances,
+                    version,
+                    self.pace.fits_links,
+                    is_sparse,
                 )
             )
         if self.state is State.RESUMING:
@@ -637,6 +669,8 @@ class Member:
     @property
     def _frames_version(self) -> int:
         """The faster one if the model is large, and all other members have said that they read it."""
+        if self.config.density is not None:  # it would make sparse frames larger
+            return FORMAT_VERSION
         able = {
             name
             for name, metadata in self.others.items()

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import torch
 from torch import Tensor
@@ -65,6 +65,49 @@ def orthogonalised(matrix: Tensor) -> Tensor:
     return orthogonal.mul_(inner_product(orthogonal, matrix) / inner_product(orthogonal, orthogonal))
 
 
+class Devices:
+    """Computes on the GPUs of the parameters in `layout`, in streams beside training; a host is slow at large matrices."""
+
+    def __init__(self, layout: Layout) -> None:
+        self._devices = layout.devices
+        self._streams: dict[torch.device, torch.cuda.Stream] = {}
+        self._has_lacked_memory = False
+
+    def run(self, function: Callable[[Tensor], Tensor], values: Tensor, name: str) -> Tensor:
+        """`function` of some `values` that belong to the parameter `name`. They and the result are on the host."""
+        gpu = self._devices[name]
+        if gpu.type != "cuda":
+            return function(values)
+        if gpu not in self._streams:
+            self._streams[gpu] = torch.cuda.Stream(gpu)  # type: ignore[no-untyped-call]
+        try:
+            with torch.cuda.stream(self._streams[gpu]):
+                return function(values.to(gpu)).cpu()
+        except torch.OutOfMemoryError:
+            if not self._has_lacked_memory:
+                _logger.warning(
+                    "the GPU has no room for the outer step of %r, so the host takes it, which is far slower: a "
+                    "smaller batch would make room for four float32 copies of that matrix",
+                    name,
+                )
+            self._has_lacked_memory = True
+        return function(values)
+
+
+def orthogonalise(matrix: Tensor, name: str, devices: Devices) -> float:
+    """In place, for a `matrix` of the parameter `name`. Returns the share of it that is kept, along its own direction."""
+    if not (before := inner_product(matrix, matrix)):
+        return 1.0
+    matrix.copy_(devices.run(orthogonalised, matrix, name))
+    return inner_product(matrix, matrix) / before
+
+
+def in_pieces(step_T: Tensor, place: slice) -> Iterator[tuple[slice, Tensor]]:
+    """The step of the tensor at this `place`, in pieces, each with its own place."""
+    for piece in pieces(len(step_T)):
+        yield slice(place.start + piece.start, place.start + piece.stop), step_T[piece]
+
+
 @remote
 class OuterOptimizer:
     """The momentum of one rank, in float32 on the host. N counts the weights of `layout`, which that rank owns."""
@@ -74,65 +117,45 @@ class OuterOptimizer:
         self._learning_rate, self._momentum = config.outer_settings
         self._velocity_N = zeros(layout.num_weights, torch.float32)
         self.share = 1.0
-        """The site's share in its last step."""
+        """The site's share in its last step, times the scale of the rate."""
         self._step_sizes: dict[str, float] = {}
-        self._streams: dict[torch.device, torch.cuda.Stream] = {}
-        self._has_lacked_memory = False
+        self._devices = Devices(layout)
 
     def step(
-        self, pseudo_gradient_N: Tensor, fragment: slice | None = None, *, share: float, factor: float
+        self,
+        pseudo_gradient_N: Tensor,
+        fragment: slice | None = None,
+        *,
+        share: float,
+        factor: float,
+        rate_scale: float = 1.0,
     ) -> Iterator[tuple[slice, Tensor]]:
         """What the site adds to its contribution for `factor` times `pseudo_gradient_N`, in pieces, each with its place.
-        Only the tensors within the place of a `fragment` take the step."""
-        self.share = share
-        for name, place in self._layout.places.items():
-            if fragment is not None and not fragment.start <= place.start <= place.stop <= fragment.stop:
-                continue
+        Only the tensors within the place of a `fragment` take the step. `rate_scale` multiplies the outer rate."""
+        self.share = share * rate_scale
+        for name, place in self._layout.places_in(fragment or slice(0, self._layout.num_weights)).items():
             direction_T = pseudo_gradient_N[place] * factor
             stacked = as_matrices(name, self._layout.shapes[name]) if self._is_orthogonal else None
             if self._is_orthogonal and stacked is None:
                 step_T = direction_T.mul_(share)
             else:
                 matrices = direction_T.view(stacked) if stacked else ()
-                shortfalls = [self._orthogonalise(matrix, name) for matrix in matrices]
+                shortfalls = [self._orthogonalise(matrix, name, rate_scale) for matrix in matrices]
                 velocity_T = self._velocity_N[place].mul_(self._momentum).add_(direction_T)
-                step_T = direction_T.add_(velocity_T, alpha=self._momentum).mul_(share * self._learning_rate)
+                step_T = direction_T.add_(velocity_T, alpha=self._momentum).mul_(
+                    self.share * self._learning_rate
+                )
                 for index, shortfall in enumerate(shortfalls):
                     if shortfall > 0:
                         plain = pseudo_gradient_N[place].view(len(shortfalls), -1)[index]
                         step_T.view(len(shortfalls), -1)[index].add_(plain, alpha=share * factor * shortfall)
             self._step_sizes[name] = rms(step_T)
-            for piece in pieces(len(step_T)):
-                yield slice(place.start + piece.start, place.start + piece.stop), step_T[piece]
+            yield from in_pieces(step_T, place)
 
-    def _orthogonalise(self, matrix: Tensor, name: str) -> float:
+    def _orthogonalise(self, matrix: Tensor, name: str, rate_scale: float) -> float:
         """In place. Returns the share of `matrix` by which steps at a steady pace would then fall short of averaging."""
-        if not (before := inner_product(matrix, matrix)):
-            return 0.0
-        matrix.copy_(self._orthogonalised(matrix, name))
-        gain = self._learning_rate / (1 - self._momentum)
-        return min(1.0, gain) - gain * inner_product(matrix, matrix) / before
-
-    def _orthogonalised(self, matrix: Tensor, name: str) -> Tensor:
-        """`orthogonalised` on the GPU of the parameter `name`, in a stream beside training; a host is slow at large
-        matrices. The result is on the host."""
-        gpu = self._layout.devices[name]
-        if gpu.type != "cuda":
-            return orthogonalised(matrix)
-        if gpu not in self._streams:
-            self._streams[gpu] = torch.cuda.Stream(gpu)  # type: ignore[no-untyped-call]
-        try:
-            with torch.cuda.stream(self._streams[gpu]):
-                return orthogonalised(matrix.to(gpu)).cpu()
-        except torch.OutOfMemoryError:
-            if not self._has_lacked_memory:
-                _logger.warning(
-                    "the GPU has no room for the outer step of %r, so the host takes it, which is far slower: a "
-                    "smaller batch would make room for four float32 copies of that matrix",
-                    name,
-                )
-            self._has_lacked_memory = True
-        return orthogonalised(matrix)
+        gain = rate_scale * self._learning_rate / (1 - self._momentum)
+        return min(1.0, gain) - gain * orthogonalise(matrix, name, self._devices)
 
     def tolerances(self, *, is_last: bool) -> dict[str, float]:
         """The error (rms) that the frame after the last `step` may leave in each tensor; empty before any step."""

@@ -83,6 +83,7 @@ class Publication(Series):
     tolerances: Mapping[str, float]
     format_version: int
     fits_links: bool
+    is_sparse: bool
 
 
 class SeriesEncoder(ChainEncoder[Publication]):
@@ -152,7 +153,13 @@ class SeriesEncoder(ChainEncoder[Publication]):
         )
         # The link's budget is for the fragments of one turn.
         bytes_per_weight = series.fits_links * (limit_bytes or 0) * owners.num_turns / owners.num_weights
-        options = series.is_exact, series.tolerances, series.format_version, bytes_per_weight
+        options = (
+            series.is_exact,
+            series.is_sparse,
+            series.tolerances,
+            series.format_version,
+            bytes_per_weight,
+        )
         first_step = series.number * chain.stride
         yield from chain.fragments(
             {
@@ -206,6 +213,7 @@ class _FragmentEncoders:
         amounts: Amounts,
         importance_N: Tensor | Joined | None,
         is_exact: bool,
+        is_sparse: bool,
         tolerances: Mapping[str, float],
         format_version: int,
         bytes_per_weight: float,
@@ -216,7 +224,12 @@ class _FragmentEncoders:
             weights = {name: tensors[name] for name in self._held.fragments[index]}
             told = {name: tolerances[name] for name in weights if name in tolerances}
             exact = frozenset(tensors.keys() - weights.keys())
-            snapshot = replace(snapshot, buffers=exact, tolerances=told or tolerances_of(weights))
+            snapshot = replace(
+                snapshot,
+                buffers=exact,
+                tolerances=told or tolerances_of(weights),
+                is_sparse=is_sparse and bool(told),
+            )
         self._encoders[index].limit(math.ceil(bytes_per_weight * (place.stop - place.start)) or None)
         return into_bytes(functools.partial(self._encoders[index].encode, snapshot))
 

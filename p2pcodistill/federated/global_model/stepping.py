@@ -20,6 +20,7 @@ from p2pcodistill.federated.global_model.history import MAX_BRANCHES, Branch
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.shares import Shares, capped, highest_exponent, with_importance
+from p2pcodistill.federated.global_model.sparse import SparseOptimizer
 from p2pcodistill.federated.global_model.vectors import Amounts, StochasticRounding, empty_halves
 from p2pcodistill.federated.global_model.work import interval_sizes
 
@@ -39,7 +40,11 @@ class Stepper:
     """Within one launch of `site`. Without an `outer` optimizer, a step is the site's `Shares` of its pseudo-gradient."""
 
     def __init__(
-        self, site: str, config: GlobalModelConfig, owners: Owners, outer: OuterOptimizer | None
+        self,
+        site: str,
+        config: GlobalModelConfig,
+        owners: Owners,
+        outer: OuterOptimizer | SparseOptimizer | None,
     ) -> None:
         self._site = site
         self._config = config
@@ -59,8 +64,11 @@ class Stepper:
         if self._config.max_share is None:  # a cap would undo the balance
             gain = self._config.outer_gain * judgement.factor
             lengths = {turn: gain * length for turn, length in judgement.lengths.items()}
-            moves, ledger = rebalancing.plan(self._site, own, peers.counted, lengths, owners)
+            moves, ledger = rebalancing.plan(
+                self._site, own, peers.counted, lengths, owners, is_sparse=self._config.density is not None
+            )
             metadata = metadata.with_history(rebalanced=ledger)
+        share, num_members = self._share(own, peers.present)
         amounts = owners.make(
             with_step,
             owners,
@@ -68,7 +76,8 @@ class Stepper:
             self._outer or Shares(own, peers.present, peers.gone, self._config.max_share, owners),
             gradient.values_N,
             gradient.turns,
-            share=self._share(own, peers.present),
+            share=share,
+            rate_scale=self._config.rate_scale(num_members),
             factor=judgement.factor,
             moves=moves,
             num_intervals=metadata.num_exchanges // owners.num_turns,
@@ -87,11 +96,13 @@ class Stepper:
             own = self._with_importance(own, gradient.exponents_N, gradient.turns)
         return own
 
-    def _share(self, own: Contribution, present: Sequence[Contribution]) -> float:
-        """The site's share of the tokens of an interval."""
+    def _share(self, own: Contribution, present: Sequence[Contribution]) -> tuple[float, float]:
+        """The site's share of the tokens of an interval, and the effective number of members: one that has nearly all
+        tokens counts as training alone."""
         sizes = interval_sizes([each.metadata.work for each in (own, *present)])
         counted = capped({str(index): size for index, size in enumerate(sizes)}, self._config.max_share)
-        return counted["0"] / sum(counted.values())
+        total = sum(counted.values())
+        return counted["0"] / total, total**2 / sum(size**2 for size in counted.values())
 
     def _branched(self, metadata: Metadata, amounts: Amounts, turns: frozenset[int]) -> Metadata:
         """`metadata` with the `Branch` of this launch, whose first step has led to these `amounts`."""
@@ -132,11 +143,12 @@ class Stepper:
 def with_step(
     owners: Owners,
     amounts: Amounts,
-    outer: OuterOptimizer | Shares,
+    outer: OuterOptimizer | SparseOptimizer | Shares,
     pseudo_gradient_N: Tensor,
     turns: Collection[int],
     *,
     share: float,
+    rate_scale: float = 1.0,
     factor: float,
     moves: Sequence[rebalancing.Move],
     num_intervals: int,
@@ -150,7 +162,7 @@ def with_step(
         if isinstance(outer, Shares):  # these have a share for each weight
             steps = outer.step(pseudo_gradient_N, place, factor=factor)
         else:
-            steps = outer.step(pseudo_gradient_N, place, share=share, factor=factor)
+            steps = outer.step(pseudo_gradient_N, place, share=share, factor=factor, rate_scale=rate_scale)
         own_moves = [move for move in moves if move.turn == turn]
         grown_F = empty_halves(place.stop - place.start)
         rounded = StochasticRounding(len(grown_F), num_intervals)
