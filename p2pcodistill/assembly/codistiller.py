@@ -22,6 +22,7 @@ from p2pcodistill.core.strategies.optimizers import GivenOptimizers
 from p2pcodistill.core.teachers.bank import Forward
 from p2pcodistill.core.teachers.criterion import Criterion
 from p2pcodistill.core.teachers.outputs import OutputKind
+from p2pcodistill.core.teachers.own_validation import Validate
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.errors import ConfigError
@@ -48,6 +49,7 @@ class Codistiller(CoreCodistiller):
         num_students: The neighbours that learn from this student. If there are none, it publishes nothing.
         forward: As for `join`.
         criterion: As for `join`.
+        validate: As for `join`.
         outputs: As for `join`.
         class_axis: As for `join`.
         clock: Monotonic seconds, for the age of teachers and the time of steps.
@@ -78,6 +80,7 @@ class Codistiller(CoreCodistiller):
         num_students: int = 1,
         forward: Forward | None = None,
         criterion: Criterion | None = None,
+        validate: Validate | None = None,
         outputs: OutputKind | None = None,
         class_axis: int = -1,
         clock: Callable[[], float] = time.monotonic,
@@ -105,6 +108,7 @@ class Codistiller(CoreCodistiller):
             num_students=num_students,
             forward=forward,
             criterion=criterion,
+            validate=validate,
             outputs=outputs,
             class_axis=class_axis,
             clock=clock,

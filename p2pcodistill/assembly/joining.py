@@ -34,6 +34,7 @@ from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.core.teachers.bank import Forward
 from p2pcodistill.core.teachers.criterion import Criterion
 from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
+from p2pcodistill.core.teachers.own_validation import Validate
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.training_events import RowsCounted
@@ -65,6 +66,7 @@ def join(
     class_axis: int = -1,
     forward: Forward | None = None,
     criterion: Criterion | None = None,
+    validate: Validate | None = None,
     published: Published = "all",
     shared: Shared | None = None,
     teacher_models: Mapping[str, nn.Module] = MappingProxyType({}),
@@ -102,7 +104,11 @@ def join(
         forward: `forward(model, inputs, state) -> (logits, state)` runs a model as a teacher. The default is
             `model(inputs)`, or `model(*inputs)` for a tuple. The model may return a loss beside its logits.
         criterion: `criterion(logits, targets)`, a scalar, is the loss by which the gate compares teachers with the student,
-            if you pass targets to `Codistiller.loss`. The default is the usual one for the `outputs`.
+            if you pass targets to `Codistiller.loss`. Without `validate`, the teachers' weights minimise it, too. The
+            default is the usual one for the `outputs`.
+        validate: `validate(model)` returns the site's own validation loss, which the teachers' weights then minimise.
+            `Codistiller.step` calls it on every rank, in eval mode and without gradients, for under a tenth of the training
+            time. It gets the model without wrappers, which then answers like a mixture with its teachers.
         published: What travels; the same at all sites. With `"trained"`, that is only the parameters that need a gradient,
             and the buffers that belong to them: for fine-tuning with adapters or frozen layers. Teachers then share the
             frozen weights with `model`, and a site with others is refused.
@@ -157,6 +163,7 @@ def join(
         class_axis=class_axis,
         forward=forward,
         criterion=criterion,
+        validate=validate,
         published=published,
         shared=shared,
         teacher_models=teacher_models,

@@ -27,6 +27,7 @@ from p2pcodistill.lightning.ending import (
     validate,
 )
 from p2pcodistill.lightning.other_callbacks import Bracket
+from p2pcodistill.lightning.validation import ValidationLoss
 
 
 class Codistillation(Callback):  # type: ignore[misc]
@@ -69,6 +70,7 @@ class Codistillation(Callback):  # type: ignore[misc]
         self._saved: Mapping[str, Any] = {}
         self._bracket: Bracket | None = None
         self._budget: Budget | None = None
+        self._validation: ValidationLoss | None = None
         self._step = 0
         self._hidden = _hide_single_rank()
 
@@ -90,7 +92,7 @@ class Codistillation(Callback):  # type: ignore[misc]
             self._bracket.remove()
         if self._budget is not None:
             self._budget.release()
-        self._bracket = self._budget = None
+        self._bracket = self._budget = self._validation = None
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         del pl_module.codistiller  # teachers are copies of the module
@@ -111,6 +113,8 @@ class Codistillation(Callback):  # type: ignore[misc]
         if self._budget is not None:
             self._budget.take_schedulers()
         self._begin(trainer, pl_module.codistiller)
+        if trainer.enable_validation and self._options.get("validate") is None:
+            self._validation = ValidationLoss(trainer)
         if self._budget is not None:
             self._budget.follow()
 
@@ -136,10 +140,12 @@ class Codistillation(Callback):  # type: ignore[misc]
         self._step = trainer.global_step
         codistiller = pl_module.codistiller
         if (fit := codistiller.context.fit) is not None:
-            fit.advice = "also call self.codistiller.loss(logits, inputs, targets) in validation_step"
+            fit.advice = "give the trainer a validation loader, and log val_loss in validation_step"
             if math.isfinite(trainer.num_training_batches):
                 fit.repeats.told_passes = trainer.current_epoch
         self._updates.step(is_last=self._budget is None and _is_last_step(trainer))
+        if fit is not None and self._validation is not None and not codistiller.stop_requested:
+            fit.ask(self._validation, codistiller.num_steps, may_fail=True)
         if self._budget is not None:
             self._budget.follow()
         if self._step % max(1, trainer.log_every_n_steps) == 0:

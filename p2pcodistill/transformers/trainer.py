@@ -24,6 +24,7 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.joining import check_options, find_site, join
 from p2pcodistill.assembly.updates import Updates, describe_site
+from p2pcodistill.assembly.validation_sample import ValidationSample, mean_loss
 from p2pcodistill.core.checkpoint.snapshot import unwrap
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
@@ -126,6 +127,7 @@ def _join(trainer: Trainer, options: Mapping[str, Any]) -> Codistiller:
     is_named = any(name != f"LABEL_{index}" for index, name in labels.items())
     classes = [labels[index] for index in sorted(labels)] if is_named else None
     # The real weight follows when training begins.
+    options = {**options, "validate": None}  # `step` would call it while the model is `fit_to_copy`
     known: dict[str, Any] = {"forward": answer, "classes": classes, "vocabulary": vocabulary, "weight": 1.0}
     with fit_to_copy(model):
         joined = join(model, **known | {name: value for name, value in options.items() if value is not None})
@@ -160,6 +162,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         self._tokens = TokenCount()
         self._budget: Budget | None = None
         self._num_planned_epochs = 0
+        self._sample = ValidationSample(self._first_eval_loader)
         self.add_callback(_Steps(self))
 
     @property
@@ -383,11 +386,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         self._restore_codistiller()
         if (fit := self.codistiller.context.fit) is not None:
             fit.classes.has_label_per_row = is_classifier(self)
-            fit.advice = (
-                "give the trainer an eval_dataset and an eval_strategy"
-                if self.args.eval_strategy == "no"
-                else ""
-            )
+            fit.validation.trusts_logits = True
+            fit.advice = "give the trainer an eval_dataset with labels"
         with fit_to_copy(self.model):
             self.codistilled_updates = Updates(self.codistiller, self.state.global_step, self.state.max_steps)
         self._tokens = TokenCount(self.get_tp_size() * self.get_cp_size())
@@ -404,8 +404,29 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         num_tokens = self._tokens.take(self.codistiller) if self._counts_tokens else None
         with fit_to_copy(self.model):
             self.codistilled_updates.step(is_last=is_last, num_tokens=num_tokens)
+        if fit is not None and not (is_last or self.codistiller.stop_requested):
+            if (validate := self._join_options.get("validate")) is not None:
+                fit.ask(validate, self.codistiller.num_steps)
+            elif self.eval_dataset is not None:
+                fit.ask(self._validation_loss, self.codistiller.num_steps, may_fail=True)
         if self._budget is not None:
             self._budget.follow()
+
+    def _first_eval_loader(self) -> Any:
+        if isinstance(self.eval_dataset, dict):
+            return self.get_eval_dataloader(next(iter(self.eval_dataset)))
+        return self.get_eval_dataloader()
+
+    def _validation_loss(self, model: nn.Module) -> Tensor | None:
+        """The trainer's own loss on a sample of the evaluation set. Callbacks and metrics see nothing of it."""
+        other = self._copy()
+        losses = []
+        for batch in self._sample.batches(self.codistiller):
+            if self.is_fsdp_enabled and self._labels_in(batch) is None:
+                return None  # sharded ranks could not go on after an error
+            with self.compute_loss_context_manager(), self.accelerator.autocast():
+                losses.append(other.compute_loss(model, self._prepare_inputs(batch)).mean())
+        return mean_loss(losses)
 
     def _describe_site(self) -> None:
         """Tell the global model what the trainer only knows by now, unless the script has said it."""
@@ -457,13 +478,17 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         several = {name: batch[name] for name in self.label_names if name in batch}
         return batch.get("shift_labels", batch.get(name, several or None))
 
-    def _compute_again(self, batch: Mapping[str, Any], keywords: Mapping[str, Any]) -> Tensor:
-        """The label loss, computed by a copy of this trainer: those of TRL note metrics in private dicts."""
+    def _copy(self) -> _CodistillingTrainer:
+        """For calls of `compute_loss` that must leave no trace: TRL's trainers note metrics in private dicts."""
         other = copy.copy(self)
         other.__dict__.update(
             {name: _copied(value) for name, value in vars(self).items() if name.startswith("_")}
         )
-        loss: Tensor = super(_CodistillingTrainer, other).compute_loss(
+        return other
+
+    def _compute_again(self, batch: Mapping[str, Any], keywords: Mapping[str, Any]) -> Tensor:
+        """The label loss."""
+        loss: Tensor = super(_CodistillingTrainer, self._copy()).compute_loss(
             unwrap(self.model), dict(batch), **keywords
         )
         return loss

@@ -14,6 +14,7 @@ from lightning.pytorch.tuner import Tuner
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader
+from torchmetrics import SumMetric
 
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE
@@ -217,3 +218,34 @@ def test_the_weights_are_fitted_in_validation_steps(tmp_path: Path, monkeypatch:
     assert [event.batches for event in exchange.events if event.name == "teachers-weighed"] == ["validation"]
     make_trainer(exchange, tmp_path, monkeypatch).validate(model, DataLoader(torch.eye(3)), verbose=False)
     assert not hasattr(model, "codistiller")
+
+
+class Collecting(Classifier):
+    """Its validation knows nothing of codistillation, and goes past `forward`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.outputs: list[Tensor] = []
+        self.num_rows = SumMetric()
+
+    def validation_step(self, inputs: Tensor, index: int) -> None:
+        self.outputs.append(self.layer(inputs))
+        self.num_rows.update(len(inputs))
+        self.log_dict({"val/loss": functional.cross_entropy(self.outputs[-1], inputs.argmax(-1))})
+
+
+@pytest.mark.parametrize(("skill", "weight"), [(5, 2.0), (-5, 0.0)])
+def test_a_validation_loader_is_enough_and_sees_nothing_of_the_fit(
+    skill: float, weight: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    torch.manual_seed(0)
+    teacher = Collecting()
+    teacher.layer.weight.data = skill * torch.eye(4, 3)
+    exchange = ScriptedExchange(ready=reference_of(ModelPart.of(teacher, "trained"), 1))
+    exchange.offer(1)
+    model = Collecting()
+    rows = DataLoader(torch.eye(3).repeat(8, 1), batch_size=3)
+    make_trainer(exchange, tmp_path, monkeypatch, max_epochs=1, num_sanity_val_steps=0).fit(model, rows, rows)
+    (event,) = (event for event in exchange.events if event.name == "teachers-weighed")
+    assert (event.batches, event.weights) == ("own validation", {"tokyo": weight})
+    assert len(model.outputs) == 8 and model.num_rows.compute() == 24

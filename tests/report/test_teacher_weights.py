@@ -10,6 +10,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherSwapped,
     TeachersWeighed,
     TeacherWrites,
+    TrainingStarted,
 )
 from p2pcodistill.report.terminal.progress import _others_in_words, describe
 from p2pcodistill.report.terminal.screen import _weight_lines
@@ -36,7 +37,26 @@ def test_who_taught_and_how_much() -> None:
 def test_that_nobody_could_teach_is_told_and_is_no_fault() -> None:
     state = taught_with(0.0, 0.0)
     assert "nobody could teach it" in tell_teaching("berlin", state)[0]
+    assert "codistillation.weight" in tell_teaching("berlin", state)[0]
     assert _unlearnt(state, "tokyo") is None
+
+
+def test_a_fit_that_cannot_tell_does_not_blame_the_teacher() -> None:
+    for event in (
+        TeachersWeighed(100, {"tokyo": 0.0}, "repeated training"),
+        TeacherSwapped(100, "tokyo", 1, 900),
+    ):
+        state = taught_with(0.0)
+        state.learning.update(event)
+        (told,) = tell_teaching("berlin", state)
+        assert "cannot tell" in told and "validate=" in told and "not help" not in told
+
+
+def test_a_script_that_first_logs_late_keeps_its_record() -> None:
+    state = taught_with(2.0, 0.0, 1.0)
+    before = tell_teaching("berlin", state)
+    state.learning.update(TrainingStarted(0, 0, 9, 1, "cpu", "float32"))
+    assert tell_teaching("berlin", state) == before
 
 
 def test_many_teachers_that_share_a_weight_have_all_taught() -> None:

@@ -795,18 +795,64 @@ def test_early_stopping_finishes_the_run_and_tensorboard_has_the_teachers(
     assert {"train/loss", "train/distillation_loss", "train/teacher_staleness_steps/tokyo"} <= set(curves)
 
 
-@pytest.mark.parametrize(("strategy", "batches"), [("steps", "validation"), ("no", "repeated training")])
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        return iter(texts(list))
+
+
+@pytest.mark.parametrize(
+    ("options", "held_out", "batches"),
+    [
+        ({"eval_strategy": "steps", "eval_steps": 2}, texts(list), "validation"),
+        ({}, {"first": texts(list), "second": []}, "validation"),
+        ({"gradient_accumulation_steps": 2}, Stream(), "validation"),
+        ({"label_smoothing_factor": 0.5}, texts(list), "own validation"),
+        ({}, [{"input_ids": [1, 2]}], "repeated training"),
+        ({}, None, "repeated training"),
+    ],
+)
 def test_the_weights_are_fitted_on_the_evaluation_set(
-    strategy: str, batches: str, site: Site, tmp_path: Path
+    options: dict[str, Any], held_out: Any, batches: str, site: Site, tmp_path: Path
 ) -> None:
     site.teach(varied(gpt2, 1))
-    rows = texts(list)
-    settings = arguments(tmp_path, max_steps=8, eval_strategy=strategy, eval_steps=2)
-    trainer = Trainer(varied(gpt2, 2), settings, train_dataset=rows, eval_dataset=rows)
+    settings = arguments(tmp_path, max_steps=8, **options)
+    trainer = Trainer(varied(gpt2, 2), settings, train_dataset=texts(list), eval_dataset=held_out)
     integration.codistil(trainer)
     trainer.train()
     assert [event.batches for event in site.all(TeachersWeighed)] == [batches]
-    assert any("eval_strategy" in getattr(event, "why", "") for event in site.events) == (strategy == "no")
+    assert any(event.name == "worker-warned" for event in site.events) == ("training" in batches)
+    assert bool(site.all(Evaluated)) == ("eval_strategy" in options)
+
+
+@pytest.mark.parametrize(("rare_weight", "weight"), [(1.0, 2.0), (20.0, 0.0)])
+def test_the_loss_of_a_subclass_decides(
+    rare_weight: float, weight: float, site: Site, tmp_path: Path
+) -> None:
+    class Weighted(Trainer):
+        def compute_loss(self, model: Any, inputs: Any, return_outputs: bool = False, **_: Any) -> Any:
+            labels = inputs.pop("labels")
+            return functional.cross_entropy(model(**inputs).logits, labels, torch.tensor([1, rare_weight]))
+
+    student, teacher = (bert(BertForSequenceClassification, 2) for _ in range(2))
+    student.classifier.bias.data[1] = -0.3
+    teacher.classifier.bias.data[1] = -2.0
+    site.teach(teacher)
+    rows = texts(lambda row: int(row[0] < 6), 64)
+    trainer = Weighted(student, arguments(tmp_path, max_steps=2), train_dataset=rows, eval_dataset=rows)
+    integration.codistil(trainer)
+    trainer.train()
+    assert [event.weights for event in site.all(TeachersWeighed)] == [{"tokyo": weight}]
+
+
+def test_a_script_may_give_the_trainer_its_validation(site: Site, tmp_path: Path) -> None:
+    teacher = varied(gpt2, 1).eval()
+    site.teach(teacher)
+    first = torch.arange(NUM_WORDS)[:, None]
+    text = torch.cat([first, teacher(first).logits.argmax(-1)], 1)
+    trainer = Trainer(varied(gpt2, 2), arguments(tmp_path, max_steps=2), train_dataset=texts(list))
+    integration.codistil(trainer, validate=lambda model: model(text, labels=text).loss)
+    trainer.train()
+    assert site.all(TeachersWeighed) == [TeachersWeighed(1, {"tokyo": 2.0}, "own validation")]
 
 
 def test_dropout_does_not_raise_a_teachers_weight_on_training_batches(site: Site, tmp_path: Path) -> None:

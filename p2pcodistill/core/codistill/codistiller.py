@@ -48,6 +48,7 @@ from p2pcodistill.core.teachers.criterion import Criterion
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.head_logits import HeadLogits, gather_logits
 from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
+from p2pcodistill.core.teachers.own_validation import Validate, check_validate
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.core.teachers.staleness import Limits
@@ -79,6 +80,7 @@ class CoreCodistiller:
         num_students: int = 1,
         forward: Forward | None = None,
         criterion: Criterion | None = None,
+        validate: Validate | None = None,
         outputs: OutputKind | None = None,
         class_axis: int = -1,
         clock: Callable[[], float] = time.monotonic,
@@ -96,6 +98,8 @@ class CoreCodistiller:
         progress: Progress | None = None,
         optimizer: GivenOptimizers | None = None,
     ) -> None:
+        check_validate(validate)
+        self._validate = validate
         self._exchange = exchange
         self._run = run
         self._sleep = sleep
@@ -337,8 +341,8 @@ class CoreCodistiller:
         The teachers run here, under the current autocast. The first call also tries one out on the batch. With shared
         examples, the student runs on some of these here, and is compared with its teachers there instead.
 
-        Call it on validation batches, too, with gradients disabled: the teachers' weights are fitted on these. If the model
-        is sharded, every rank has to. Do not call it on test data before training has ended.
+        Unless `join` was given `validate`, call it on validation batches, too, without gradients: the teachers' weights
+        are fitted on these. If the model is sharded, every rank has to. Do not call it on test data before training ends.
 
         A global model can do without this call. The site then does not distil from members that have left.
 
@@ -426,6 +430,12 @@ class CoreCodistiller:
             start_s = time.perf_counter()
             self.wait()
             self.exchange_s += time.perf_counter() - start_s
+        if (
+            self._validate is not None
+            and self.context.fit is not None
+            and not (is_last or self.stop_requested)
+        ):
+            self.context.fit.ask(self._validate, self._num_steps)
         self._stop_vote.before_script()
         if self._setup_checks is not None:
             self._setup_checks.before_update()
@@ -703,6 +713,8 @@ class CoreCodistiller:
             )
         if val_loss is not None and self.context.gate.criterion is None:
             self.note_held_out_loss(val_loss)
+        if val_loss is not None and self.context.fit is not None:
+            self.context.fit.note_logged_loss(to_float(val_loss), self._num_steps)
         if self._exchange is not None and self._ranks.rank == 0:
             self._log.add(
                 self._num_steps,

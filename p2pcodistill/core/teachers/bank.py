@@ -122,6 +122,8 @@ class TeacherBank:
         models: Mapping[str, ModelPart] = MappingProxyType({}),
     ) -> None:
         self._forward = forward
+        self.carries_state = False
+        """Whether any model has returned a state in its `dry_run`."""
         self.student = student = ModelPart.of(student)
         self._device = _device_of(student.module)
         self._kind = Kind.of(student) if names else None
@@ -280,7 +282,8 @@ class TeacherBank:
         """The logits of one slot, by default the first, whatever its weights are, starting without a state. Its own carried
         state stays."""
         teacher = self.teachers[name or next(iter(self.teachers))]
-        logits, _ = self._forward(teacher.module, own_containers(inputs), None)
+        logits, state = self._forward(teacher.module, own_containers(inputs), None)
+        self.carries_state |= state is not None
         return full_tensor(logits)
 
     @torch.no_grad()

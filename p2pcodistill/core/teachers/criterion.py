@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, TypeAlias
 
-import torch
 from torch import Tensor
 from torch.nn import functional
 
@@ -60,20 +59,3 @@ def are_classes(targets: Tensor, logits_C: Tensor) -> Tensor:
     """Whether each of the integer `targets` is one of the classes, and not what stands for a missing label."""
     classes = targets.long()
     return (classes >= 0) & (classes < logits_C.shape[-1])
-
-
-def rewards_labels(
-    criterion: Criterion, logits: Tensor, targets: Tensor, labels: Tensor, class_axis: int
-) -> bool:
-    """Whether a script's `criterion` wants higher logits for the `labels` that were read from its `targets`. It does not if
-    it shifts the targets by a position, for example. This waits for the device."""
-    with torch.inference_mode(False), torch.enable_grad():
-        blank = torch.zeros(logits.shape, dtype=logits.dtype, device=logits.device, requires_grad=True)
-        loss = criterion(blank, targets.clone())
-        if not loss.requires_grad:
-            return False
-        gradient_C = torch.autograd.grad(loss, blank)[0].movedim(class_axis, -1)
-    classes = labels.argmax(-1) if labels.is_floating_point() else labels.long()
-    slopes = gradient_C.gather(-1, classes.clamp(0, gradient_C.shape[-1] - 1)[..., None])[..., 0]
-    slopes = slopes * have_labels(labels, gradient_C)
-    return bool((slopes > 0).sum() <= 0.25 * (slopes < 0).sum())

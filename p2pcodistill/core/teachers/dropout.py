@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.dropout import _DropoutNd
 
-from p2pcodistill.core.teachers.bank import Forward, own_containers
+from p2pcodistill.core.teachers.bank import Forward, State, own_containers
 
 
 def has_dropout(model: nn.Module) -> bool:
@@ -29,8 +29,10 @@ def can_run_again(model: nn.Module) -> bool:
 
 
 @torch.no_grad()
-def predict_without_dropout(model: nn.Module, forward: Forward, inputs: Any) -> Tensor:
-    """The logits in eval mode. This may be called between a forward pass and its backward pass.
+def predict_without_dropout(
+    model: nn.Module, forward: Forward, inputs: Any, state: State
+) -> tuple[Tensor, State]:
+    """What `forward` returns in eval mode. This may be called between a forward pass and its backward pass.
 
     The modules get copies of their attributes meanwhile, as they may keep auxiliary losses or caches there. `eval` is not
     called, because some adapters then merge their weights."""
@@ -40,9 +42,8 @@ def predict_without_dropout(model: nn.Module, forward: Forward, inputs: Any) -> 
             copies = {name: value.copy() for name, value in own.items() if type(value) in (dict, list)}
             module.__dict__ = own | copies | {"training": False}
         with torch.compiler.set_stance("force_eager"):
-            logits, _ = forward(model, own_containers(inputs), None)
+            return forward(model, own_containers(inputs), state)
     finally:
         for module, own in attributes.items():
             module.__dict__ = own
         torch.clear_autocast_cache()  # a later pass would get no gradient through weights that were cast here
-    return logits

@@ -33,7 +33,7 @@ and numbers are relative to that of guessing (see `outputs.Baseline`).
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -110,9 +110,10 @@ class Gate:
         ] = {}  # of the versions in use, as far as they have been judged or doubted
         self.outdated: frozenset[str] = frozenset()
         """The teachers that have made far fewer steps than the student; the same on every rank."""
-        self.accepted_losses: Mapping[str, float] = {}
+        self.accepted_losses: dict[str, float] = {}
         """The losses with which teachers have earned a fitted weight. Such a teacher knows something that the student does
         not, so it is only gated once it is worse than that, too."""
+        self._accepted: set[str] = set()  # whose accepted loss is still being measured
         self.judges_all = False
         """Whether teachers with a fitted weight of 0 run all the same, because a strategy relies on their verdicts."""
         self._num_batches = 0
@@ -140,6 +141,15 @@ class Gate:
     def probed(self) -> frozenset[str]:
         """The gated teachers that have to run and be measured now."""
         return frozenset(teacher for teacher, rest_rounds in self._gated.items() if rest_rounds == 0)
+
+    def accept(self, teachers: Collection[str]) -> None:
+        """The present versions of these teachers, and no others, have earned a weight by a loss that the gate cannot
+        compare. Whatever they have on the next batches becomes their `accepted_losses`."""
+        self.accepted_losses = {name: loss for name, loss in self.accepted_losses.items() if name in teachers}
+        if MEAN not in self._rows:
+            self._accepted = set(teachers)
+            for teacher in self._accepted & self.gated:
+                self._gated[teacher] = 0
 
     def comparable(self, logits: Any) -> Any:
         """The student's logits as they can be compared: whole, or as `HeadLogits` if those can be taken chunk by chunk."""
@@ -233,9 +243,13 @@ class Gate:
         num_predictions = self._count_predictions(logits, labels, mask)
         watched = {}
         for teacher, theirs in finite.items():
+            loss = loss_of(theirs.logits)
+            reference = self._floored(student_loss, teacher, unit)
+            if teacher in self._accepted:
+                reference = reference.maximum(loss.nan_to_num())
             is_sound, counts = compare_losses(
-                loss_of(theirs.logits),
-                self._floored(student_loss, teacher, unit),
+                loss,
+                reference,
                 theirs.is_sound,
                 num_predictions,
                 self._margin,
@@ -257,7 +271,7 @@ class Gate:
             # that are worse than guessing are too bad.
             if self.held_out_loss is None and self.criterion is None:
                 least = math.inf
-        if teacher in self.accepted_losses and self.outputs.are_classes and MEAN not in self._rows:
+        if teacher in self.accepted_losses and MEAN not in self._rows:
             student_loss = student_loss.clamp_min(self.accepted_losses[teacher])
         if unit is None:
             return student_loss.clamp_min(min(least, most))
@@ -332,6 +346,8 @@ class Gate:
         evidence = self._evidence[self._rows[teacher]]
         own, with_earlier = read_counts(evidence)
         self._note_trust(teacher, own)
+        if teacher in self._accepted and own.num_measured:
+            self.accepted_losses[teacher] = own.loss
         counts = own if _are_enough(own) else with_earlier
         if not _are_enough(counts):
             return None
@@ -371,6 +387,7 @@ class Gate:
         self._tally.renew(row)
         count_as_earlier(self._evidence, [row])
         self._is_trusted.pop(teacher, None)
+        self._accepted.discard(teacher)
         if teacher in self._gated:
             self._gated[teacher] = 0
 

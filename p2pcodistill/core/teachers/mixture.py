@@ -5,7 +5,9 @@ Axes of tensors: P predictions with a label, M models (the student first), C cla
 
 from __future__ import annotations
 
+import functools
 import math
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
@@ -18,6 +20,8 @@ from p2pcodistill.core.teachers.outputs import Outputs
 
 MAX_BATCH_LABELS = 2048
 """Of a batch with more labels, only a sample is looked at."""
+MAX_KEPT_BYTES = 256 << 20
+"""Of the predictions or batches that a fit keeps."""
 _CHUNK_LOGITS = 1 << 20
 _MAX_NEWTON_STEPS = 50
 _SCATTER = (2654435761, 1 << 31)
@@ -60,6 +64,14 @@ class LabelSample:
             predicted_P.clamp_min(-MAX_LOGIT), known_P, reduction="none"
         )
 
+    def entropies(self) -> Tensor:
+        """The least loss that any model could have on each label: 0 unless it is mixed or smoothed."""
+        labels_P = self.labels_P
+        if self._outputs.kind == "numbers" or not labels_P.is_floating_point():
+            return torch.zeros_like(self.is_given_P, dtype=torch.float32)
+        labels_PC = labels_P if self._outputs.are_classes else torch.stack([labels_P, 1 - labels_P], 1)
+        return -labels_PC.xlogy(labels_PC).sum(1)
+
     def underconfidence(self, logits_BC: Tensor) -> Tensor:
         """The loss that a classifier expects, which is its entropy, minus its loss. If it is calibrated, the mean is 0."""
         logits_PC = logits_BC[self._places].float()
@@ -70,6 +82,34 @@ def _log_losses(logits_PC: Tensor, labels_P: Tensor) -> Tensor:
     if not labels_P.is_floating_point():
         labels_P = labels_P.long().clamp(0, logits_PC.shape[-1] - 1)
     return functional.cross_entropy(logits_PC.float().clamp_min(-MAX_LOGIT), labels_P, reduction="none")
+
+
+def mix(
+    outputs: Outputs, own: Tensor, theirs: Sequence[tuple[Tensor, float]]
+) -> tuple[Tensor, Tensor | bool]:
+    """The student's outputs mixed with `theirs`, each at its odds, and whether any of these were not finite.
+
+    Probabilities and numbers are averaged. Where that fails, the student's outputs stand, since a metric may raise on NaN.
+    """
+    if not theirs:
+        return own.clone(), False
+    total = 1 + sum(odds for _, odds in theirs)
+    parts = [(each, odds / total) for each, odds in ((own, 1.0), *theirs)]
+
+    def log_mean(log_probabilities: Callable[[Tensor], Tensor]) -> Tensor:
+        terms = (log_probabilities(each.float()) + math.log(share) for each, share in parts)
+        return functools.reduce(torch.logaddexp, terms)
+
+    if outputs.are_classes:
+        axis = outputs.class_axis
+        mixed = log_mean(lambda logits: logits.log_softmax(axis)) + own.float().logsumexp(axis, keepdim=True)
+    elif outputs.kind == "multi-label":
+        mixed = log_mean(functional.logsigmoid) - log_mean(lambda logits: functional.logsigmoid(-logits))
+    else:
+        mixed = functools.reduce(torch.add, (share * each.float() for each, share in parts))
+    mixed = mixed.to(own.dtype)
+    is_finite = mixed.isfinite()
+    return mixed.where(is_finite, own), (own.isfinite() & ~is_finite).any()
 
 
 def best_shares(losses_PM: Tensor, counts_P: Tensor) -> Tensor:

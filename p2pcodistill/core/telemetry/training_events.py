@@ -167,7 +167,8 @@ class TeacherReadmitted(Event):
 @dataclass(frozen=True, slots=True)
 class TeachersWeighed(Event):
     """After `step` updates, the teachers have these fitted `weights`. One with 0 rests. `batches` is what they were fitted
-    on: `validation`, `training` or `repeated training`. Both are empty if a restart has fixed the weight."""
+    on: `own validation` (a function), `validation`, `training` or `repeated training`. Both are empty if a restart has
+    fixed the weight."""
 
     name: ClassVar[str] = "teachers-weighed"
     step: int

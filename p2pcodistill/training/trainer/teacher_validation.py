@@ -5,7 +5,9 @@ from __future__ import annotations
 import torch
 
 from p2pcodistill.assembly.codistiller import Codistiller
-from p2pcodistill.core.teachers.fit import MIN_LABELS, NUM_BATCHES
+from p2pcodistill.core.teachers.measurements import MIN_LABELS
+from p2pcodistill.core.teachers.validation_batches import NUM_BATCHES
+from p2pcodistill.training.config import CustomTaskConfig
 from p2pcodistill.training.trainer.learner import Learner
 
 _MAX_LABELS = 2048
@@ -23,6 +25,9 @@ def show_validation_batches(learner: Learner, codistiller: Codistiller) -> None:
         fit.advice = "give the task num_held_out and a method read_held_out"
         return
     fit.is_served = True
+    fit.validation.trusts_logits = True
+    if not isinstance(learner.spec.task, CustomTaskConfig):  # the others are judged by the default loss
+        fit.validation.measured.is_criterion_plain = True
     if not fit.wants_validation(codistiller.num_steps):
         return
     ranks = codistiller.context.ranks

@@ -14,12 +14,12 @@ from torch.nn import functional
 
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
-from p2pcodistill.core.teachers.fit import MAX_WEIGHT
 from p2pcodistill.core.teachers.head_logits import HeadLogits
 from p2pcodistill.core.teachers.mixture import MAX_BATCH_LABELS, LabelSample, best_shares
 from p2pcodistill.core.teachers.outputs import Outputs
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.repeats import Repeats
+from p2pcodistill.core.teachers.weighing import MAX_WEIGHT
 from p2pcodistill.core.telemetry.training_events import (
     TeacherGated,
     TeachersUnmeasured,
@@ -62,7 +62,7 @@ class Site:
         )
 
     def _run(self, teacher: nn.Module, inputs: Tensor, state: None) -> tuple[Tensor, None]:
-        self.num_passes += 1
+        self.num_passes += teacher is not self.student
         return teacher(inputs), None
 
     def publish(self, name: str, teacher: nn.Module, step: int) -> None:
@@ -146,6 +146,7 @@ def test_a_validation_that_fails_is_told_after_the_advice_to_validate() -> None:
         site.codistiller.loss(torch.zeros(8, 4), torch.zeros(8, 5), torch.zeros(8).long())
     advice, failure = site.train(60, validates=False).all(WorkerWarned)
     assert "no validation batch" in advice.why and "on a validation batch" in failure.why
+    assert "validate=" in failure.why and "windows" in failure.why
     assert site.all(TeachersWeighed)[-1].step > 60, "it goes on with training batches"
 
 
@@ -325,14 +326,81 @@ def test_a_long_validation_is_sampled_and_leaves_the_carried_state_alone() -> No
 
 
 def test_what_cannot_be_fitted_keeps_the_papers_weight_and_is_told() -> None:
-    shifting = Site(
-        model(0), {"a": model(0)}, criterion=lambda own, y: functional.cross_entropy(own[:-1], y[1:])
+    site = Site(model(0), {"a": model(0)}).train(40, validates=False, batch=(torch.ones(8, 4), None))
+    (warning,) = site.all(WorkerWarned)
+    assert "no targets" in warning.why and not site.all(TeachersWeighed)
+    assert site.loss(*site.draw(8)) == site.codistiller.last_distillation_loss
+
+
+@pytest.mark.parametrize("validates", [True, False])
+def test_the_criterion_is_what_the_weights_minimise(validates: bool) -> None:
+    criterion = nn.CrossEntropyLoss(torch.tensor([20.0, 1, 1, 1]))  # for which a bias of 3 is right
+    site = Site(model(3, bias=1), {"unweighted": model(3), "weighted": model(3, bias=3)}, criterion=criterion)
+    assert site.train(validates=validates).weights == {"unweighted": 0.0, "weighted": MAX_WEIGHT}
+
+
+def test_a_criterion_that_is_the_log_loss_changes_nothing() -> None:
+    given, default = (
+        Site(model(4, bias=1), {"a": model(4, bias=-1.2)}, criterion=each).train().weights
+        for each in (functional.cross_entropy, None)
     )
-    unlabelled = Site(model(0), {"a": model(0)}).train(40, validates=False, batch=(torch.ones(8, 4), None))
-    for site, why in ((shifting.train(40), "criterion"), (unlabelled, "no targets")):
-        (warning,) = site.all(WorkerWarned)
-        assert why in warning.why and not site.all(TeachersWeighed)
-        assert site.loss(*site.draw(8)) == site.codistiller.last_distillation_loss
+    assert given == default and 0 < given["a"] < 2
+
+
+def test_a_criterion_may_shift_the_targets() -> None:
+    site = Site(model(1), {"a": model(3)}, criterion=lambda own, y: functional.cross_entropy(own[:-1], y[1:]))
+    inputs, targets = site.draw(256)
+    assert site.train(validates=False, batch=(inputs, targets.roll(1))).weights == {"a": 1.0}
+
+
+@pytest.mark.parametrize("is_swapped_in", [False, True])
+def test_a_moving_average_is_not_taken_for_the_student(is_swapped_in: bool) -> None:
+    site = Site(model(3), {"weak": model(1)})
+    site.codistiller.step()
+    for _ in range(3):
+        inputs, targets = site.draw(1024)
+        with torch.no_grad():
+            if is_swapped_in:
+                site.student.load_state_dict(model(0.1).state_dict())
+            site.codistiller.loss(model(0.1)(inputs), inputs, targets)
+            site.student.load_state_dict(model(3).state_dict())
+        site.train(10, validates=False)
+    assert {(event.batches, event.weights["weak"]) for event in site.all(TeachersWeighed)} == {
+        ("validation", 0)
+    }
+
+
+@pytest.mark.parametrize("rare_weight", [1.0, 20.0])
+def test_a_logged_loss_of_another_kind_is_warned_of(rare_weight: float) -> None:
+    site = Site(model(3, bias=-2), {"a": model(3)}).train(9)
+    inputs, targets = site.draw(512)
+    with torch.no_grad():
+        site.loss(inputs, targets)
+        weights = torch.tensor([rare_weight, 1, 1, 1])
+        site.codistiller.log(val_loss=functional.cross_entropy(site.student(inputs), targets, weights))
+    assert any("validate=" in event.why for event in site.all(WorkerWarned)) == (rare_weight > 1)
+
+
+@pytest.mark.parametrize(("val_loss", "teaches"), [(0.6, True), (0.001, False)])
+def test_the_generalisation_gap_allows_for_the_entropy_of_mixed_targets(
+    val_loss: float, teaches: bool
+) -> None:
+    site = Site(model(1), {"a": model(1.7)})
+    inputs = torch.randn(256, 4)
+    site.codistiller.log(val_loss=val_loss)
+    site.train(validates=False, batch=(inputs, inputs.softmax(1)))
+    assert (site.weights["a"] > 0.5) == teaches
+
+
+@pytest.mark.parametrize(("validates_once", "num_steps"), [(False, 50), (True, 120)])
+def test_an_early_fit_does_not_silence_a_teacher_that_has_trained_on(
+    validates_once: bool, num_steps: int
+) -> None:
+    site = Site(model(1), {"a": model(0)})
+    batch = site.draw(16)
+    assert site.train(30, validates=validates_once, batch=batch).weights == {"a": 0.0}
+    site.publish("a", model(3), 2000)
+    assert site.train(num_steps, validates=False, batch=batch).weights["a"] > 0.5
 
 
 def test_a_large_batch_is_sampled_where_it_has_labels_also_beside_a_fused_loss() -> None:
@@ -362,3 +430,4 @@ def test_a_stored_fit_opens() -> None:
         json.loads(Path(__file__).with_name("stored-fit.json").read_text())
     )
     assert site.codistiller.teacher_weights == {"better": 1.0}
+    assert [event.step for event in site.train(40).all(TeachersWeighed)] == [41], "the next fit was due at 31"

@@ -34,6 +34,7 @@ from p2pcodistill.core.distributed import meeting
 from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.core.teachers.head_logits import HeadLogits
 from p2pcodistill.core.teachers.part import ModelPart, Published
+from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged
 from p2pcodistill.errors import ConfigError
 
@@ -232,6 +233,31 @@ def a_script_may_call_loss_on_more_validation_batches_at_one_rank() -> None:
         assert fit.weights if num_common else fit.probed
 
 
+def the_ranks_own_losses_give_one_weight() -> None:
+    tokens = torch.arange(NUM_TOKENS)[dist.get_rank() :: 2]
+    for prepare in (shard, nn.parallel.DistributedDataParallel):
+        run = Run(prepare)
+        with torch.no_grad():  # so the best mixture has equal shares
+            targets = (run.model(tokens).softmax(1) + run.teacher(tokens).softmax(1)) / 2
+
+        def validate(model: nn.Module, targets: Tensor = targets) -> Tensor | None:
+            if has_shards(model) or dist.get_rank() == 0:
+                return functional.cross_entropy(model(tokens), targets)
+            return None
+
+        run.codistiller.context.fit.ask(validate, NUM_STEPS)
+        assert run.codistiller.context.fit.weights == {"tokyo": 1.0}
+        run._advance(tokens)
+
+
+def an_error_in_a_sharded_teacher_is_raised_in_a_validation() -> None:
+    run = Run(shard)
+    run.teacher.forward = mock.Mock(side_effect=torch.OutOfMemoryError)
+    tokens = torch.arange(NUM_TOKENS)
+    with torch.no_grad(), pytest.raises(torch.OutOfMemoryError):
+        run.codistiller.loss(run.model(tokens), tokens, tokens)
+
+
 def snapshots_are_exact() -> None:
     run = usual(shard)
     weights = {name: full_tensor(tensor) for name, tensor in run.model.state_dict().items()}
@@ -420,6 +446,8 @@ CASES = {
         logits_and_gradients_are_those_of_the_whole_model,
         all_ranks_fit_one_weight_whichever_of_them_validate,
         a_script_may_call_loss_on_more_validation_batches_at_one_rank,
+        the_ranks_own_losses_give_one_weight,
+        an_error_in_a_sharded_teacher_is_raised_in_a_validation,
         snapshots_are_exact,
         each_rank_holds_its_share_of_a_teacher_and_no_more_with_time,
         teachers_can_take_fewer_bytes,

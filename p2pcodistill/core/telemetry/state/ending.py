@@ -44,7 +44,12 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
     for name, teacher in learning.teachers.items():
         if _has_written(state, name):
             told.append(f"{site} has learnt from text that the model of {name} wrote")
-        if _is_of_no_help(state, name):
+        if _has_rested(state, name) and teacher.doubt:
+            told.append(
+                f"{site} cannot tell whether {name} would have helped, which has hardly taught it: {teacher.doubt}. "
+                "Give it a short validation (in a script, validate= of join), or set codistillation.weight"
+            )
+        elif _has_rested(state, name):
             told.append(
                 f"{site} had next to nothing to learn from the predictions of {name}: they did not help on its data"
             )
@@ -55,7 +60,10 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
             )
     names = state.teachers
     if names and all(
-        _is_of_no_help(state, name) and not (_has_given_weights(state, name) or _has_written(state, name))
+        _has_rested(state, name)
+        and not (
+            learning.teachers[name].doubt or _has_given_weights(state, name) or _has_written(state, name)
+        )
         for name in names
     ):
         told = [
@@ -64,7 +72,12 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
             "others know. Otherwise, check that the sites' outputs mean the same. To learn from them anyway, perhaps at a "
             "cost on its own data, set codistillation.weight to a number such as 0.3"
         ]
-    return [*map(printable, told)]
+    return [*map(_whole, told)]
+
+
+def _whole(sentence: str) -> str:
+    """These sentences end with their advice, so they get more room than a line of the live view."""
+    return printable(sentence, max_characters=2000)
 
 
 def _has_written(state: CoreState, name: str) -> bool:
@@ -72,7 +85,7 @@ def _has_written(state: CoreState, name: str) -> bool:
     return teacher.has_written and not teacher.is_ruined
 
 
-def _is_of_no_help(state: CoreState, name: str) -> bool:
+def _has_rested(state: CoreState, name: str) -> bool:
     """Whether the fit has let this teacher rest. That is a result, and nothing to correct, unless the teacher is ruined."""
     teacher = state.learning.teachers.get(name, TeacherState())
     return (
@@ -106,7 +119,7 @@ def tell_idle_teachers(site: str, state: CoreState) -> list[str]:
         return []
     for name in state.teachers:
         teacher = learning.teachers.get(name, TeacherState())
-        is_told = state.has_finished and (_unlearnt(state, name) or _is_of_no_help(state, name))
+        is_told = state.has_finished and (_unlearnt(state, name) or _has_rested(state, name))
         if is_told or _has_given_weights(state, name):
             continue
         num_taught, num_usable = learning.num_taught_steps(teacher), learning.num_usable_steps(teacher)
@@ -119,7 +132,7 @@ def tell_idle_teachers(site: str, state: CoreState) -> list[str]:
         elif teacher.in_use is None:
             why = teacher.refused_in_words if teacher.num_refused else "it has announced no checkpoint"
             told.append(f"{site} has not learnt from {name} so far: {why}")
-    return [*map(printable, told)]
+    return [*map(_whole, told)]
 
 
 def _has_given_weights(state: CoreState, name: str) -> bool:
@@ -140,7 +153,7 @@ def _of_exchange(state: CoreState) -> Ending:
             is_fault=True,
         )
     if (found := state.exchange_shortfalls()) is not None:
-        return Ending(tuple(printable(each.text) for each in found), any(each.is_fault for each in found))
+        return Ending(tuple(_whole(each.text) for each in found), any(each.is_fault for each in found))
     unlearnt = [lack for teacher in state.teachers if (lack := _unlearnt(state, teacher)) is not None]
     learnt_nothing = bool(state.teachers) and len(unlearnt) == len(state.teachers)
     burn_in_steps = state.learning.burn_in_steps
@@ -160,7 +173,7 @@ def _of_exchange(state: CoreState) -> Ending:
         advice = "" if has_reason else ": call step() after every update, and publish() at the end"
         told.append(f"it published nothing for {', '.join(state.students)}{why}{advice}")
     is_fault = learnt_nothing or taught_nothing or any(shortfall.is_fault for shortfall in unlearnt)
-    return Ending(tuple(map(printable, told)), is_fault)
+    return Ending(tuple(map(_whole, told)), is_fault)
 
 
 def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
@@ -168,7 +181,7 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
     teacher = state.learning.teachers.get(name, TeacherState())
     if state.only_evaluates and teacher.in_use is not None and state.num_published:
         return None  # it has no burn-in, and its steps are no updates
-    if _has_given_weights(state, name) or _has_written(state, name) or _is_of_no_help(state, name):
+    if _has_given_weights(state, name) or _has_written(state, name) or _has_rested(state, name):
         return None
     num_taught = state.learning.num_taught_steps(teacher)
     num_usable = state.learning.num_usable_steps(teacher)

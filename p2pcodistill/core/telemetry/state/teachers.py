@@ -76,6 +76,19 @@ class TeacherState:
     """Versions newer than the one in use, and when they were announced."""
     weights: list[tuple[int, float]] = field(default_factory=list)
     """Its fitted weights, each with the step from which it held. Empty if the site's file fixes the weight."""
+    fitted_on: str = ""
+    """The `batches` of its last fit."""
+    fitted_version: Version | None = None
+    """What was in use then."""
+
+    @property
+    def doubt(self) -> str | None:
+        """Why its last fit cannot tell whether it would help; None if it can."""
+        if self.fitted_on == "repeated training":
+            return "it was measured on training batches, which the student may know by heart"
+        if self.fitted_version and self.in_use and self.in_use[1] > 2 * self.fitted_version[1]:
+            return f"it was last measured after {self.fitted_version[1]} of its {self.in_use[1]} steps"
+        return None
 
     @property
     def weight(self) -> float | None:
@@ -142,6 +155,8 @@ class TeacherTracker:
     step: int = 0
     """The last step that is known."""
     burn_in_steps: int = 0
+    _has_swapped: bool = False  # in this launch
+    _gated_earlier: set[str] = field(default_factory=set)  # before this launch
 
     def of(self, name: str) -> TeacherState:
         """What is known of this teacher."""
@@ -166,10 +181,12 @@ class TeacherTracker:
                 # A teacher from the store is in use before its origin has announced anything.
                 teacher.announce(version, time_s)
                 teacher.use(version, time_s)
+                self._has_swapped = True
                 if teacher.first_step is None:
                     teacher.first_step = event.step
                 self._note(teacher, event.step)
             case TeacherGated():
+                self._gated_earlier.discard(event.teacher)
                 self.of(event.teacher).gated = event.why
                 self.of(event.teacher).is_outdated = event.is_outdated
                 self.of(event.teacher).is_ruined = event.loss is None
@@ -181,6 +198,8 @@ class TeacherTracker:
             case TeachersWeighed():
                 for name, weight in event.weights.items():
                     self.of(name).weigh(event.step, weight)
+                    self.of(name).fitted_on = event.batches
+                    self.of(name).fitted_version = self.of(name).in_use
                     self._note(self.of(name), event.step)
                 if not event.weights:
                     for teacher in self.teachers.values():
@@ -207,9 +226,17 @@ class TeacherTracker:
             case NodeStarted():
                 self.burn_in_steps = event.burn_in_steps
             case GroupStarted():  # its ranks load their teachers again
+                self._has_swapped = False
+                self._gated_earlier = {name for name, teacher in self.teachers.items() if teacher.gated}
                 for teacher in self.teachers.values():
                     teacher.num_taught_steps, teacher.teaching_since = self.num_taught_steps(teacher), None
                     teacher.is_unmeasured = False
+            case TrainingStarted(num_steps=0) if (
+                self._has_swapped
+            ):  # a script only tells this with its first `log`
+                if event.start_step == 0:
+                    for name in self._gated_earlier & self.teachers.keys():
+                        self.teachers[name].gated = None
             case TrainingStarted():
                 self.step = event.start_step
                 if event.start_step == 0:  # these decisions are only kept in checkpoints

@@ -1,0 +1,180 @@
+"""A script hands over its validation, and the teachers' weights minimise what that returns."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from core.teachers.test_fit import Site, model
+from torch import Tensor, nn
+from torch.nn import functional
+
+from p2pcodistill.core.teachers.weighing import Conditions, search
+from p2pcodistill.core.telemetry.training_events import TeacherGated, TeachersWeighed, WorkerWarned
+from p2pcodistill.errors import ConfigError
+
+HELD = torch.randn(256, 4, generator=torch.Generator().manual_seed(1))
+LABELS = (3 * HELD).softmax(1)
+LOSSES = {
+    "classes": lambda net: functional.cross_entropy(net(HELD), LABELS),
+    "multi-label": lambda net: functional.binary_cross_entropy_with_logits(net(HELD), (3 * HELD).sigmoid()),
+    "numbers": lambda net: functional.l1_loss(net(HELD), 3 * HELD).item(),
+}
+
+
+def taught(validate: Any, student: Any = None, teachers: Any = None, **options: Any) -> Site:
+    teachers = teachers or {"wrong": model(-3), "better": model(3)}
+    return Site(student or model(1), teachers, validate=validate, **options).train(15, validates=False)
+
+
+@pytest.mark.parametrize("kind", LOSSES)
+def test_the_better_teacher_gets_all_the_weight(kind: str) -> None:
+    site = taught(LOSSES[kind], kind=kind)
+    assert site.weights == {"wrong": 0.0, "better": 2.0} and not site.all(WorkerWarned)
+    assert site.student.training and "forward" not in vars(site.student)
+
+
+@pytest.mark.parametrize(("bias", "weight"), [(0, 2.0), (9, 0.0)])
+def test_an_error_rate_over_windows_serves_and_a_tie_gives_nothing(bias: float, weight: float) -> None:
+    def error_rate(net: nn.Module) -> Tensor:
+        logits = torch.cat([net(window).mul_(-1) for window in HELD.split(100)])
+        return (logits.argmin(1) != HELD.argmax(1)).float().mean()
+
+    assert taught(error_rate, model(1, bias=20), {"a": model(1 if bias else 9, bias)}).weights == {
+        "a": weight
+    }
+
+
+class WithLoss(nn.Module):
+    """It counts its passes over validation rows."""
+
+    def __init__(self, skill: float, criterion: Any = functional.cross_entropy) -> None:
+        super().__init__()
+        self.skill = nn.Parameter(torch.tensor([float(skill)]))
+        self.criterion = criterion
+        self.num_passes = 0
+
+    def forward(self, inputs: Tensor, targets: Tensor | None = None) -> Any:
+        self.num_passes += len(inputs) == len(HELD)
+        logits = self.skill * inputs
+        return logits if targets is None else (logits, self.criterion(logits, targets))
+
+
+def test_a_loss_that_the_model_computes_is_that_of_the_mixture() -> None:
+    losses = []
+
+    def validate(net: nn.Module) -> Tensor:
+        losses.append(net(HELD, LABELS)[1].item())
+        return losses[-1]
+
+    assert taught(validate, WithLoss(1), {"a": WithLoss(3)}).weights == {"a": 2.0}
+    expected = functional.cross_entropy((HELD.softmax(1) + 2 * LABELS).log(), LABELS)
+    assert min(losses) == pytest.approx(expected.item(), rel=1e-5)
+
+
+@pytest.mark.parametrize(("shuffles", "num_passes"), [(False, 1), (True, 3)])
+def test_a_teacher_runs_once_on_inputs_that_come_again(shuffles: bool, num_passes: int) -> None:
+    order = torch.Generator().manual_seed(0)
+
+    def validate(net: nn.Module) -> Tensor:
+        rows = torch.randperm(len(HELD), generator=order if shuffles else None)
+        return functional.cross_entropy(net(HELD[rows]), LABELS[rows])
+
+    site = taught(validate, WithLoss(1), {"a": WithLoss(3)})
+    assert site.weights == {"a": 2.0} and site.codistiller.teacher_models["a"].num_passes == num_passes
+
+
+def test_all_mixtures_draw_the_same_numbers_and_training_keeps_its_own() -> None:
+    drawn = []
+
+    def validate(net: nn.Module) -> Tensor:
+        drawn.append((random.random(), np.random.rand(), torch.rand(()).item(), net.training))
+        loss = LOSSES["classes"](net)
+        net.train()
+        return loss
+
+    after = taught(validate).draw(1)[0]
+    assert len(drawn) > 4 and len(set(drawn)) == 1 and torch.equal(after, taught(None).draw(1)[0])
+
+
+@pytest.mark.parametrize(("call_s", "num_fits"), [(0.01, 10), (1.0, 4), (30.0, 1)])
+def test_fits_after_the_first_take_under_a_tenth_of_the_time(call_s: float, num_fits: int) -> None:
+    seconds = {"training": 0.0, "validation": 0.0}
+
+    def validate(net: nn.Module) -> Tensor:
+        seconds["validation"] += call_s
+        return LOSSES["classes"](net)
+
+    site = Site(model(1), {"a": model(3)}, validate=validate, clock=lambda: sum(seconds.values()))
+    for _ in range(200):
+        seconds["training"] += 1
+        site.train(1, validates=False)
+    assert len(site.all(TeachersWeighed)) == num_fits
+    is_told = any("fewer rows" in event.why for event in site.all(WorkerWarned))
+    assert is_told == (seconds["validation"] > 0.1 * seconds["training"]) == (num_fits == 1)
+
+
+@pytest.mark.parametrize(
+    ("validate", "why"),
+    [
+        (lambda _: LOSSES["classes"](model(2)), "the model that it is given"),
+        (lambda net: net(HELD, LABELS)[1], "does not depend"),
+        (lambda net: net(HELD).sum() * torch.nan, "no finite loss"),
+        (lambda net: net(HELD)[net.num_passes].sum(), "other data"),
+    ],
+)
+def test_a_validation_that_cannot_compare_is_told_and_batches_serve(validate: Any, why: str) -> None:
+    site = taught(validate, WithLoss(1, torch.dist), {"a": WithLoss(3)}).train(5, validates=False)
+    assert why in site.all(WorkerWarned)[0].why
+    assert [event.batches for event in site.all(TeachersWeighed)] == ["training"]
+
+
+def test_a_model_with_a_state_is_fitted_on_the_batches_that_its_validation_shows() -> None:
+    def validate(net: nn.Module) -> Tensor:
+        site.codistiller.loss(net(HELD), HELD, LABELS)
+        return LOSSES["classes"](net)
+
+    site = Site(model(1), {"a": model(3)}, validate=validate, forward=lambda net, rows, _: (net(rows), rows))
+    assert site.train(validates=False).weights == {"a": 2.0} and not site.all(WorkerWarned)
+
+
+def test_a_compiled_model_does_not_keep_the_mixture() -> None:
+    compiled = torch.compile(WithLoss(1), backend="eager")
+    site = taught(lambda _: LOSSES["classes"](compiled), compiled._orig_mod, {"a": WithLoss(3)})
+    with torch.no_grad():
+        assert site.weights == {"a": 2.0} and torch.equal(compiled.eval()(HELD), HELD)
+
+
+@pytest.mark.parametrize("validate", [0.5, lambda: 0.5, lambda net: {"loss": 0.5}, lambda net: net(HELD)])
+def test_what_is_no_function_from_a_model_to_a_number_is_refused(validate: Any) -> None:
+    with pytest.raises(ConfigError, match="validate"):
+        taught(validate)
+
+
+def test_a_ruined_teacher_is_reported_and_shows_the_validation_no_nan() -> None:
+    def validate(net: nn.Module) -> Tensor:
+        assert net(HELD).isfinite().all()
+        return LOSSES["classes"](net)
+
+    site = taught(validate, clock=lambda: 0.0)
+    site.codistiller.teacher_models["wrong"].bias.fill_(torch.nan)
+    assert site.train(validates=False).weights == {"wrong": 0.0, "better": 2.0}
+    assert "not finite" in site.all(TeacherGated)[0].why
+
+
+def test_the_gate_accepts_the_version_that_has_earned_a_weight_but_no_worse_one() -> None:
+    site = taught(lambda net: -net(HELD).softmax(1)[:, 0].mean(), model(3), {"a": model(3, bias=8)})
+    assert site.codistiller.teacher_weights and site.loss(*site.draw(64)) > 0
+    site.publish("a", model(-3, bias=8), 2000)
+    assert site.train(7, validates=False).all(TeacherGated)
+
+
+@pytest.mark.parametrize(("is_fresh", "weight"), [(False, 0.25), (True, 0.062)])
+def test_a_weaker_teacher_is_discounted_while_the_data_are_new(is_fresh: bool, weight: float) -> None:
+    conditions = Conditions([["a"]], 2.0, is_fresh, False, None)
+    assert search(lambda odds: abs(odds.get("a", 0) - 0.25), ["a"], conditions) == {
+        "a": pytest.approx(weight, abs=2e-3)
+    }
