@@ -201,14 +201,20 @@ class StoredVector:
 
     def __init__(self, values_N: Tensor | Iterable[Tensor], folder: Path) -> None:
         """The values may come in parts, of which there is at least one. Raises OSError."""
-        self._size = 0
         self._file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115
         weakref.finalize(self, _close, self._file)
-        for part in [values_N] if isinstance(values_N, Tensor) else values_N:
-            self._file.write(part.contiguous().numpy().data)
-            self._size, self._dtype = self._size + len(part), part.dtype
-        self._file.flush()
+        self.write([values_N] if isinstance(values_N, Tensor) else values_N)
         self._piece_P = torch.empty(PIECE, dtype=self._dtype, device="cpu").numpy()
+
+    def write(self, parts: Iterable[Tensor]) -> None:
+        """Fill it. If that is done again, the size and the dtype have to stay. Raises OSError."""
+        self._file.seek(0)
+        self._size = 0
+        for part in parts:
+            self._file.write(part.contiguous().numpy().data)
+            self._size += len(part)
+            self._dtype = part.dtype
+        self._file.flush()
 
     def __len__(self) -> int:
         return self._size
@@ -223,6 +229,18 @@ class StoredVector:
     def mapped(self) -> Tensor:
         """All of it, read when it is used."""
         return torch.frombuffer(mmap.mmap(self._file.fileno(), 0, access=mmap.ACCESS_COPY), dtype=self._dtype)
+
+    @functools.cached_property
+    def _shared_pages(self) -> mmap.mmap:
+        return mmap.mmap(self._file.fileno(), 0)
+
+    def shared(self) -> Tensor:
+        """Like `mapped`, but it follows each `write`. Do not change it."""
+        return torch.frombuffer(self._shared_pages, dtype=self._dtype)
+
+    def release(self) -> None:
+        """Give back the memory into which `shared` has been read."""
+        self._shared_pages.madvise(mmap.MADV_DONTNEED)
 
 
 def _close(file: IO[bytes]) -> None:

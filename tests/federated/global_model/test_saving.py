@@ -27,7 +27,10 @@ from p2pcodistill.core.codistill.saved_state import unpack
 from p2pcodistill.core.distributed import meeting
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.errors import GroupError
+from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.training.storages import ReusedStorages
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.training.trainer.checkpoints import TrainingCheckpoints
 
@@ -148,6 +151,31 @@ def small_site(
         global_model=GlobalModelConfig(wait_s=0, outer_optimizer="nesterov") if is_global else None,
         **options,
     )
+
+
+def test_each_sharded_state_has_the_storages_of_the_one_before() -> None:
+    """The stager of an asynchronous save finds its pinned memory by these objects."""
+    model, codistiller = small_site(is_global=True)
+    codistiller.wait()
+    storages = []
+    for _ in range(5):  # every other state has no unsynced updates, and so a vector less
+        model.weight.data += 0.1
+        codistiller.step()
+        pieces = codistiller.state_dict(sharded=True)["fragments"]["0"][1:]
+        storages.append([each.untyped_storage() for each in pieces])
+        torch.testing.assert_close(pieces, codistiller.state_dict()["fragments"]["0"][1:], atol=0, rtol=0)
+    assert [*map(id, storages[4])] == [*map(id, storages[2])]
+
+
+def test_reused_storages_on_the_disk_hold_the_newest_values(tmp_path: Path) -> None:
+    storages = ReusedStorages(Owners([2, 1], folder=tmp_path))
+    with mock.patch.object(vectors, "LARGE", 0):
+        (first,) = storages.pieces_of([vectors.Joined(torch.ones(3))])
+        storages.release()
+        assert torch.cat(first).tolist() == [1, 1, 1]
+        (second,) = storages.pieces_of([vectors.Joined(torch.arange(3.0))])
+    assert [each.tolist() for each in second] == [[0, 1], [2]]
+    assert first[1].untyped_storage() is second[1].untyped_storage()
 
 
 def test_a_student_of_teachers_gets_all_its_state_back(tmp_path: Path) -> None:

@@ -19,7 +19,6 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Self
 
-import torch
 from torch import Tensor
 
 from p2pcodistill.core.distributed.calls import remote
@@ -28,7 +27,8 @@ from p2pcodistill.errors import GroupError, MachineError
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.correction import SyncedWeights
 from p2pcodistill.federated.global_model.owners import Owners, Vector
-from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector
+from p2pcodistill.federated.global_model.training.storages import ReusedStorages, cut
+from p2pcodistill.federated.global_model.vectors import Joined, StoredVector
 
 WAIT_TOLD_S = 60.0
 _logger = logging.getLogger("p2pcodistill")
@@ -50,12 +50,15 @@ class Saving:
         self._ranks = ranks
         self._num_advances = 1
         self._changed = threading.Condition()
-        self._handed: dict[_Stamp, Sequence[Tensor]] = {}
+        self._handed: dict[_Stamp, Sequence[Sequence[Tensor]]] = {}
+        self._storages = ReusedStorages(owners)
         self._unfetched: weakref.WeakSet[OtherFragments] = weakref.WeakSet()
 
     def advance(self) -> None:
         """On every rank, before the state changes."""
         with self._changed:
+            if self._handed:
+                self._storages.release()
             self._num_advances += 1
             self._handed = {
                 stamp: each for stamp, each in self._handed.items() if stamp[0] >= self._num_advances
@@ -72,13 +75,15 @@ class Saving:
             numbered = _map_vectors(
                 lambda each: {"vector": numbers.setdefault(each, len(numbers))}, described
             )
-            may_be_fetched = owners.is_spread and not sharded
-            copies = [owners.make(_copy, owners, vector_N, may_be_fetched) for vector_N in numbers]
-            owners.each(self.hand_over, stamp, copies)
             state = {"global_model": numbered and numbered | {"stamp": stamp}, "other_fragments": None}
-            if copies and may_be_fetched:
-                state["other_fragments"] = OtherFragments(owners, stamp, copies)
-                self._unfetched.add(state["other_fragments"])
+            if sharded:
+                owners.each(self.hand_over_reused, stamp, [*numbers])
+            else:
+                copies = [owners.make(_copy, owners, vector_N, owners.is_spread) for vector_N in numbers]
+                owners.each(self.hand_over, stamp, copies)
+                if copies and owners.is_spread:
+                    state["other_fragments"] = OtherFragments(owners, stamp, copies)
+                    self._unfetched.add(state["other_fragments"])
         if not owners.places:
             return state | {"fragments": {}}
         fitting = {stamp, (*stamp[:2], True)}  # rank 0 may have published the last frames alone
@@ -88,12 +93,20 @@ class Saving:
                     "rank %d waits for rank 0 to call codistiller.state_dict, too", self._ranks.rank
                 )
             stamp = max(fitting & self._handed.keys())
-            return state | {"fragments": _cut(stamp, self._handed[stamp], owners.places)}
+            return state | {"fragments": _by_fragment(stamp, self._handed[stamp], owners.places)}
 
     def hand_over(self, stamp: _Stamp, copies: Sequence[Tensor]) -> None:
         """Rank 0 calls this at each owning rank."""
+        self._hand(stamp, [cut(each, self._owners.places.values()) for each in copies])
+
+    def hand_over_reused(self, stamp: _Stamp, saved: Sequence[Vector]) -> None:
+        """Likewise for vectors that have not been copied. They overwrite those of the last such call."""
+        if self._owners.places:
+            self._hand(stamp, self._storages.pieces_of(saved))
+
+    def _hand(self, stamp: _Stamp, pieces: Sequence[Sequence[Tensor]]) -> None:
         with self._changed:
-            self._handed[stamp] = copies
+            self._handed[stamp] = pieces
             self._changed.notify_all()
 
     def load(self, state: Mapping[str, Any]) -> Any:
@@ -158,7 +171,8 @@ class OtherFragments:
         places = {
             index: place for index, place in enumerate(owners.whole_places) if index not in owners.places
         }
-        return _cut(self._stamp, [vectors.as_tensor(owners.gathered(each)) for each in self._copies], places)
+        pieces = [cut(vectors.as_tensor(owners.gathered(each)), places.values()) for each in self._copies]
+        return _by_fragment(self._stamp, pieces, places)
 
     def __iter__(self) -> Iterator[tuple[str, Any]]:
         return iter(self._fetched.items())
@@ -187,15 +201,15 @@ def _map_vectors(function: Callable[[Any], Any], value: Any) -> Any:
             key: each if key == "samples" and "start" in value else _map_vectors(function, each)
             for key, each in value.items()
         }
-    is_vector = isinstance(value, Mapping | Amounts | StoredVector | SyncedWeights)
+    is_vector = isinstance(value, Mapping | Joined | StoredVector | SyncedWeights)
     return function(value) if is_vector or (isinstance(value, Tensor) and value.ndim) else value
 
 
-def _cut(stamp: _Stamp, copies: Sequence[Tensor], places: Mapping[int, slice]) -> dict[str, Any]:
-    """Each piece gets a storage of its own over the same memory: of a view, `torch.save` would write the whole vector."""
+def _by_fragment(stamp: _Stamp, pieces: Sequence[Sequence[Tensor]], indices: Iterable[int]) -> dict[str, Any]:
+    """Each vector has one of its `pieces` for each of the fragments with these `indices`."""
     return {
-        str(index): (stamp, *(torch.from_numpy(each[place].numpy()) for each in copies)) if copies else None
-        for index, place in places.items()
+        str(index): (stamp, *(each[position] for each in pieces)) if pieces else None
+        for position, index in enumerate(indices)
     }
 
 

@@ -100,11 +100,12 @@ class SiteState:
         if self._is_sharded or (sharded and owners.is_spread):
             return interval | {"aligned": aligned}  # the loaded weights will be measured against it
         if len(owners.rank_of) > 1 and not owners.is_spread:  # to the disk, part by part
-            return interval | {"progress": owners.joined(self._weights.whole_less(aligned))}
-        # Only this rank's weights are sure to be those of the checkpoint.
-        self._weights.deal_own(vector_N := owners.new_vector())
-        owners.each(_subtract, owners, vector_N, aligned)
-        return interval | {"progress": vector_N}
+            vector_N = vectors.as_tensor(owners.joined(self._weights.whole_less(aligned)))
+        else:  # only this rank's weights are sure to be those of the checkpoint
+            self._weights.deal_own(vector_N := owners.new_vector())
+            owners.each(_subtract, owners, vector_N, aligned)
+        # `ReusedStorages` would take a tensor for one that lasts.
+        return interval | {"progress": vectors.Joined(vector_N) if sharded else vector_N}
 
     def resume(self, saved: Mapping[str, Any]) -> None:
         """On rank 0: the inverse of `describe`."""
