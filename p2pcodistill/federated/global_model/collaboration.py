@@ -372,8 +372,8 @@ class GlobalModel(Collaboration):
                 self._interval = Interval()
                 self._has_rest = False
                 self._state.own = None
-        if orders.resets_optimizer and self._optimizers is not None:
-            forget_moments(self._optimizers)
+        if orders.resets_optimizer:
+            self._recover()
         if orders.subtracts:  # here, the outer steps reach the weights
             weights.subtract(weights.from_owners(self._correction_N, orders.subtracts, as_shards=True))
             weights.barrier()
@@ -386,6 +386,21 @@ class GlobalModel(Collaboration):
             self.logit_shift = shift_K.to(self._context.teachers.device)
         if job is not None and self._background is not None:
             self._background.start(job)
+
+    def _recover(self) -> None:
+        """On every rank, after a dropped interval: reset the optimizers, and restore the buffers of the last sound one.
+        Counters go on."""
+        if self._optimizers is not None:
+            forget_moments(self._optimizers)
+        coordinator = self._coordinator
+        sound = self._state.start.buffers | (
+            {} if coordinator is None else {**coordinator.member.own.buffers}
+        )
+        self._weights.write_with_buffers(
+            (), {name: buffer.clone() for name, buffer in sound.items() if buffer.is_floating_point()}
+        )
+        if coordinator is not None:
+            coordinator.pool_buffers()
 
     def _decide(self, coordinator: Coordinator, *, waits: bool) -> tuple[Orders, Callable[[], None] | None]:
         """The orders, and what the background is to do once they have been carried out."""
@@ -701,14 +716,15 @@ class GlobalModel(Collaboration):
         if self._ending is not None and self.stop_requested and (keeper := self._keeper()) is not None:
             keeper.save()  # the stop came while the site waited for the others
         self._saving.close()
-        if self._background is None:
-            return
-        try:
-            self._background.collect()
-        except Exception as error:  # raising it would hide any other, and leave the link to the node open
-            why = str(error) or type(error).__name__
-            self._context.report(WorkerWarned(f"the exchange that was under way has failed: {why}"))
-        self._background.close()
+        if self._background is not None:
+            try:
+                self._background.collect()
+            except Exception as error:  # raising it would hide any other, and leave the link to the node open
+                why = str(error) or type(error).__name__
+                self._context.report(WorkerWarned(f"the exchange that was under way has failed: {why}"))
+            self._background.close()
+        if (keeper := self._keeper()) is not None:
+            keeper.close()
 
     # --- restarts ----------------------------------------------------------------------------------------------------
 

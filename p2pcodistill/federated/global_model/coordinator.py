@@ -215,7 +215,7 @@ class Coordinator:
         if pooled != self._pooled:
             self._pooled = pooled
             weights = member.known.weights
-            self._pool_buffers()
+            self.pool_buffers()
             if self._class_counts is not None:
                 told = [replace(metadata, weight=weights[name]) for name, metadata in metadata_of.items()]
                 orders.logit_shift = label_shift(self._class_counts, told).tolist()
@@ -246,7 +246,7 @@ class Coordinator:
         has_updates = interval.num_steps > 0 or self.member.owners.num_turns > 1
         return has_updates and turn not in self.member.news
 
-    def _pool_buffers(self) -> None:
+    def pool_buffers(self) -> None:
         """Let a model that scales its inputs by statistics of its data take those of all members, as that of `table` does.
         DistributedDataParallel passes its buffers on to the other ranks."""
         if isinstance(module := self._context.teachers.student.module, PoolsBuffers):

@@ -1,7 +1,10 @@
 """Sites write checkpoints of the global model and go back to them, in virtual time."""
 
 import functools
+import math
+import random
 import shutil
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +13,7 @@ import torch
 from federated.global_model import labs
 from federated.global_model.hospitals import late_links
 from federated.privacy.clinics import PLAN, Alone, make_ledger
+from patience import GENEROUS_S
 from torch.optim import lr_scheduler
 
 from p2pcodistill.assembly.config import CodistillationConfig
@@ -18,7 +22,15 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, WorkerWarned
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model.checkpoints.store import Checkpoint, CheckpointStore
+from p2pcodistill.federated.global_model.checkpoints import keeper, tensors
+from p2pcodistill.federated.global_model.checkpoints.retention import setback
+from p2pcodistill.federated.global_model.checkpoints.store import (
+    Checkpoint,
+    CheckpointStore,
+    Manifest,
+    Notes,
+    Position,
+)
 from p2pcodistill.federated.global_model.checkpoints.tensors import read_tensors
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.events import (
@@ -32,6 +44,11 @@ from p2pcodistill.simulation.copies import Copies
 
 NUM_STEPS = 70
 BUDGET = 3 * NUM_STEPS * labs.BATCH_ROWS
+
+
+@pytest.fixture(autouse=True)
+def virtual_time_waits_for_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keeper, "PATIENCE_S", GENEROUS_S)
 
 
 class Labs(labs.Run):
@@ -200,6 +217,59 @@ def test_the_summary_names_the_best_checkpoint(tmp_path: Path, loss: float) -> N
     assert [is_fault for said, is_fault in shortfalls_of(state, "a") if f"--from {best.digest}" in said] == [
         False
     ]
+
+
+def alarms(losses: list[float]) -> list[int]:
+    """The validations after which a site advises to roll back."""
+    measured = [
+        Checkpoint(
+            str(step),
+            Manifest(position=Position(num_steps=step), members={}),
+            Notes(val_loss=loss),
+            step,
+            False,
+        )
+        for step, loss in enumerate(losses)
+    ]
+    return [step for step in range(len(losses)) if setback(measured[: step + 1])]
+
+
+def test_noisy_validations_are_no_setback() -> None:
+    assert alarms([2.2, 2.1, 2.0, 2.6, 2.0]) == alarms([2.2, 2.1, 1.6, 2.0, 2.0, 2.0]) == []
+    assert alarms([4.0, 2.5, 2.1, 2.0, 2.6, 2.5, 2.0]) == [5]
+    assert alarms([2.0, math.nan]) == [1]
+    chance = random.Random(0)
+    noisy = [2 + 3 / step + chance.gauss(0, 0.1) for step in range(1, 61)]
+    assert alarms([*noisy, 3.0, 3.0]) == [61]
+
+
+def test_training_goes_on_while_the_disk_takes_a_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = Labs(tmp_path)
+    run.start("a", 5.0)
+    lab = run.launches["a"][-1]
+    may_write = threading.Event()
+    monkeypatch.setattr(keeper, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(tensors, "sync", lambda _: may_write.wait(GENEROUS_S))
+    with lab.codistiller.global_weights():
+        lab.codistiller.log(val_loss=2.0)
+        measured = {name: each.clone() for name, each in lab.model.state_dict().items()}
+    run.wait(3.0)
+    assert run.newest().notes.val_loss is None
+    may_write.set()
+    lab.codistiller.close()
+    assert run.newest().notes.val_loss == 2.0
+    torch.testing.assert_close(read_tensors(run.stores["a"], run.newest().digest), measured, atol=0, rtol=0)
+
+
+def test_a_host_without_spare_memory_writes_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "memory.stat").write_text("anon 999990000\nfile 5\nshmem 5000\n")
+    monkeypatch.setattr("p2pcodistill.core.group.host_memory._limited_cgroups", lambda: {tmp_path: 10**9})
+    writers = set()
+    monkeypatch.setattr(tensors, "sync", lambda _: writers.add(threading.current_thread()))
+    Labs(tmp_path).start("a", 5.0)
+    assert writers == {threading.current_thread()}
 
 
 def test_a_rollback_gives_no_privacy_budget_back(tmp_path: Path) -> None:

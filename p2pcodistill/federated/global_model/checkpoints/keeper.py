@@ -1,25 +1,39 @@
-"""When a site writes checkpoints of the global model. Rank 0 runs this, on the thread that has the member."""
+"""When a site writes checkpoints of the global model. Rank 0 runs this, on the thread that has the member.
+
+That thread only copies the model. Another one writes the copy, since the other ranks would run into the timeout of their
+next collective while rank 0 waits for a disk.
+"""
 
 from __future__ import annotations
 
 import functools
 import shutil
+import threading
+from collections import deque
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import TYPE_CHECKING
 
+from torch import Tensor
+
+from p2pcodistill.core.distributed.devices import thread_initializer
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import MachineError
 from p2pcodistill.federated.global_model.absence import unsettled
 from p2pcodistill.federated.global_model.checkpoints.retention import setback, surplus
 from p2pcodistill.federated.global_model.checkpoints.store import (
+    Checkpoint,
     CheckpointStore,
     Manifest,
     MemberVersion,
     Notes,
     Position,
 )
-from p2pcodistill.federated.global_model.checkpoints.tensors import write_tensors
+from p2pcodistill.federated.global_model.checkpoints.tensors import staged, write_tensors
 from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.federated.global_model.contribution_sum import Sum
 from p2pcodistill.federated.global_model.events import SetbackFound
+from p2pcodistill.federated.global_model.vectors import is_large
 
 if TYPE_CHECKING:
     from p2pcodistill.federated.global_model.member import Member
@@ -34,6 +48,9 @@ DISK_SHARE = 0.2
 _SPARE_SIZES = 8
 """The disk has to have room for so many checkpoints, so that one training checkpoint still fits afterwards."""
 _ASSUMED_BYTES_PER_S = 2e8
+PATIENCE_S = 2.0
+"""Training waits this long for the checkpoint of a small model, which is then usually on the disk."""
+_NUM_REMEMBERED = 32
 
 
 class Keeper:
@@ -49,7 +66,13 @@ class Keeper:
         self._launched_s = member.clock()
         self._written_s = self._launched_s
         self._measured_s = self._launched_s
-        self._last: tuple[Manifest, str] | None = None
+        self._last: Manifest | None = None
+        self._writer = ThreadPoolExecutor(1, "p2pcodistill-writer", thread_initializer())
+        self._jobs: deque[Future[None]] = deque()
+        self._is_closed = False
+        self._digest = ""  # of the last checkpoint, unless that has failed
+        self._final_digest = ""
+        self._thinned: deque[Checkpoint] = deque(maxlen=_NUM_REMEMBERED)  # for their validation losses
         self._exactly_measured = ""
         self._setback = SetbackFound()
         self._warning = ""
@@ -61,7 +84,7 @@ class Keeper:
         """Write a checkpoint if one is due. The others' last frames have had the longest time to arrive by now."""
         now_s = self._member.clock()
         gap_s = min(MAX_GAP_S, GAP_SHARE * (now_s - self._launched_s))
-        if now_s - self._written_s >= max(gap_s, self._min_gap_s):
+        if now_s - self._written_s >= max(gap_s, self._min_gap_s) and not self._is_writing():
             self.save()
 
     def _before_taking(self, name: str, metadata: Metadata) -> None:
@@ -73,7 +96,11 @@ class Keeper:
     def wants_loss(self) -> bool:
         """Whether there is time for a checkpoint with a validation loss."""
         member = self._member
-        return member.config.max_checkpoints_gb != 0 and member.clock() - self._measured_s >= self._min_gap_s
+        is_due = member.clock() - self._measured_s >= self._min_gap_s
+        return member.config.max_checkpoints_gb != 0 and is_due and not self._is_writing()
+
+    def _is_writing(self) -> bool:
+        return not all(job.done() for job in self._jobs.copy())
 
     @property
     def _min_gap_s(self) -> float:
@@ -82,7 +109,7 @@ class Keeper:
 
     def save(self, notes: Notes | None = None, *, is_final: bool = False) -> None:
         """Write a checkpoint, unless the last has the same model. Contributions cancel in large parts, so a sum that lacks
-        one on which others have trained is no model, and is not written."""
+        one on which others have trained is no model, and is not written. Writing may go on until `close`."""
         member = self._member
         metadata_of = member.vetting.metadata_of
         is_trained = any(metadata.num_exchanges for metadata in metadata_of.values())
@@ -93,25 +120,53 @@ class Keeper:
             or unsettled(metadata_of)
         ):
             return
+        manifest = self._manifest()
+        write = None
+        waits = self._is_closed or not threading.main_thread().is_alive()  # at exit, executors take no jobs
+        # At the end, the site's own contribution has become what its frames decode to.
+        if is_final or manifest != self._last:
+            self._last = manifest
+            self._written_s = member.clock()
+            copy = None if waits else staged(member.owners, member.known.sum())
+            waits = copy is None
+            write = self._prepare(manifest, copy or member.known.sum())
+        while self._jobs and (waits or self._jobs[0].done()):
+            self._jobs.popleft().result()
+        if waits:
+            self._keep(write, notes, is_final=is_final)
+            return
+        self._jobs.append(self._writer.submit(self._keep, write, notes, is_final=is_final))
+        if not is_large(member.owners.num_weights):
+            wait(self._jobs, PATIENCE_S)
+
+    def close(self) -> None:
+        """Wait until all is written. From now on, `save` waits for the disk."""
+        self._writer.shutdown()
+        self._is_closed = True
+
+    def _keep(self, write: Callable[[], str] | None, notes: Notes | None, *, is_final: bool) -> None:
+        """All that `save` does on the disk. Without `write`, the `notes` belong to the last checkpoint."""
         try:
-            manifest = self._manifest()
-            # At the end, the site's own contribution has become what its frames decode to.
-            if is_final or self._last is None or self._last[0] != manifest:
-                self._last = manifest, self._write(manifest)
-            digest = self._last[1]
-            if notes is not None and digest != self._exactly_measured:
-                self._measured_s = member.clock()
-                self._exactly_measured = digest if notes.is_exact else ""
-                self._store.note(digest, notes)
+            if write is not None:
+                self._digest = ""
+                self._digest = write()
+            if is_final:
+                self._final_digest = self._digest
+            if notes is not None and self._digest not in ("", self._exactly_measured):
+                self._measured_s = self._member.clock()
+                self._exactly_measured = self._digest if notes.is_exact else ""
+                self._store.note(self._digest, notes)
             self._review()
-        except OSError as error:
-            why = error.strerror or error
+        except (OSError, MachineError) as error:
+            self._last = None
+            why = getattr(error, "strerror", None) or error
             self._warn(f"no checkpoint of the global model could be written to {self._store.folder}: {why}")
 
     def _share_start(self) -> None:
         """Before anything is contributed: write the site's initial weights for the others. Raises MachineError."""
         try:
-            digest = self._write(Manifest(position=Position(), members={}))
+            write = self._prepare(Manifest(position=Position(), members={}), self._member.known.sum())
+            digest = write()
             self._store.pin(digest)
             self._store.set_initial(digest)
         except OSError as error:
@@ -119,18 +174,19 @@ class Keeper:
                 f"the initial weights cannot be written to {self._store.folder}: {error}"
             ) from None
 
-    def _write(self, manifest: Manifest) -> str:
+    def _prepare(self, manifest: Manifest, model: Sum) -> Callable[[], str]:
+        """What writes `model` with the present buffers, and returns its digest."""
+        buffers = {**self._member.origin.empty.buffers, **self._member.known.buffers()}
+        return functools.partial(self._write, manifest, model, buffers)
+
+    def _write(self, manifest: Manifest, model: Sum, buffers: Mapping[str, Tensor]) -> str:
         member = self._member
-        self._written_s = member.clock()
         self._store.folder.mkdir(parents=True, exist_ok=True)
         if shutil.disk_usage(self._store.folder).free < _SPARE_SIZES * self._num_bytes:
             self._review()  # the default cap has shrunk with the free space
         if shutil.disk_usage(self._store.folder).free < _SPARE_SIZES * self._num_bytes:
             raise OSError(f"make room for {_SPARE_SIZES * self._num_bytes / 1e9:.3g} GB on that disk")
-        buffers = {**member.origin.empty.buffers, **member.known.buffers()}
-        write = functools.partial(
-            write_tensors, member.owners, member.origin.held, member.known.sum(), buffers
-        )
+        write = functools.partial(write_tensors, member.owners, member.origin.held, model, buffers)
         digest = self._store.add(manifest, write)
         self._took_s = [self._took_s[-1], member.clock() - self._written_s]
         return digest
@@ -143,13 +199,16 @@ class Keeper:
         if (max_gb := self._member.config.max_checkpoints_gb) is not None:
             max_bytes = 1e9 * max_gb
         found = SetbackFound()
-        if (pair := setback(listed)) is not None:
+        seen = sorted([*self._thinned, *listed], key=lambda each: (each.manifest.position, each.time_unix_s))
+        if (pair := setback(seen, self._final_digest)) is not None:
             found = SetbackFound(pair[0].digest, pair[0].notes.val_loss, pair[1].notes.val_loss)
         if found != self._setback:
             self._setback = found
             self._report(found)
         for each in surplus(listed, max_bytes):
             self._store.remove(each.digest)
+            if each.notes.val_loss is not None:
+                self._thinned.append(each)
             used_bytes -= each.manifest.num_bytes
         if used_bytes > max_bytes:
             self._warn(

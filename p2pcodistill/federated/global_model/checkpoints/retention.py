@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import statistics
 from collections.abc import Sequence
 
 from p2pcodistill.federated.global_model.checkpoints.store import Checkpoint
@@ -11,7 +12,9 @@ from p2pcodistill.federated.global_model.checkpoints.store import Checkpoint
 MAX_THINNED = 32
 """The most checkpoints that a site has, besides those that it always keeps."""
 MAX_LOSS_RISE = 0.1
-"""A validation loss that is higher than the best by this share is far above it."""
+"""A validation loss that is higher than the best by this share is far above it, unless the losses are as noisy."""
+_MAX_RESIDUALS = 4.5
+"""So many upper quartiles of the distances from a running median of three are about four standard deviations."""
 
 
 def unabandoned(checkpoints: Sequence[Checkpoint], rollback: int, start: str | None) -> list[Checkpoint]:
@@ -52,14 +55,26 @@ def surplus(checkpoints: Sequence[Checkpoint], max_bytes: float) -> list[Checkpo
     return removed
 
 
-def setback(checkpoints: Sequence[Checkpoint]) -> tuple[Checkpoint, Checkpoint] | None:
-    """The best checkpoint and the last that was measured, if the loss of the last is far above that of the best."""
+def setback(checkpoints: Sequence[Checkpoint], final: str = "") -> tuple[Checkpoint, Checkpoint] | None:
+    """The best checkpoint and the last that was measured, if the loss has been far above its best twice in a row. Once is
+    enough if it is not finite, or for the run's `final` checkpoint."""
     for measured in _comparable(checkpoints):
         if len(measured) > 1:
-            best = min(measured, key=_loss_of)
-            is_far = _loss_of(measured[-1]) - _loss_of(best) > MAX_LOSS_RISE * abs(_loss_of(best))
-            return (best, measured[-1]) if is_far else None
+            losses = [*map(_loss_of, measured)]
+            num_recent = 1 if losses[-1] == math.inf or measured[-1].digest == final else 2
+            is_far = min(losses[-num_recent:]) > _loss_limit(losses[:-num_recent])
+            return (min(measured, key=_loss_of), measured[-1]) if is_far else None
     return None
+
+
+def _loss_limit(earlier: Sequence[float]) -> float:
+    """The loss that is far above the best of the `earlier` ones. A running median keeps a lucky one from setting it."""
+    losses = [*filter(math.isfinite, earlier)]
+    medians = [statistics.median(losses[index : index + 3]) for index in range(len(losses) - 2)]
+    residuals = [abs(loss - median) for loss, median in zip(losses[1:-1], medians, strict=True)]
+    best = min(medians or losses, default=math.inf)
+    noise = sorted(residuals)[3 * (len(residuals) - 1) // 4] if residuals else 0.0
+    return best + max(MAX_LOSS_RISE * abs(best), _MAX_RESIDUALS * noise)
 
 
 def _comparable(checkpoints: Sequence[Checkpoint]) -> list[list[Checkpoint]]:

@@ -13,6 +13,7 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.files.atomic import sync
+from p2pcodistill.core.group.host_memory import spare_bytes
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.checkpoints.store import (
@@ -24,6 +25,19 @@ from p2pcodistill.federated.global_model.checkpoints.store import (
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.contribution_sum import Sum
 from p2pcodistill.federated.global_model.owners import Owners
+
+_SPARE_COPIES = 2
+
+remote(spare_bytes)
+
+
+def staged(owners: Owners, model: Sum) -> Sum | None:
+    """On rank 0: a copy of `model` in the owners' memory, which another thread may read. None if memory is short."""
+    if min(owners.each(spare_bytes)) < _SPARE_COPIES * 4 * owners.num_weights:
+        return None
+    vector_N = owners.new_vector()
+    owners.each(model.fill, vector_N)
+    return Sum(vector_N, {})
 
 
 def write_tensors(

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.scan import find_largest
 from p2pcodistill.core.distributed.calls import remote
-from p2pcodistill.federated.global_model.contribution import Contribution, Metadata, are_finite
+from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.guards.soundness import MAX_UNVETTED_RATIO, progress_limit
 from p2pcodistill.federated.global_model.guards.spikes import SpikeGuard, Verdict
 from p2pcodistill.federated.global_model.owners import Owners
@@ -86,9 +86,11 @@ class IntervalJudge:
             factor = MAX_UNVETTED_RATIO * self.start_rms / size
 
         verdict = Verdict()
-        is_finite = are_finite(gradient.buffers) and math.isfinite(size)
-        if not (is_finite and self._fits(gradient, size, factor, own.amounts)):
+        broken = [name for name, buffer in gradient.buffers.items() if not buffer.isfinite().all()]
+        if not (math.isfinite(size) and self._fits(gradient, size, factor, own.amounts)):
             verdict = Verdict(0.0, "its weights are no longer finite, or huge")
+        elif broken:
+            verdict = Verdict(0.0, f"its buffer {broken[0]} is no longer finite")
         elif size > limit:
             verdict = Verdict(0.0, f"its weights moved {size / limit:.1f} times as far as training can")
         elif self.spikes is not None:
