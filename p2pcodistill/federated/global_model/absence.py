@@ -3,7 +3,7 @@
 A site cannot tell a member that is gone from one behind a cut link. It goes on at full pace in both cases. If the other has
 done the same, both have learnt much the same, and their sum would overshoot. So when they meet again, each side gives back
 the other's share of what it has learnt in that time. All members of a side do so by the same factor, which takes the mean of
-the two sides' models, and takes no contribution apart from those that answer it.
+the two sides' models, and takes no contribution apart from those that answer it. `latecomers` has the exception.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from torch import Tensor
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.history import Apart
+from p2pcodistill.federated.global_model.latecomers import without_time_apart
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts, empty_halves, pieces
 
@@ -70,7 +71,10 @@ class Partitions:
             else:
                 apart[name] = known._replace(num_open=0, num_met=0.0)
                 self.before.pop(name, None)
-        return own.metadata.with_history(apart=dict(sorted(apart.items())))
+        tokens_apart = {
+            name: each for name, each in own.metadata.history.tokens_apart.items() if name in absent
+        }
+        return own.metadata.with_history(apart=dict(sorted(apart.items())), tokens_apart=tokens_apart)
 
     def meet(
         self, own: Contribution, name: str, told: Metadata, weights: Mapping[str, float]
@@ -101,16 +105,29 @@ class Partitions:
                     known.num_met, min(num_met, of_others * self._max_share / (1 - self._max_share))
                 )
             kept_share = ours / (ours + weights[name] * (num_met - known.num_met))
-            if name not in self.before:  # no training checkpoint has it, so take the growth to have been even
-                earlier_share = max(0.0, 1 - known.num_open / own.metadata.num_exchanges)
-                self.before[name] = self._owners.make(_between, _nothing(), amounts, earlier_share)
-            amounts = self._owners.make(_between, self.before[name], amounts, kept_share)
+            amounts = self._scaled_back(own, name, kept_share)
             known = known._replace(num_met=num_met)
         known = known._replace(num_settled=known.num_settled + num_new)
         metadata = own.metadata.with_history(
             apart=dict(sorted((own.metadata.history.apart | {name: known}).items()))
         )
         return replace(own, metadata=metadata, amounts=amounts)
+
+    def give_way(self, own: Contribution, name: str) -> Contribution:
+        """`own` without all that it has learnt apart from the member `name`."""
+        amounts = self._scaled_back(own, name, 0.0)
+        metadata = without_time_apart(own.metadata, name)
+        still_apart = {each for each, known in metadata.history.apart.items() if known.num_open}
+        self.before = {each: before for each, before in self.before.items() if each in still_apart}
+        self._shared.clear()
+        return replace(own, metadata=metadata, amounts=amounts)
+
+    def _scaled_back(self, own: Contribution, name: str, kept_share: float) -> Amounts:
+        if name not in self.before:  # no training checkpoint has it, so take the growth to have been even
+            num_open = own.metadata.history.apart[name].num_open
+            earlier_share = max(0.0, 1 - num_open / own.metadata.num_exchanges)
+            self.before[name] = self._owners.make(_between, _nothing(), own.amounts, earlier_share)
+        return self._owners.make(_between, self.before[name], own.amounts, kept_share)
 
 
 def _nothing() -> Tensor:

@@ -6,6 +6,8 @@ frames, and goes on from there. The run ends at all sites when the tokens of all
 
 from __future__ import annotations
 
+import itertools
+import math
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -17,6 +19,7 @@ from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import BudgetSpent, MembersGivenUp
 from p2pcodistill.federated.global_model.history import MAX_COUNT, Apart
+from p2pcodistill.federated.global_model.latecomers import gives_way
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.pace import Pace, Reason, Waiting
 from p2pcodistill.federated.global_model.rounds import Rounds
@@ -56,6 +59,7 @@ class BudgetPace(Pace):
         self._has_company = False  # whether a member has announced anything since this launch began
         self._has_told_of_stretch = False
         self._joined_round = 0
+        self._has_given_way = False  # since it last joined
         self._num_rests = 0  # in a row
         self._copy_steps: dict[
             str, int
@@ -110,9 +114,12 @@ class BudgetPace(Pace):
 
     def defers(self, offer: Offer, metadata: Metadata) -> bool:
         """The backlog of a member that has trained apart counts all at once, unless it stops coming. That member only scales
-        back in its newest frames, so this site would train on a sum that overshoots while the backlog travels."""
+        back in its newest frames, so this site would train on a sum that overshoots while the backlog travels.
+        What a member is going to discard does not count at all."""
         member = self._member
         name = offer.teacher
+        if gives_way(name, metadata, member.roster.site, member.own.metadata) and not self._is_needed(name):
+            return True
         if member.state is not State.TRAINING or member.own.metadata.is_final:
             return False
         ours = self._apart(name)
@@ -122,6 +129,18 @@ class BudgetPace(Pace):
         if name in member.deferred and member.clock() - self._heard_s[name] > self._silent_rounds_s:
             return False
         return self._round_of(name, offer.step) < self._rounds.announced.get(name, 0) - self._num_turns
+
+    def _is_needed(self, name: str) -> bool:
+        """Whether training that will stay in the model rests on frames of `name` that do not count yet. Unless that is this
+        site's own, the member has until it falls silent to give way."""
+        member = self._member
+        witnesses = member.vetting.lost().get(name, ())
+        if member.roster.site in witnesses:
+            return True
+        patience_s = max(_UNNAMED_SILENCE_S, self._silent_rounds_s)
+        if name not in member.deferred or member.clock() - self._heard_s[name] <= patience_s:
+            return False
+        return any(member.others[each].is_final or not self._apart(each).num_open for each in witnesses)
 
     @property
     def _silent_rounds_s(self) -> float:
@@ -182,11 +201,17 @@ class BudgetPace(Pace):
                 needed = max(self._needed_rounds.setdefault(name, announced), announced - rounds.max_missed)
                 if taken < needed:
                     unheard.add(name)
-        return unheard
+        pairs = itertools.permutations(self._member.others.items(), 2)
+        return unheard | {one[0] for one, other in pairs if gives_way(*one, *other)}
 
     @property
     def is_far_behind(self) -> bool:
-        return self._rounds.is_far_behind
+        return self._has_given_way or self._rounds.is_far_behind
+
+    def on_giving_way(self) -> None:
+        self._has_given_way = True
+        self._progress = 0.0
+        self._member.skip(math.inf)
 
     def sits_out(self) -> bool:
         """The site notices a slow download by itself, and hears of a slow upload from the others."""
@@ -236,6 +261,7 @@ class BudgetPace(Pace):
         self._member.skip(num_missed / self._num_turns)
         rounds.join(rounds.newest)
         self._joined_round = rounds.own
+        self._has_given_way = False
         self._needed_rounds.clear()
         self._exchanged_s = self._member.clock()
         self._report_progress()
@@ -314,7 +340,8 @@ class BudgetPace(Pace):
         done_share = min(1.0, interval.num_tokens / own.last_tokens) if own.last_tokens else 0.0
         for name in works.keys() - {*self._member.absent}:
             num_rounds = rounds.own - rounds.taken[name]
-            if (num_rounds == 0 or name in rounds.late) and not self._member.others[name].is_final:
+            adds_more = not (self._member.others[name].is_final or works[name].num_outliers)
+            if (num_rounds == 0 or name in rounds.late) and adds_more:
                 num_tokens += works[name].last_tokens * (min(1, num_rounds) + done_share)
         is_spent = any(work.spent_tokens >= self._budget_tokens for work in (own, *works.values()))
         self._progress = 1.0 if is_spent else max(self._progress, min(1.0, num_tokens / self._budget_tokens))

@@ -219,8 +219,10 @@ class Ending:
 
 def _weights_of(metadata_of: Mapping[str, Metadata]) -> dict[str, float]:
     """How much each member has counted: its tokens if shares go by these, and otherwise the size that it tells."""
-    trained = [metadata for metadata in metadata_of.values() if metadata.step]
-    by_tokens = bool(trained) and all(metadata.work.num_tokens for metadata in trained)
+    trained = [metadata.work for metadata in metadata_of.values() if metadata.step]
+    by_tokens = any(work.num_tokens for work in trained) and all(
+        work.num_tokens or work.last_tokens or work.budget_tokens for work in trained
+    )
     return {
         name: float(metadata.work.num_tokens) if by_tokens else metadata.weight
         for name, metadata in metadata_of.items()

@@ -58,7 +58,7 @@ class MembersGivenUp(Event):
 
 @dataclass(frozen=True, slots=True)
 class ContributionLeftOut(Event):
-    """The training of `member`, which is this site, has diverged, and its last interval is left out of the global model.
+    """The guards of `member`, which is this site, have dropped its last interval, which is left out of the global model.
     Earlier releases also told this of other members."""
 
     name: ClassVar[str] = "contribution-left-out"

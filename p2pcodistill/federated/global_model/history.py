@@ -18,6 +18,7 @@ from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION
 from p2pcodistill.core.checkpoint.fragments import MAX_TURNS
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.config import MAX_STAGE
+from p2pcodistill.federated.global_model.work import MAX_TOKENS
 
 MAX_COUNT = 1 << 48
 MAX_LINEAGE = 32
@@ -27,6 +28,7 @@ MAX_BRANCHES = 16
 _MAX_NAMES = 1024
 
 _Count = Annotated[int, Field(ge=0, lt=MAX_COUNT)]
+_Tokens = Annotated[int, Field(ge=0, le=MAX_TOKENS)]
 _Word = Annotated[str, Field(max_length=400, pattern=r"^[\x21-\x7e]*$")]
 _Rates = Annotated[tuple[_Count, ...], Field(max_length=MAX_TURNS)]
 _Stage = Annotated[int, Field(ge=1, le=MAX_STAGE)]
@@ -61,6 +63,14 @@ class Apart(NamedTuple):
     """Those of the other's for which it has scaled back since they last trained together."""
 
 
+class TokensApart(NamedTuple):
+    """With a budget: what a member's model has learnt since it last trained together with another member."""
+
+    num_own: _Tokens = 0
+    num_of_side: _Tokens = 0
+    """With those of the members that it has reached meanwhile."""
+
+
 class PastStage(NamedTuple):
     """An earlier stage of the run, and the digest of the model with which it ended; empty if it never did."""
 
@@ -93,10 +103,14 @@ class History:
     """The digest of the checkpoint to which it was last rolled back; empty for the initial weights."""
     rebalanced: Annotated[dict[_Word, _Rates], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
     """How far it has moved towards each other contribution, by turn; see `rebalancing`."""
+    tokens_apart: Annotated[dict[_Word, TokensApart], Field(max_length=_MAX_NAMES)] = field(
+        default_factory=dict
+    )
+    """For the members from which it is `apart` now; see `latecomers`."""
 
     def encode(self) -> bytes:
         """As JSON."""
-        return _ADAPTER.dump_json(self)
+        return _ADAPTER.dump_json(self, exclude=None if self.tokens_apart else {"tokens_apart"})
 
     @classmethod
     def decode(cls, data: bytes) -> History:

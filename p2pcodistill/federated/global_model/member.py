@@ -19,7 +19,7 @@ from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
 from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
-from p2pcodistill.federated.global_model import resuming
+from p2pcodistill.federated.global_model import latecomers, resuming
 from p2pcodistill.federated.global_model.absence import Partitions
 from p2pcodistill.federated.global_model.arrivals import Arrivals, OtherStartError
 from p2pcodistill.federated.global_model.checkpoints.store import Manifest
@@ -35,6 +35,7 @@ from p2pcodistill.federated.global_model.events import (
 from p2pcodistill.federated.global_model.guards.intervals import IntervalJudge, Judgement, PseudoGradient
 from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, SpikeGuard
 from p2pcodistill.federated.global_model.guards.vetting import Vetting
+from p2pcodistill.federated.global_model.guards.waste import Waste
 from p2pcodistill.federated.global_model.history import Roster as Roster
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.owners import Owners
@@ -123,6 +124,7 @@ class Member:
         self._intervals = IntervalJudge(
             owners, origin.empty.metadata.step, start_rms, config.outer_gain, spikes
         )
+        self._waste = Waste(owners.num_turns, origin.empty.metadata.interval_steps)
         self._troubles: dict[str, str] = {}
         self.partitions = Partitions(
             roster.site, {} if saved is None else saved.before, config.max_share, owners
@@ -389,6 +391,9 @@ class Member:
             self._compare_settings(name, arrived.metadata.work)
         self.pace.on_counted(name)
         self.report(TeacherSwapped(step, name, *version))
+        if latecomers.gives_way(self.roster.site, self.own.metadata, name, arrived.metadata):
+            self._give_way(name)
+            changed.add(self.roster.site)
         if (own := self.partitions.meet(self.own, name, arrived.metadata, self.known.weights)) is not None:
             self.own = own
             if turns := self.apply(self.roster.site, own):
@@ -397,6 +402,22 @@ class Member:
                 changed.add(self.roster.site)
                 self.repeat("")
         return changed
+
+    def _give_way(self, name: str) -> None:
+        """Discard what this site has learnt apart from the member `name`, and join again."""
+        num_tokens = self.own.metadata.history.tokens_apart[name].num_own
+        warning = (
+            f"this site was cut off from {name}, whose side has trained more. It takes that side's model, and returns the "
+            f"{num_tokens:,} tokens that it has trained on meanwhile to the budget"
+        )
+        self.report(WorkerWarned(warning))
+        self.own = self.partitions.give_way(self.own, name)
+        self.unpublished = None
+        self.guard.forget()
+        self.pace.on_giving_way()
+        self.correction.replace()
+        self.news |= self.apply(self.roster.site, self.own)
+        self.repeat("")
 
     def _compare_settings(self, name: str, told: Work) -> None:
         """Say once if the member `name` has other settings than this site, since their shares then do not add up to 1."""
@@ -435,7 +456,8 @@ class Member:
     def must_wait(self, interval: Interval) -> bool:
         """Whether the update after this `interval` has to wait for other members.
 
-        Raises ConfigError if a run with an outer optimizer cannot end with a model at this site.
+        Raises ConfigError if a run with an outer optimizer cannot end with a model at this site, or gains nothing
+        from it.
         """
         self.pace.interval = interval
         if self.stop_requested:
@@ -444,6 +466,8 @@ class Member:
             why := self.vetting.why_hopeless(self.own.metadata, self.trusted, self.clock())
         ):
             raise ConfigError(f"this site stops, since it cannot end with a global model. {why}")
+        if self._waste.why_stop:
+            raise ConfigError(self._waste.why_stop)
         if self.state is State.SITTING_OUT and not self.pace.sits_out():
             self.fire(Trigger.WAIT_OVER)
         if self.state is State.JOINING and self.pace.try_join():
@@ -499,10 +523,12 @@ class Member:
             self._count(interval)
             judgement = self._judge(gradient, is_final=is_final)
             if judgement.factor:
-                self._step(gradient, judgement, level)
+                self._step(gradient, judgement, level, interval)
             else:
                 self._drop(judgement)
             work = self.guard.close(gradient.turns, judgement.verdict, work)
+            if self.outer is not None:
+                work = work.without(self._waste.count(interval, gradient.turns, judgement))
             self.pace.end_interval(interval)
         if is_final:
             self.partitions.end()
@@ -542,7 +568,9 @@ class Member:
         self.report(ContributionLeftOut(self.own.metadata.step, self.roster.site, judgement.verdict.why))
         self.tell(discarded_progress=judgement.size if math.isfinite(judgement.size) else 0.0)
 
-    def _step(self, gradient: PseudoGradient, judgement: Judgement, level: Sequence[str]) -> None:
+    def _step(
+        self, gradient: PseudoGradient, judgement: Judgement, level: Sequence[str], interval: Interval
+    ) -> None:
         """The members that are `level` with this site hold its contribution as it is before the step."""
         absent = self.absent
         counted = {name: self.known.counted[name] for name in self.others}
@@ -557,7 +585,12 @@ class Member:
                 "and its data. If you want this change, restart the site with global_model.guards_spikes = false"
             )
             self.report(WorkerWarned(warning))
-        own = replace(self.own, metadata=self.partitions.count(self.own, absent, level))
+        metadata = self.partitions.count(self.own, absent, level)
+        if (
+            metadata.work.budget_tokens and self.config.max_share is None
+        ):  # under a cap, no claim may undo training
+            metadata = latecomers.count_tokens(metadata, self.others, absent, interval.num_tokens)
+        own = replace(self.own, metadata=metadata)
         self.own = self._stepper.step(own, gradient, judgement, Peers(counted, present, gone))
         self._look_ahead(gradient.turns)
         if advice := age_warning(self.own, self.owners):

@@ -116,6 +116,9 @@ class Pace:
     def on_sitting_out(self) -> None:
         """The site begins to rest."""
 
+    def on_giving_way(self) -> None:
+        """The site has discarded what it has learnt apart from other members."""
+
     def on_caught_up(self) -> None:
         """The last exchange has contributed steps that an earlier launch had made."""
 

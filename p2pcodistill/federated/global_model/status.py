@@ -59,7 +59,8 @@ class GlobalModelState:
     joined: GlobalModelJoined
     awaited: MembersAwaited | None = None
     left_out: dict[str, ContributionLeftOut] = field(default_factory=dict)
-    """The last time that each member's training was found to have diverged; this site may be among them."""
+    """The last time that an interval of each member was dropped; this site may be among them."""
+    num_dropped: int = 0
     troubles: dict[str, str] = field(default_factory=dict)
     finished: GlobalModelFinished | None = None
     own_model: OwnModelCompared | None = None
@@ -72,6 +73,7 @@ class GlobalModelState:
                 self.awaited = event if event.members else None
             case ContributionLeftOut():
                 self.left_out[event.member] = event
+                self.num_dropped += 1
             case GlobalModelFinished():
                 self.finished = event
                 self.awaited = None
@@ -174,7 +176,7 @@ def event_in_words(event: Event, site: str) -> str | None:
         case MembersGivenUp():
             return f"has waited {event.wait_s:g} s for {_listed(event.members)} {_WAITS.get(event.reason, '')}, and goes on"
         case ContributionLeftOut() if event.member == site:
-            return f"has diverged before step {event.step}, and does not add that to the global model: {event.why}"
+            return f"has dropped its interval before step {event.step}, and gone on from the global model: {event.why}"
         case ContributionLeftOut():
             return f"leaves {event.member} out of the global model: {event.why}"
         case RolledBack():
@@ -301,13 +303,11 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
                 )
             )
     for name, event in state.left_out.items():
-        if name == site and end.has_recovered:
-            found.append(
-                (f"its training diverged before step {event.step} ({event.why}), and that was dropped", False)
-            )
-        elif name == site:
-            advice = "lower the learning rate, or check this site's data"
-            found.append((f"its own training has diverged ({event.why}); {advice}", True))
+        if name == site:
+            dropped = f"it dropped {state.num_dropped} of its intervals, the last before step {event.step} ({event.why})"
+            if not end.has_recovered:
+                dropped += ", and has not recovered; lower the learning rate, or check this site's data"
+            found.append((dropped, not end.has_recovered))
         elif name in end.left_out:
             found.append((f"the training of {name} has diverged, and is left out: {event.why}", False))
     if state.setback is not None and (told := event_in_words(state.setback, site)):

@@ -77,6 +77,10 @@ class Work:
         total = self.num_tokens + interval.num_tokens
         return replace(self, num_tokens=total, last_tokens=interval.num_tokens, last_steps=interval.num_steps)
 
+    def without(self, num_tokens: int) -> Work:
+        """This work, of which so many tokens are not in the model after all."""
+        return replace(self, num_tokens=max(0, self.num_tokens - num_tokens))
+
     def encode(self) -> bytes:
         """As JSON."""
         return _ADAPTER.dump_json(self, exclude_defaults=True)

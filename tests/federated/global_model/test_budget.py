@@ -5,6 +5,7 @@ import itertools
 from typing import Any
 
 import pytest
+import torch
 from federated.global_model import labs
 from federated.global_model.labs import (
     BATCH_ROWS,
@@ -257,3 +258,62 @@ def test_a_finished_run_goes_on_in_silence_when_all_raise_the_budget() -> None:
 
     assert run.num_updates("a") == pytest.approx(2 * num_updates, rel=0.2)
     assert run.differ() == [] and run.of(WorkerWarned, "a") == []
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_dropped_intervals_spend_no_budget_and_their_site_stops(
+    calm: Run, is_cut: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    draw = labs.draw
+    num_drawn = itertools.count()
+
+    def spoilt_at_c(num_rows: int, generator: torch.Generator) -> tuple[torch.Tensor, torch.Tensor]:
+        inputs_NF, targets_NK = draw(num_rows, generator)
+        if generator.initial_seed() == 2 and next(num_drawn) % 3 == 0:
+            inputs_NF[0] = torch.nan
+        return inputs_NF, targets_NK
+
+    monkeypatch.setattr(labs, "draw", spoilt_at_c)
+    failures: dict[str, Exception] = {}
+    with in_fragments(4200) if is_cut else contextlib.nullcontext():
+        run = with_budget(step_time_s={"c": STEP_S / 2}, late_steps=1, on_failure=failures.__setitem__)
+
+    assert [*failures] == ["c"] and "dropped every interval" in str(failures["c"])
+    assert run.num_updates("c") < 18 * INTERVAL_STEPS
+    assert sum(map(run.num_updates, "ab")) * BATCH_ROWS == pytest.approx(BUDGET, rel=0.03)
+    assert run.of(GlobalModelFinished, "a")[-1].weights["c"] < 0.01 * BUDGET
+    assert run.loss() < 1.1 * calm.loss()
+
+
+def behind_a_firewall(late: str, *later: dict[str, Any], **options: Any) -> Run:
+    times_s = {"black-hole": 0.0, "join": 14.0, "heal": 20.0}
+    faults = [{"kind": kind, "sites": (*late,), "at_s": at_s} for kind, at_s in times_s.items()]
+    return with_budget(faults=[*faults, *later], wait_s=1.0, late_steps=0.5, **options)
+
+
+@pytest.mark.parametrize(("late", "is_large"), [("c", True), ("cd", False)])
+def test_latecomers_behind_a_firewall_take_the_model_of_the_run(calm: Run, late: str, is_large: bool) -> None:
+    with contextlib.ExitStack() as stack:
+        for context in (as_if_large(1), in_fragments(4200)) if is_large else ():
+            stack.enter_context(context)
+        run = behind_a_firewall(late, names="ab" + late)
+    counted = run.of(GlobalModelFinished, "a")[-1].weights
+    history = run.launches["a"][0].codistiller.exchanging._coordinator.member.own.metadata.history
+
+    assert run.differ() == []
+    assert sum(counted.values()) == pytest.approx(BUDGET, rel=0.04)
+    for name in late:
+        assert history.apart[name].num_settled == 0, "a has scaled nothing back"
+        assert sum("cut off" in event.why for event in run.of(WorkerWarned, name)) == 1
+        assert 0 < counted[name] < (run.num_updates(name) - 3 * INTERVAL_STEPS) * BATCH_ROWS
+    assert run.loss() < 1.1 * calm.loss()
+
+
+def test_a_latecomer_that_never_gets_the_model_of_the_run_stays_out_of_it() -> None:
+    only_uploads = (LinkShape(bandwidth_mbit=0.01), LinkShape())
+    shapes = {("a", "c"): only_uploads, ("b", "c"): only_uploads}
+    run = behind_a_firewall("c", fault("kill", 27.0), shapes=shapes)
+
+    assert "c" in run.launches["a"][0].codistiller.exchanging._coordinator.member.deferred
+    assert run.differ("ab") == []
+    assert not run.of(GlobalModelFinished, "a")[-1].steps.get("c")

@@ -47,7 +47,8 @@ class Pair:
         self.table = {"outer_optimizer": "orthogonal"} | table
         self.a = Site("a", "ab", self.board, self.script, **self.table)
         self.b = Site("b", "ab", self.board, Script(2, make_optimizers=make_optimizers), **self.table)
-        self.train(num_intervals)
+        if num_intervals:
+            self.train(num_intervals)
 
     def train(self, num_intervals: int, at_a: float = 1, at_b: float = 1) -> float:
         """With these factors for the learning rate. Returns how far the global model moves in the last interval."""
@@ -265,7 +266,41 @@ def test_only_a_site_that_has_not_recovered_ends_with_a_fault(
 
     state = status_of(pair.a).global_model
     assert isinstance(state.finished, GlobalModelFinished)
-    assert [found for text, found in shortfalls_of(state, "a") if "diverged" in text] == [is_fault]
+    said = dict(shortfalls_of(state, "a"))
+    assert [found for text, found in said.items() if f"dropped {num_bad} of" in text] == [is_fault]
+    assert "diverged" not in str([*said, *state_in_words(state, "a")])
+
+
+def test_damped_intervals_count_for_few_tokens() -> None:
+    pair = Pair()
+    before = pair.a.metadata.work
+    pair.train(MAX_DROPPED + 3, at_a=8)
+
+    assert 0 < pair.a.metadata.work.num_tokens - before.num_tokens < before.last_tokens
+
+
+@pytest.mark.parametrize("num_sound", [0, 2])
+def test_a_broken_buffer_is_named_and_restored(num_sound: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Averaging(Model):
+        def __init__(self) -> None:
+            super().__init__()
+            self.register_buffer("average", torch.zeros(2))
+            self.register_buffer("count", torch.tensor(0))
+
+        def forward(self, *batch: Any) -> Any:
+            self.average += 1
+            self.count += 1
+            return super().forward(*batch)
+
+    monkeypatch.setattr("federated.global_model.language_sites.Model", Averaging)
+    pair = Pair(num_intervals=num_sound)
+    pair.a.model.average[0] = torch.inf
+    pair.train(3)
+
+    (dropped,) = (event for event in pair.a.events if isinstance(event, ContributionLeftOut))
+    assert "buffer average" in dropped.why
+    assert pair.a.model.average.tolist() == [(num_sound + 2) * INTERVAL_STEPS] * 2
+    assert pair.a.model.count == (num_sound + 3) * INTERVAL_STEPS
 
 
 def test_stored_metadata_opens() -> None:

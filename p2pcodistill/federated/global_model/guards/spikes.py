@@ -121,6 +121,10 @@ class SpikeGuard:
         for turn, speed in zip(self._turns, told.usual_speeds, strict=False):
             turn.speeds.extend([speed] * 3 if speed else [])
 
+    def forget(self) -> None:
+        """The site goes on from a model of which its recent intervals say nothing."""
+        self._turns = [_Turn() for _ in self._turns]
+
     def add_steps(self, num_steps: int) -> None:
         """The site has made so many steps since its last exchange."""
         for turn in self._turns:

@@ -1,0 +1,52 @@
+"""Which side gives way after a time apart."""
+
+from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.federated.global_model.history import Apart, Heard, History
+from p2pcodistill.federated.global_model.latecomers import count_tokens, gives_way, without_time_apart
+from p2pcodistill.federated.global_model.work import Work
+
+
+def apart_from(
+    name: str, num_open: int, *, num_before: int = 0, num_heard: int = 0, num_tokens: int = 10
+) -> Metadata:
+    """A member that has made its last `num_open` exchanges alone, and has trained on `num_heard` of those of `name`."""
+    own = Metadata(history=History(heard={name: Heard("x", num_heard)}))
+    for count in range(1, num_open + 1):
+        own = own.with_history(apart={name: Apart(count, count)})
+        own = Metadata(num_exchanges=num_before + count - 1, history=own.history)
+        own = count_tokens(own, {name: Metadata()} if num_heard else {}, [name], num_tokens)
+    num_exchanges = num_before + num_open
+    return Metadata(
+        num_exchanges=num_exchanges, history=own.history, work=Work(num_tokens=num_exchanges * num_tokens)
+    )
+
+
+def giving_way(a: Metadata, b: Metadata) -> str:
+    return "a" * gives_way("a", a, "b", b) + "b" * gives_way("b", b, "a", a)
+
+
+def test_tokens_decide_and_equal_sides_take_the_mean() -> None:
+    assert giving_way(apart_from("b", 20), apart_from("a", 19)) == ""
+    assert giving_way(apart_from("b", 20), apart_from("a", 5)) == "b"
+    assert giving_way(apart_from("b", 20), apart_from("a", 5, num_tokens=400)) == "a"
+
+
+def test_a_member_that_was_admitted_just_now_lacks_all_earlier_work() -> None:
+    assert giving_way(apart_from("b", 2, num_before=100), apart_from("a", 8)) == "b"
+
+
+def test_only_the_time_apart_is_discarded_and_nothing_that_the_other_has_trained_on() -> None:
+    b = apart_from("a", 5, num_before=30, num_heard=30)
+    assert giving_way(apart_from("b", 20, num_before=30, num_heard=30), b) == "b"
+    assert giving_way(apart_from("b", 20, num_before=30, num_heard=32), b) == ""
+    assert without_time_apart(b, "a").work.num_tokens == 300
+
+
+def test_a_time_apart_that_an_earlier_release_has_begun_ends_with_the_mean() -> None:
+    updated = count_tokens(Metadata(history=History(apart={"b": Apart(90, 90)})), {}, ["b"], 10)
+    assert giving_way(updated, apart_from("a", 8)) == ""
+
+
+def test_stored_counts_open() -> None:
+    counts = History.decode(b'{"tokens_apart":{"b":[5,20]}}').tokens_apart["b"]
+    assert (counts.num_own, counts.num_of_side) == (5, 20)
