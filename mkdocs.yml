@@ -55,6 +55,7 @@ nav:
       - tutorials/codistillation.md
       - explanations/codistillation.md
       - how-to/training-loop.md
+      - how-to/simulate-a-script.md
       - how-to/shared-examples.md
       - explanations/frames.md
   - Tables and texts:

@@ -23,6 +23,7 @@ FORKING = {
     "tests/integration/test_other_ranks.py",
     "tests/integration/test_pretraining_drill.py",  # it finds the forks that it kills
     "tests/integration/test_pretraining_tutorial.py",
+    "tests/integration/test_simulated_script.py",
     "tests/integration/test_stored_site.py",
     "tests/integration/test_sums.py",
     "tests/integration/test_table.py",

@@ -20,6 +20,8 @@ from p2pcodistill.assembly.config import (
     FormerMembers,
     GroupSpec,
 )
+from p2pcodistill.assembly.simulated import SimulatedCodistiller
+from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.site import CoreSpec
@@ -154,6 +156,8 @@ def join(
         codistiller.close()
         ```
     """
+    if (simulation := read_simulation()) is not None:
+        num_tokens = simulation.num_tokens or num_tokens
     local = LocalTraining(optimizer, weight, class_counts, num_steps, num_tokens)
     joined = core.join(
         model,
@@ -218,7 +222,10 @@ class _Features(core.Extension):
                 options["sums"] = SumSetup(
                     spec.sums, connect_sums(exchange), privacy is not None, self.local.weight
                 )
-        return Codistiller(part, config, exchange=exchange, strategies=self.strategies, **options)
+        options |= {"exchange": exchange, "strategies": self.strategies}
+        if (simulation := read_simulation()) is not None:
+            return SimulatedCodistiller(simulation, part, config, **options)
+        return Codistiller(part, config, **options)
 
     def choose(
         self,

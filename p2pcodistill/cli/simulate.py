@@ -1,41 +1,69 @@
-"""The command `simulate`: runs a scenario on this machine."""
+"""The command `simulate`: runs a scenario or a training script on this machine."""
 
 from __future__ import annotations
 
 import argparse
+import json
+import re
+import shlex
 import sys
 from pathlib import Path
+from typing import Any
 
-from p2pcodistill.cli.parsing import Commands, add_set, require_file_first
+from p2pcodistill.cli.parsing import Commands, add_set, positive, require_file_first
 from p2pcodistill.errors import ConfigError
 
 _EPILOG = """\
 examples:
   p2pcodistill simulate pair
   p2pcodistill simulate simulations/pair.toml --data corpus/
+  p2pcodistill simulate train.py --sites 3 --topology ring -- --data part{number}.csv
   p2pcodistill simulate --resume latest
+
+A script runs at all sites together, and then at each alone. In its arguments,
+{name}, {number}, {num_sites}, {seed} and {folder} stand for those of the site.
 
 A simulation that was stopped, be it by Ctrl-C, kill or a reboot, can be resumed in
 its run folder. Arms and trials that had finished are not run again.
 """
+_FOR_SCRIPTS = {
+    "arguments": "group.script_arguments",
+    "sites": "num_sites",
+    "site": "[[sites]]",
+    "ranks": "group.num_ranks",
+    "global_model": "[global_model]",
+    "bandwidth_mbit": "[[links]]",
+    "latency_ms": "[[links]]",
+}
+"""The options that only a script takes, and what a scenario has in their place."""
 
 
 def add_simulate(commands: Commands) -> None:
     """Add this command to those of the command line."""
     simulate = commands.add_parser(
         "simulate",
-        usage="%(prog)s [FILE] [options]",
+        usage="%(prog)s [FILE] [options] [-- ARGUMENT ...]",
         help="run several sites on this machine and compare them with baselines",
-        description="Run a scenario on this machine, with real nodes or in virtual time, and write a report.",
+        description="Run your training script or a scenario at several sites on this machine, and write a report.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    simulate.add_argument(
+    file = simulate.add_argument(
         "file",
         metavar="FILE",
-        nargs="?",
         type=Path,
-        help="the scenario: a file (TOML), or the name of one in simulations/, such as pair",
+        help="your script (.py), a scenario (.toml), or the name of one in simulations/, such as pair",
+    )
+    arguments = simulate.add_argument(
+        "arguments", metavar="ARGUMENT", nargs="+", help="after --: the script's own"
+    )
+    # With nargs "?" and "*", argparse would not let options stand between the two.
+    file.required = arguments.required = False
+    simulate.add_argument(
+        "--topology", metavar="GRAPH", help="who teaches whom, such as ring (default for a script: full)"
+    )
+    simulate.add_argument(
+        "--seeds", metavar="SEED", nargs="+", type=int, help="run everything once with each seed"
     )
     simulate.add_argument(
         "--resume",
@@ -64,6 +92,29 @@ def add_simulate(commands: Commands) -> None:
         help="give each codistilling site its own network namespace and address (Linux, as root)",
     )
     add_set(simulate)
+    script = simulate.add_argument_group("for a script")
+    sites = script.add_mutually_exclusive_group()
+    sites.add_argument(
+        "--sites", metavar="N", type=positive, help="the number of sites that run the script (default: 2)"
+    )
+    sites.add_argument(
+        "--site",
+        metavar="'NAME ARGUMENTS'",
+        action="append",
+        help="a site with its own arguments for the script, such as 'berlin --rows 500'; repeat it for each site",
+    )
+    script.add_argument(
+        "--ranks", metavar="N", type=positive, help="the script's ranks at each site (default: 1)"
+    )
+    script.add_argument(
+        "--global-model", action="store_true", default=None, help="let the script's sites train one model"
+    )
+    script.add_argument(
+        "--bandwidth-mbit", metavar="RATE", type=float, help="limit each link between the script's sites"
+    )
+    script.add_argument(
+        "--latency-ms", metavar="DELAY", type=float, help="delay these links, in each direction"
+    )
     simulate.set_defaults(call=_simulate)
 
 
@@ -72,24 +123,78 @@ def _simulate(options: argparse.Namespace) -> int:
 
     require_file_first(options.file, options.data)
     if options.resume is not None:
-        for given, flag in (
-            (options.file, "FILE"),
-            (options.set, "--set"),
-            (options.data, "--data"),
-            (options.namespaces, "--namespaces"),
-        ):
-            if given:
+        for name in ("file", "set", "data", "namespaces", "topology", "seeds", *_FOR_SCRIPTS):
+            if getattr(options, name):
                 raise ConfigError(
-                    f"--resume continues the scenario in the run folder as it was started: leave out {flag}"
+                    f"--resume continues the scenario in the run folder as it was started: leave out {_flag(name)}"
                 )
         return resume(options.resume, run_root=options.runs, stream=sys.stdout)
     if options.file is None:
         raise ConfigError("simulate needs a scenario: pass FILE, or --resume RUN to continue one")
+    overrides = [f"{key}={json.dumps(value)}" for key, value in _given(options, "topology", "seeds").items()]
+    path = options.file
+    table = None
+    if path.suffix == ".py":
+        table = _scenario_of_script(options)
+        path = Path(path.name)  # as if the scenario were in the working folder
+    else:
+        for name in _given(options, *_FOR_SCRIPTS):
+            raise ConfigError(f"{_flag(name)} is for a script (.py): in a scenario, set {_FOR_SCRIPTS[name]}")
     return simulate(
-        options.file,
+        path,
+        table=table,
         data=options.data or (),
-        overrides=options.set,
+        overrides=[*overrides, *options.set],
         run_root=options.runs,
         stream=sys.stdout,
         in_namespaces=options.namespaces,
     )
+
+
+def _flag(name: str) -> str:
+    return {"file": "FILE", "arguments": "ARGUMENT"}.get(name, "--" + name.replace("_", "-"))
+
+
+def _given(options: argparse.Namespace, *names: str) -> dict[str, Any]:
+    return {name: getattr(options, name) for name in names if getattr(options, name) is not None}
+
+
+def _scenario_of_script(options: argparse.Namespace) -> dict[str, Any]:
+    """What a scenario file would say in place of these options."""
+    from p2pcodistill.core.config.strict import override
+    from p2pcodistill.core.topology.build import default_members
+
+    assigned = override({}, options.set)
+    kind = "global-model" if options.global_model or "global_model" in assigned else "codistilled"
+    table: dict[str, Any] = {
+        "name": "-".join(re.findall(r"[A-Za-z0-9]+", options.file.stem))[:40] or "script",
+        "report": {"title": options.file.name},
+        "group": {
+            "script": str(options.file),
+            "script_arguments": options.arguments or [],
+            "num_ranks": options.ranks or 1,
+        },
+        "arms": [{"name": kind, "kind": kind}, {"name": "alone", "kind": "alone"}],
+    }
+    if options.sites == 1 or len(options.site or ()) == 1:
+        raise ConfigError(
+            "one site has nobody to learn from: give --sites 2 or more, or --site once for each site"
+        )
+    topology = str(assigned.get("topology", options.topology or "full"))
+    if options.site:
+        table["sites"] = [_site(text) for text in options.site]
+    elif options.sites or ("sites" not in assigned and default_members(topology, base_folder=Path()) is None):
+        table["num_sites"] = options.sites or 2
+    if link := _given(options, "bandwidth_mbit", "latency_ms"):
+        table["links"] = [{"between": "all", **link}]
+    return table
+
+
+def _site(text: str) -> dict[str, Any]:
+    try:
+        name, *arguments = shlex.split(text)
+    except ValueError:
+        raise ConfigError(
+            f"--site {text!r}: write a name and its arguments, such as 'berlin --rows 500'"
+        ) from None
+    return {"name": name, "script_arguments": arguments}

@@ -14,6 +14,7 @@ from torch.utils.data import SubsetRandomSampler
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE
 from p2pcodistill.assembly.joining import check_options, join
+from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.assembly.updates import Updates, describe_site
 from p2pcodistill.core.teachers.part import Published
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
@@ -198,6 +199,9 @@ class Codistillation(Callback):  # type: ignore[misc]
         # With a correction, the validation loss is for the classes of all sites, and would blame members for theirs.
         is_fair = can_validate and codistiller.logit_shift is None
         self._updates.finish((lambda: validate(trainer)) if is_fair else None)
+        if can_validate and read_simulation() is not None and not codistiller.stop_requested:
+            validate(trainer)  # a simulation compares the final models
+            self.on_validation_end(trainer, pl_module)
         self._saved = codistiller.state_dict()  # for checkpoints that are written after the end
         if self._bracket is not None and not codistiller.stop_requested:
             self._bracket.keep(codistiller.context.teachers.student, self._warn)

@@ -46,6 +46,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingStarted,
 )
 from p2pcodistill.report.peers import PeerHistory, note_peers
+from p2pcodistill.training.events import StartFingerprinted
 
 Curve: TypeAlias = list[tuple[int, float]]
 """(step, value), steps strictly increasing. A value that was not finite is NaN."""
@@ -131,6 +132,10 @@ class SiteHistory:
     """Seconds of training, including `exchange_s`, but not the wait for the teachers' last weights."""
     finished: bool = False
     """Training recorded its end, and was not stopped early. See also `reached_end`."""
+    start: StartFingerprinted | None = None
+    """What a script in a simulation first began with."""
+    has_evaluated_global_model: bool = False
+    """Whether the last evaluation came after the site had taken the final global model."""
 
     @classmethod
     def read(cls, path: Path) -> SiteHistory:
@@ -186,6 +191,11 @@ class SiteHistory:
                     history.evaluation_details[event.step] = EvaluationDetail(
                         elapsed_s, state.num_bytes_sent, metrics
                     )
+                    history.has_evaluated_global_model = bool(
+                        state.global_model and state.global_model.finished
+                    )
+                case StartFingerprinted():
+                    history.start = history.start or event
                 case NodeStarted():
                     history.num_node_starts += 1
                 case GroupStarted():
@@ -216,6 +226,8 @@ class SiteHistory:
                     history._end(event, num_new_steps=event.step - last_step, waited_s=waited_s)
         if not history.losses and not history.evaluations:  # a script that logs nothing
             history.num_steps, history.finished = state.step, state.has_finished
+        elif history.start is not None:  # a script need not call `close`
+            history.finished = state.has_finished
         return history
 
     def _go_back_to(self, step: int) -> None:

@@ -25,6 +25,6 @@ def main_metric_of(names: Iterable[str]) -> str | None:
 
 def figure_in_words(metric: str, value: float, half_range: float | None = None) -> str:
     """An accuracy in per cent, and any other metric as it is; with half its range over seeds, if that is given."""
-    if metric.endswith("accuracy"):
+    if metric.endswith("accuracy") and not value > 1:  # a script may log it in per cent
         return f"{100 * value:.1f}%" + ("" if half_range is None else f" ± {100 * half_range:.1f}")
     return show(value) + ("" if half_range is None else f" ± {show(half_range)}")

@@ -40,7 +40,8 @@ def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
         for site, values in arm["sites"].items() if has_baseline else ():
             if values["finished"] and values["steps_to_baseline_loss_ratio"] is None:
                 name = f"{site} ({arm['name']}{of_seed(arm['seed'], summary)})"
-                found.append(f"{name} never reached the lone sites' best loss.")
+                best = "its best loss alone" if "against_alone" in summary else "the lone sites' best loss"
+                found.append(f"{name} never reached {best}.")
     for seed in seeds_without_gap(summary):
         found.append(
             f"Pooling the data gained nothing over being alone{of_seed(seed, summary)}: "

@@ -5,6 +5,7 @@ from __future__ import annotations
 from statistics import mean
 
 from p2pcodistill.consortium.cards.overview import metric_in_words
+from p2pcodistill.report.against_alone import verdict_lines
 from p2pcodistill.report.arms import KINDS, Kind
 from p2pcodistill.report.figure_words import byte_count, score
 from p2pcodistill.report.main_metric import NAMED_LOSSES
@@ -20,8 +21,10 @@ def story(summary: Summary) -> list[str]:
 
     Returns:
         Three lines. None at all unless the run has one arm of each kind, the pooled one has the data of the others, and
-        all have finished.
+        all have finished. For a script, the verdict on each site instead.
     """
+    if "against_alone" in summary:
+        return verdict_lines(summary["against_alone"])
     arms = summary["arms"]
     if (
         not summary["has_gap"]

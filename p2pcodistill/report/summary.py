@@ -19,6 +19,7 @@ from typing import Any, TypeAlias
 
 from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.core.telemetry.state.fetched import fp16_ratio
+from p2pcodistill.report.against_alone import against_alone
 from p2pcodistill.report.arms import KINDS, ArmResult, Kind, headline_arms
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.main_metric import main_metric_of
@@ -56,6 +57,7 @@ def summarise(
     compared: Mapping[Kind, str] | None = None,
     is_compared: bool = True,
     has_gap: bool = True,
+    has_script: bool = False,
 ) -> Summary:
     """What `summary.json` holds: JSON without NaN.
 
@@ -63,6 +65,7 @@ def summarise(
     for the headline; by default, these are the `headline_arms` of `arms`, which lack some while a run goes on. `is_compared`
     is False for a single site's own run, which has no other arms. `has_gap` is False for a run that is not meant to have
     arms of all `KINDS`, so that none is reported as missing, or if its pooled arm has other data than its codistilled sites.
+    With `has_script`, each site may have its own validation data, and is compared with itself in `against_alone`.
 
     Taken for each seed, then as the mean over seeds; None if it is None for one of them:
 
@@ -119,7 +122,9 @@ def summarise(
         name for arm in arms for history in arm.sites.values() for name in history.final_metrics
     )
     summary["final_metric"] = {kind: _mean_final_metric(first, kind, metric or "") for kind in KINDS}
-    summary["arms"] = [_arm_summary(arm, first) for arm in arms]
+    if has_script:
+        summary["against_alone"] = against_alone(arms, chosen.get("alone"))
+    summary["arms"] = [_arm_summary(arm, first, is_paired=has_script) for arm in arms]
     summary["notes"] = notes(summary, arms)
     return summary
 
@@ -233,9 +238,11 @@ def _all_reduce_bytes_of(arm: ArmResult, history: SiteHistory) -> int | None:
     return all_reduce_bytes(arm.num_sites, history.num_trained, history.num_steps)
 
 
-def _arm_summary(arm: ArmResult, compared: Sequence[ArmResult]) -> dict[str, Any]:
-    is_codistilled = arm.kind == "codistilled"
-    baseline = _baseline_curve([of for of in compared if of.seed == arm.seed]) if is_codistilled else []
+def _arm_summary(arm: ArmResult, compared: Sequence[ArmResult], *, is_paired: bool) -> dict[str, Any]:
+    others = [of for of in compared if of.seed == arm.seed and arm.kind == "codistilled"]
+    baselines = dict.fromkeys(arm.sites, _baseline_curve(others))
+    if is_paired:
+        baselines = {site: _baseline_curve(_of_sites(of, [site]) for of in others) for site in arm.sites}
     return {
         "name": arm.name,
         "kind": arm.kind,
@@ -246,7 +253,7 @@ def _arm_summary(arm: ArmResult, compared: Sequence[ArmResult]) -> dict[str, Any
                 "num_steps": history.num_steps,
                 "finished": history.reached_end,
                 "shortfalls": list(ending_of(history.state).shortfalls),
-                "steps_to_baseline_loss_ratio": _steps_ratio([history], baseline),
+                "steps_to_baseline_loss_ratio": _steps_ratio([history], baselines[site]),
                 "bytes_sent": history.num_bytes_sent,
                 "bytes_received": history.num_bytes_received,
                 "bytes_vs_all_reduce_ratio": _ratio(

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from p2pcodistill.consortium.cards.overview import metric_in_words
+from p2pcodistill.report.against_alone import verdict_lines
 from p2pcodistill.report.arms import KINDS, Kind
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import (
@@ -32,6 +33,8 @@ def headline(summary: Summary) -> str:
     losses, unit = summary["final_val_loss"], summary["loss_unit"]
     if not summary["is_compared"]:
         return _site_headline(summary)
+    if summary.get("against_alone"):
+        return " ".join(verdict_lines(summary["against_alone"]))
     told = [f"{losses[kind]:.3f} for {_who(kind, summary)}" for kind in KINDS if losses[kind] is not None]
     if not told:
         sites = [site for arm in summary["arms"] for site in arm["sites"].values()]
@@ -203,7 +206,7 @@ def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
     caption = headline(summary)
     if follows_story:
         gap = [] if summary["gap_closed_ratio"] is None else [_gap_sentence(summary)]
-        caption = " ".join([*gap, *_details(summary, with_time=False)])
+        caption = " ".join([*gap, *_details(summary, with_time="against_alone" in summary)])
     is_one_fit = summary.get("is_exact") and not summary["is_compared"]
     length = "exact fit" if is_one_fit else f"{summary['num_steps']} steps"
     shown = site_table(summary, summary["arms"], columns)

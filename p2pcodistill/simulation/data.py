@@ -85,7 +85,7 @@ def evaluation_files(folder: Path) -> list[Path]:
 def prepare_data(scenario: ScenarioConfig) -> ScenarioText | None:
     """Check the data of `simulation.scenario.model`, and split text, deterministically. None: there is no text, and
     other data stays where it is. Raises DataError if some is missing or too small."""
-    if scenario.synthetic is not None:
+    if scenario.synthetic is not None or scenario.has_script:
         return None
     if isinstance(scenario.task, LanguageModelConfig):
         return split_scenario_text(scenario, scenario.task)

@@ -9,6 +9,7 @@
   data/unlabelled.txt        text for distillation without labels, if there is any
   <arm>-seed<k>/nodes/       <site>.toml and <site>.key, with which `p2pcodistill node` runs the site
   <arm>-seed<k>/<site>/      the run folder of the node
+  <arm>-seed<k>/<site>/work/ what a script has written into its working folder
   <arm>-seed<k>/pooled/workers/  the members or workers of an arm with one site for all
   <arm>-seed<k>/simulator.jsonl  faults and link statistics, as events
   search/, search.json       if the scenario has a search: the trials, in a run folder of their own, and the choice
@@ -41,6 +42,7 @@ from p2pcodistill.errors import RunFolderError
 from p2pcodistill.simulation.data import ScenarioText, task_of_site
 from p2pcodistill.simulation.jobs import Job, SiteRun, seeded_training
 from p2pcodistill.simulation.scenario.model import DATA_KEYS_OF_TEXT, DECIDED_BY_SIMULATION, ScenarioConfig
+from p2pcodistill.simulation.scenario.script import script_group
 from p2pcodistill.simulation.scenario.synthetic import TRAINING_TABLES
 from p2pcodistill.simulation.scenario.tables import SiteConfig
 
@@ -145,7 +147,11 @@ def rewrite_scenario(scenario: ScenarioConfig, folder: Path) -> None:
 
 
 def scenario_toml(scenario: ScenarioConfig) -> str:
-    """The contents of a scenario file that is equivalent to `scenario`, with its defaults written out."""
+    """The contents of a scenario file that is equivalent to `scenario`, with its defaults written out unless it has a
+    script."""
+    if scenario.has_script:
+        derived = set() if scenario.num_sites is None else {"sites"}
+        return _toml(scenario.model_dump(mode="json", exclude_none=True, exclude_unset=True, exclude=derived))
     table = scenario.model_dump(mode="json", exclude_none=True)
     for section, key in DECIDED_BY_SIMULATION:
         table[section].pop(key, None)
@@ -158,6 +164,8 @@ def scenario_toml(scenario: ScenarioConfig) -> str:
         {key: value for key, value in arm.items() if value != {} or key == "global_model"}
         for arm in table["arms"]
     ]
+    for entry in (*table["arms"], *table["sites"]):
+        del entry["script_arguments"]
     if "num_threads" not in scenario.group.model_fields_set:
         del table["group"]["num_threads"]
     if scenario.mode != "virtual":
@@ -229,7 +237,8 @@ def write_node_files(
     for site, place in zip(job.sites, files, strict=True):
         place.run_folder.mkdir(parents=True, exist_ok=True)
         config = _node_config(site, members, job, scenario, folder, dialled)
-        place.node_file.write_text(_toml(config.model_dump(mode="json", exclude_none=True)), encoding="utf-8")
+        table = config.model_dump(mode="json", exclude_none=True, exclude_unset=scenario.has_script)
+        place.node_file.write_text(_toml(table), encoding="utf-8")
     return files
 
 
@@ -287,6 +296,22 @@ def _node_config(
 
     # Paths are relative to the node's file, so that the run folder can be moved as a whole.
     up = Path("..", "..")
+    workers: dict[str, Any]
+    if scenario.has_script:
+        workers = {
+            "group": script_group(
+                scenario, job.arm, site.name, job.seed, folder.absolute() / job.run / site.name
+            ),
+            "training": TrainingConfig(seed=job.seed),
+        }
+    else:
+        workers = {
+            "group": scenario.group.model_copy(
+                update={"num_threads": job.num_threads, "device": _device(scenario)}
+            ),
+            "task": task_of_site(scenario, site.shards, folder, up),
+            "training": _training_of(site, job, scenario),
+        }
     return NodeConfig(
         name=site.name,
         run=job.run,
@@ -298,9 +323,7 @@ def _node_config(
         members=tuple(member.name for member in members),
         relays=own.relays if job.arm.kind == "codistilled" else (),
         max_upload_mbit=own.max_upload_mbit,
-        group=scenario.group.model_copy(update={"num_threads": job.num_threads, "device": _device(scenario)}),
-        task=task_of_site(scenario, site.shards, folder, up),
-        training=_training_of(site, job, scenario),
+        **workers,
         codistillation=scenario.codistillation.model_copy(update={"start": _start_of(site, job, scenario)}),
         frames=scenario.frames,
         global_model=scenario.global_model,

@@ -71,7 +71,9 @@ class FinishedJobs:
 
     def add(self, job: Job, duration_s: float) -> None:
         """Add a job whose processes have ended. Raises GroupError if its training had not finished."""
-        if self._scenario.synthetic is None:
+        if (
+            self._scenario.synthetic is None and not self._scenario.has_script
+        ):  # a script need not log its end
             self._require_end(job)
         files = {path: size for path in self._results(job) if (size := self._size(path)) is not None}
         for path in files:

@@ -14,6 +14,7 @@ from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import GroupError, RunFolderError
+from p2pcodistill.report.against_alone import verdict_table
 from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms
 from p2pcodistill.report.columns import FittedTable
 from p2pcodistill.report.convergence import convergence_of_arms
@@ -31,10 +32,11 @@ from p2pcodistill.simulation.processes.job_run import expected_to_finish, failur
 from p2pcodistill.simulation.report.arm_figures import arm_figures
 from p2pcodistill.simulation.report.comparison import Comparison, arms_table, claims_table, compare, markdown
 from p2pcodistill.simulation.report.synthetic import SyntheticResult, summarise_synthetic, synthetic_table
-from p2pcodistill.simulation.run_record import describe_changes, read_run_record
+from p2pcodistill.simulation.run_record import describe_changes, read_run_record, read_shared_files
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE as SYNTHETIC_RESULT_FILE
+from p2pcodistill.simulation.scripts.doubts import doubts
 from p2pcodistill.simulation.search import describe_choice
 
 if TYPE_CHECKING:
@@ -83,12 +85,17 @@ def _report_training(
     summary = summarise(
         scenario.name,
         arms,
-        scenario.training.num_steps,
+        num_steps_of(scenario, arms),
         loss_unit=loss_unit_of(scenario),
         compared=headline_arms((arm.kind, arm.name) for arm in scenario.arms),
         has_gap=_has_gap(scenario),
+        has_script=scenario.has_script,
     )
+    warnings = []
+    if scenario.has_script:
+        warnings = doubts(arms, summary["compared_arms"].get("alone"), read_shared_files(folder))
     summary["notes"] = [
+        *warnings,
         *unfinished(scenario, [arm for arm in results if arm not in arms]),
         *remarks,
         *trials,
@@ -116,7 +123,8 @@ def _report_training(
     if not missing:
         facts = [
             *([scenario.report.paper] if scenario.report.paper else []),
-            f"seeds {', '.join(map(str, scenario.seeds))}; {scenario.training.num_steps} steps",
+            f"seeds {', '.join(map(str, scenario.seeds))}; {summary['num_steps']} steps",
+            *warnings,
             *_describe_costs(folder, codistilled, summary),
             *remarks,
             *trials,
@@ -126,7 +134,9 @@ def _report_training(
     tables: list[RenderableType] = [table(summary, follows_story=bool(told))]
     if comparison is not None:
         tables = [arms_table(comparison), *([claims_table(comparison)] if comparison.settled else [])]
-    tell(tables, [*missing, *remarks, *convergence_of_arms(arms)], out, stream, story=told)
+    if summary.get("against_alone"):
+        tables = [verdict_table(summary["against_alone"]), "", *tables]
+    tell(tables, [*missing, *remarks, *convergence_of_arms(arms)], out, stream, story=[*told, *warnings])
 
 
 def _first_codistilled(scenario: ScenarioConfig, arms: Sequence[ArmResult]) -> ArmConfig | None:
@@ -172,6 +182,8 @@ def _draw(
 
 def _describe_burn_ins(scenario: ScenarioConfig) -> list[str]:
     """One line for each codistilled arm whose training ended during burn-in."""
+    if scenario.has_script:  # only its sites know their steps, and tell this themselves
+        return []
     codistilled = [(arm.name, scenario.of_arm(arm)) for arm in scenario.arms if arm.kind == "codistilled"]
     return [
         f"{name} never learnt from a teacher, because its codistillation.burn_in_steps last for the whole training."
@@ -266,8 +278,17 @@ def _report_synthetic(
     tell([synthetic_table(summary)], [*missing, *changes], out, stream)
 
 
+def num_steps_of(scenario: ScenarioConfig, arms: Sequence[ArmResult]) -> int:
+    """The steps of the run; with a script, the most that any site has made."""
+    if scenario.has_script:
+        return max(history.num_steps for arm in arms for history in arm.sites.values())
+    return scenario.training.num_steps
+
+
 def loss_unit_of(scenario: ScenarioConfig) -> str:
     """The unit of held-out losses."""
+    if scenario.has_script:
+        return "as logged"
     return loss_unit_of_task(scenario.task, has_pieces=scenario.data.vocabulary_size is not None)
 
 
@@ -313,7 +334,9 @@ def unfinished(scenario: ScenarioConfig, results: Sequence[ArmResult]) -> list[s
             continue
         steps = min(history.num_steps for history in arm.sites.values())
         if any(history.evaluations for history in arm.sites.values()):
-            state = f"not finished, at step {steps} of {num_steps[arm.name]}"
+            state = f"not finished, at step {steps}"
+            if not scenario.has_script:
+                state += f" of {num_steps[arm.name]}"
         else:
             state = (
                 "not evaluated yet"
@@ -327,6 +350,8 @@ def unfinished(scenario: ScenarioConfig, results: Sequence[ArmResult]) -> list[s
 def evaluated(scenario: ScenarioConfig, results: Sequence[ArmResult], folder: Path) -> list[ArmResult]:
     """Those of `results` that have been evaluated at least once. Raises RunFolderError if there are none."""
     arms = [arm for arm in results if any(history.evaluations for history in arm.sites.values())]
+    if not arms and scenario.has_script:
+        raise RunFolderError(f"no script in {folder} has called codistiller.log(val_loss=...) yet")
     if not arms:
         raise RunFolderError(
             f"nothing in {folder} has been evaluated yet: wait for step "

@@ -18,7 +18,7 @@ from p2pcodistill.report.recorded import (
 from p2pcodistill.simulation.data import evaluation_files
 from p2pcodistill.simulation.files import SCENARIO_FILE, node_files
 from p2pcodistill.simulation.jobs import make_jobs
-from p2pcodistill.simulation.outcome import evaluated, loss_unit_of, read_results, unfinished
+from p2pcodistill.simulation.outcome import evaluated, loss_unit_of, num_steps_of, read_results, unfinished
 from p2pcodistill.simulation.run_record import read_run_record
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
@@ -74,9 +74,9 @@ def read_scenario_run(folder: Path, name: str) -> RecordedRun:
         folder=folder,
         results=evaluated(scenario, results, folder),
         unfinished=unfinished(scenario, results),
-        num_steps=scenario.training.num_steps,
+        num_steps=num_steps_of(scenario, results),
         loss_unit=loss_unit_of(scenario),
-        task=name_of_task(scenario.task),
+        task=scenario.group.program.name if scenario.group.program else name_of_task(scenario.task),
         clock="virtual" if scenario.mode == "virtual" else "wall clock",
         held_out=_held_out(scenario, folder),
         settings=_settings(scenario) | {f"made with {key}": v for key, v in read_run_record(folder).items()},
@@ -85,6 +85,8 @@ def read_scenario_run(folder: Path, name: str) -> RecordedRun:
 
 
 def _held_out(scenario: ScenarioConfig, folder: Path) -> HeldOut:
+    if scenario.has_script:
+        return HeldOut(None, None, "", None)
     texts = [path.read_bytes() for path in evaluation_files(folder)]
     places = [place for job in make_jobs(scenario) for place in node_files(job, folder)]
     source = [

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib.metadata
 import json
 import platform
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -25,11 +25,13 @@ class Setup:
 
     num_cores: int
     in_namespaces: bool
+    started_in: Path
+    """The working folder, from which a script's relative paths count."""
 
 
 def write_run_record(folder: Path, num_cores: int, scenario: str, *, in_namespaces: bool = False) -> None:
     """Record the environment, the settings and the scenario's digest of the new run in `folder`."""
-    setup = {"num_cores": num_cores, "in_namespaces": in_namespaces}
+    setup = {"num_cores": num_cores, "in_namespaces": in_namespaces, "started_in": str(Path.cwd())}
     _write(
         folder,
         {"format": RUN_FORMAT, "scenario": scenario, "made_with": versions(num_cores), "setup": setup},
@@ -53,6 +55,20 @@ def note_start(folder: Path, num_cores: int) -> None:
         _write(folder, record | {"went_on_with": [*made_with[1:], now]})
 
 
+def note_shared_files(folder: Path, paths: Sequence[str]) -> None:
+    """Record more of the files that the runs of a script have shared."""
+    record = json.loads((folder / RUN_RECORD_FILE).read_text(encoding="utf-8"))
+    _write(folder, record | {"shared_files": sorted({*read_shared_files(folder), *paths})})
+
+
+def read_shared_files(folder: Path) -> list[str]:
+    """What `note_shared_files` has recorded."""
+    try:
+        return [*map(str, json.loads((folder / RUN_RECORD_FILE).read_bytes())["shared_files"])]
+    except (OSError, ValueError, KeyError, TypeError):
+        return []
+
+
 def describe_changes(folder: Path) -> list[str]:
     """One line that lists what has changed in the environment since the start, if anything."""
     made_with = _all_made_with(folder)
@@ -69,7 +85,9 @@ def read_setup(folder: Path) -> Setup:
     read_run_record(folder)
     try:
         setup = json.loads((folder / RUN_RECORD_FILE).read_text(encoding="utf-8"))["setup"]
-        return Setup(int(setup["num_cores"]), bool(setup["in_namespaces"]))
+        return Setup(
+            int(setup["num_cores"]), bool(setup["in_namespaces"]), Path(setup.get("started_in", "."))
+        )
     except (OSError, KeyError, ValueError, TypeError):
         raise RunFolderError(
             f"{folder} cannot be resumed, because it has no complete {RUN_RECORD_FILE}: run the scenario again"

@@ -81,7 +81,7 @@ def test_defaults_fit_any_number_of_sites(tmp_path: Path) -> None:
         ),
         ({"task": {"held_out": ["corpus"]}}, r"task.held_out is decided .* data.held_out"),
         ({"task": {"max_data_bytes": 9}}, r"task.max_data_bytes is decided .* data.max_bytes_per_site"),
-        ({"group": {"script": "train.py"}}, r"group.script is decided .* p2pcodistill node"),
+        ({"group": {"script_arguments": ["--fast"]}}, r"no script: set group.script"),
         ({"task": {"max_held_out_bytes": 9}}, r"max_held_out_bytes is decided .* data.max_held_out_bytes"),
         ({"training": {"seed": 1}}, r"training.seed is decided .* seeds = \[0\]"),
         ({"training": {"num_step": 1}}, "unknown key 'training.num_step': did you mean 'num_steps'"),

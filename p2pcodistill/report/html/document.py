@@ -17,6 +17,7 @@ from p2pcodistill.consortium.cards.overview import Overview, metric_in_words
 from p2pcodistill.consortium.cards.page import render_sections
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAIN_METRICS
 from p2pcodistill.core.topology.graph import Topology
+from p2pcodistill.report.against_alone import verdict_table
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import (
@@ -82,9 +83,11 @@ def write_report(
         lacking=overview and overview.lacking,
         regression=regression,
         outgoing=outgoing,
-        tiles=_tiles(summary) if overview is None else [],
+        tiles=_tiles(summary) if overview is None and not summary.get("against_alone") else [],
         transport_tiles=_transport_tiles(summary) if overview is None else [],
         quality=quality_table(summary) if summary["is_compared"] else None,
+        verdicts=verdict_table(summary["against_alone"]) if summary.get("against_alone") else None,
+        has_script="against_alone" in summary,
         sections="" if overview is None else render_sections(overview),
         has_global_model=summary["has_global_model"],
         notes=summary["notes"],

@@ -67,7 +67,8 @@ def learning_curves(arms: Sequence[ArmResult], summary: Summary) -> Figure:
         axes.set_title("Held-out loss of every site" if summary["is_compared"] else "Held-out loss")
         axes.xaxis.set_major_locator(MaxNLocator(nbins=8, steps=[1, 2, 5, 10], integer=True))
         _mark_start(axes, arms, last_step)
-        _mark_baseline(axes, arms, summary, colours)
+        if "against_alone" not in summary:  # a script's sites may validate on different data
+            _mark_baseline(axes, arms, summary, colours)
         label_ends(axes, ends, height_points=PANEL_SHARE * 72 * figure.get_figheight())
         return figure
 

@@ -19,9 +19,14 @@ from p2pcodistill.assembly.events import from_record
 from p2pcodistill.core.node.workers.group_process import log_tail
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog, EventTail
-from p2pcodistill.core.telemetry.node_events import NodeStopped
+from p2pcodistill.core.telemetry.node_events import GroupExited, NodeStopped
 from p2pcodistill.core.telemetry.records import Record, to_record
-from p2pcodistill.core.telemetry.training_events import StepMeasured, TrainingEnded, TrainingStarted
+from p2pcodistill.core.telemetry.training_events import (
+    Evaluated,
+    StepMeasured,
+    TrainingEnded,
+    TrainingStarted,
+)
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import GroupError, UserError
 from p2pcodistill.simulation.faults import FaultSchedule, absentees, joiners, told
@@ -35,6 +40,7 @@ from p2pcodistill.simulation.processes.namespaces import SiteNetwork
 from p2pcodistill.simulation.processes.site_process import SiteProcess, describe_exit
 from p2pcodistill.simulation.scenario.faults import NEEDS_RUNNING, FaultConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scripts.job import ScriptJob, require_result, script_failure
 
 POLL_INTERVAL_S = 0.25
 FAULT_POLL_INTERVAL_S = 0.05
@@ -60,9 +66,11 @@ class JobRun:
         stop_timeout_s: float,
         on_record: OnRecord,
         in_namespaces: bool = False,
+        scripts: ScriptJob | None = None,
     ) -> None:
         """`in_namespaces`: each site of a codistilled arm gets its own network namespace."""
         self._job = job
+        self._scripts = scripts
         self._scenario = scenario
         self._folder = folder
         scenario = scenario.of_arm(job.arm)
@@ -138,8 +146,13 @@ class JobRun:
                     crawl.cancel()
             self._read_events()
             self._require_all_faults()
+            for place in places:
+                if self._scripts is not None and place.site in expected_to_finish(self._job, self._scenario):
+                    require_result(self._job, place)
         finally:
             try:
+                if self._scripts is not None:
+                    self._scripts.close()
                 self._read_events()
             finally:
                 if self._links is not None:
@@ -160,11 +173,15 @@ class JobRun:
         """A node with the files `place`, in the network of `site` (by default its own)."""
         network = self._network
         clock = self._clocks.get(place.site)
+        environment = dict(clock.environment) if clock else {}
+        if self._scripts is not None:
+            environment |= self._scripts.environment(site or place.site)
         return SiteProcess(
             place,
             node_command=self._node_command,
             stop_timeout_s=self._stop_timeout_s,
-            environment=clock.environment if clock else None,
+            environment=environment,
+            working_folder=self._scripts.working_folder(place) if self._scripts else None,
             command_prefix=network.command_prefix(site or place.site) if network else (),
         )
 
@@ -186,7 +203,8 @@ class JobRun:
                 self._read_events()
                 # A node that has finished also complains if nothing came of the exchange. The report says so.
                 if status != 0 and not (status == UserError.exit_status and name in self._ended):
-                    raise GroupError(failure(self._job, site.place, describe_exit(status)))
+                    traceback = script_failure(self._job, site.place) if self._scripts else None
+                    raise GroupError(traceback or failure(self._job, site.place, describe_exit(status)))
                 return
 
     async def _run_impostor(self, impostor: SiteProcess) -> None:
@@ -204,6 +222,8 @@ class JobRun:
         idle_from_s: float | None = None
         while True:
             self._read_events()
+            if self._scripts is not None:
+                self._scripts.start_if_ready()
             while not self._is_starting and (fault := self._pop_due()) is not None:
                 await self._inject(fault, tasks)
             running = {name for name, site in self._sites.items() if site.is_running}
@@ -231,16 +251,26 @@ class JobRun:
             for record in tail.read():
                 with suppress(ValueError):  # an event of another version
                     self._note(name, from_record(record))
-                self._on_record(self._job, name, record)
+                self._pass_on(name, record)
+
+    def _pass_on(self, name: str, record: Record) -> None:
+        if self._scripts is not None:
+            self._scripts.note(name, record)
+        self._on_record(self._job, name, record)
 
     def _note(self, name: str, event: Event) -> None:
         match event:
             case TrainingStarted(start_step=step):
                 self._finished.discard(name)
             case TrainingEnded(step=step, finished=finished):
-                if finished:
+                if finished and self._scripts is None:  # a script may go on, to test or save its model
                     self._finished.add(name)
+            case GroupExited(exit_status=0) if self._scripts is not None:
+                self._finished.add(name)
+                return
             case StepMeasured(step=step):
+                pass
+            case Evaluated(step=step) if self._scripts is not None:  # it may log nothing else
                 pass
             case NodeStopped(reason="finished"):
                 self._ended.add(name)
@@ -296,7 +326,7 @@ class JobRun:
         for name in fault.sites:
             record = to_record(told(fault, name, self._steps.get(name, 0)))
             self._log.write_record(record)
-            self._on_record(self._job, name, record)
+            self._pass_on(name, record)
 
     def _ask_to_start(self, name: str, deed: Deed | None = None) -> None:
         """Start a site that is down, as an honest node or as one that only does `deed`."""

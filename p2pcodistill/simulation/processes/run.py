@@ -13,11 +13,13 @@ import os
 import shlex
 import signal
 import sys
+import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import TextIO
+from typing import Any, TextIO
 
+from p2pcodistill.core.node.workers.group_process import require_module
 from p2pcodistill.core.runfolder import lock_folder
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.report.terminal.run_progress import JobProgress, RunProgress
@@ -40,10 +42,19 @@ from p2pcodistill.simulation.outcome import read_results, report
 from p2pcodistill.simulation.processes.job_run import JobRun
 from p2pcodistill.simulation.processes.namespaces import remove_leftovers, require_namespaces
 from p2pcodistill.simulation.processes.watch import JobWatch, stage_of
-from p2pcodistill.simulation.run_record import note_start, read_setup, write_run_record
+from p2pcodistill.simulation.run_record import (
+    Setup,
+    note_shared_files,
+    note_start,
+    read_setup,
+    write_run_record,
+)
 from p2pcodistill.simulation.scenario.file import scenario_digest
 from p2pcodistill.simulation.scenario.loading import find_scenario, load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scripts.folders import shared_files
+from p2pcodistill.simulation.scripts.gpus import Gpus, visible_gpus
+from p2pcodistill.simulation.scripts.job import ScriptJob
 from p2pcodistill.simulation.search import SEARCH_FOLDER, choose, describe_choice, search_scenario
 from p2pcodistill.simulation.virtual.pool import VirtualJobs
 from p2pcodistill.training.tasks.preflight import refuse_own_files
@@ -59,6 +70,7 @@ def simulate(
     *,
     data: Sequence[Path] = (),
     overrides: Sequence[str] = (),
+    table: dict[str, Any] | None = None,
     run_root: Path,
     stream: TextIO,
     node_command: Sequence[str] = NODE_COMMAND,
@@ -66,7 +78,7 @@ def simulate(
     show: Callable[[str], View] | None = None,
 ) -> int:
     """Run the scenario `path`, a file or a name (see `find_scenario`), report on `stream`, and return the exit status: 0, or
-    128 + signal if stopped.
+    128 + signal if stopped. With a `table`, that is the scenario, and `path` only stands for it in messages.
 
     Everything is kept in a new folder in `run_root` (see `simulation/files.py`), where `resume` can continue. `data`
     replaces the scenario's data, and `overrides` are `key=value` assignments. `in_namespaces`: each site of a codistilled
@@ -79,8 +91,12 @@ def simulate(
     Raises ConfigError, TopologyError, DataError, NamespaceError or RunFolderError before anything starts, and GroupError if
     a node fails, after all others have been stopped.
     """
-    path = find_scenario(path)
-    scenario = load_scenario(path, overrides, data=data)
+    if table is None:
+        path = find_scenario(path)
+    scenario = load_scenario(path, overrides, data=data, table=table)
+    if scenario.group.script is not None and not scenario.group.script.is_file():
+        raise ConfigError(f"no such script: {scenario.group.script}")
+    require_module(scenario.group.module)
     if in_namespaces:
         if scenario.mode == "virtual":
             raise ConfigError('--namespaces is for mode = "processes": sites in virtual time have no network')
@@ -91,7 +107,7 @@ def simulate(
     folder = create_run_folder(run_root, scenario.name, datetime.now())
     with lock_folder(folder, "simulation"):
         point_latest(folder)
-        digest = scenario_digest(path, overrides, data=data)
+        digest = scenario_digest(path, overrides, data=data) if table is None else ""
         write_run_record(folder, available_cores(), digest, in_namespaces=in_namespaces)
         if scenario.search is not None:
             (folder / SEARCH_FOLDER).mkdir()
@@ -169,7 +185,9 @@ class _Simulation:
     def _planned(self, scenario: ScenarioConfig) -> list[Job]:
         """Plan for the number of cores at the start of the run, so that threads, and hence results, stay the same."""
         is_widened = scenario.synthetic is None and "num_threads" not in scenario.group.model_fields_set
-        return plan(make_jobs(scenario), num_cores=self._setup.num_cores, widen=is_widened)
+        return plan(
+            make_jobs(scenario), num_cores=self._setup.num_cores, widen=is_widened and not scenario.has_script
+        )
 
     def _progress(self, stages: Mapping[str, Mapping[str, JobProgress]]) -> RunProgress:
         in_order = [(name, list(entries.values())) for name, entries in stages.items()]
@@ -206,9 +224,17 @@ class _Simulation:
                 folder,
                 node_command=self._node_command,
                 watch=watch,
-                in_namespaces=self._setup.in_namespaces,
+                setup=self._setup,
+                run_root=self._folder.absolute().parent,
             )
-            return asyncio.run(nodes.run(waiting, num_cores=self._num_cores))
+            begun_s = time.time()
+            try:
+                return asyncio.run(nodes.run(waiting, num_cores=self._num_cores))
+            finally:
+                if scenario.has_script:
+                    note_shared_files(
+                        self._folder, shared_files(scenario, folder, self._setup.started_in, begun_s)
+                    )
 
 
 def available_cores() -> int:
@@ -230,9 +256,12 @@ class NodeProcesses:
         *,
         node_command: Sequence[str],
         watch: JobWatch,
-        in_namespaces: bool = False,
+        setup: Setup,
+        run_root: Path,
     ) -> None:
-        self._in_namespaces = in_namespaces
+        self._setup = setup
+        self._run_root = run_root
+        self._gpus = Gpus(visible_gpus() if scenario.has_script and scenario.group.device != "cpu" else [])
         self._scenario = scenario
         self._folder = folder
         self._node_command = tuple(node_command)
@@ -244,9 +273,9 @@ class NodeProcesses:
     async def run(self, jobs: Sequence[Job], *, num_cores: int) -> signal.Signals | None:
         """Run `jobs`, in the planned order, on `num_cores`; return the signal that stopped them, or None if they finished.
 
-        Jobs that were interrupted continue from their training checkpoints, but those with faults start again. Raises
-        GroupError if a node exits with a status other than 0, or if a fault never happened. All processes have ended when
-        this returns or raises.
+        Jobs that were interrupted continue from their training checkpoints, but those with faults or scripts start again.
+        Raises GroupError if a node exits with a status other than 0, or if a fault never happened. All processes have ended
+        when this returns or raises.
         """
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         assert task is not None
@@ -283,18 +312,31 @@ class NodeProcesses:
             while waiting or num_cores_of:
                 num_free = num_cores - sum(num_cores_of.values())
                 for job in startable(waiting, num_free_cores=num_free, num_cores=num_cores):
+                    if (gpus := self._gpus.take(job)) is None:
+                        continue
                     waiting.remove(job)
-                    num_cores_of[tasks.create_task(self._run_job(job))] = job.num_cores
+                    num_cores_of[tasks.create_task(self._run_job(job, gpus))] = job.num_cores
                 done, _ = await asyncio.wait(num_cores_of, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     del num_cores_of[task]
 
-    async def _run_job(self, job: Job) -> None:
+    async def _run_job(self, job: Job, gpus: Mapping[str, str]) -> None:
         # The times of faults count from the start of the job, and nodes without files have nothing to resume.
+        # Nothing tells whether a script can resume.
         has_begun = any(place.events.exists() for place in node_files(job, self._folder))
-        if self._scenario.of_arm(job.arm).faults or not has_begun:
+        if self._scenario.of_arm(job.arm).faults or self._scenario.has_script or not has_begun:
             remove_job(job, self._folder)
         self._watch.begin(job)
+        scripts = None
+        if self._scenario.has_script:
+            scripts = ScriptJob(
+                job,
+                self._scenario,
+                self._folder,
+                gpus=gpus,
+                started_in=self._setup.started_in,
+                run_root=self._run_root,
+            )
         run = JobRun(
             job,
             self._scenario,
@@ -303,10 +345,12 @@ class NodeProcesses:
             node_command=self._node_command,
             stop_timeout_s=self._scenario.group.stop_grace_s + STOP_MARGIN_S,
             on_record=self._watch.note,
-            in_namespaces=self._in_namespaces,
+            in_namespaces=self._setup.in_namespaces,
+            scripts=scripts,
         )
         self._runs.append(run)
         await run.run()
+        self._gpus.release(job)
         self._watch.end(job)
 
 

@@ -8,6 +8,7 @@ import signal
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 
 import psutil
 
@@ -33,6 +34,7 @@ class SiteProcess:
         stop_timeout_s: float,
         environment: Mapping[str, str] | None = None,
         command_prefix: Sequence[str] = (),
+        working_folder: Path | None = None,
     ) -> None:
         """`environment` is added to this process's own. `command_prefix` precedes every command, and must `exec` it."""
         self.place = place
@@ -40,6 +42,7 @@ class SiteProcess:
         self._stop_timeout_s = stop_timeout_s
         self._command_prefix = tuple(command_prefix)
         self._environment = dict(environment or {})
+        self._working_folder = working_folder
         self._process: asyncio.subprocess.Process | None = None
         self.is_expected_to_end = False
 
@@ -60,6 +63,7 @@ class SiteProcess:
                 "--die-with-parent",
                 str(os.getpid()),
                 str(self.place.node_file.absolute()),
+                cwd=self._working_folder,
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

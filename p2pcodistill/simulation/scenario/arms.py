@@ -87,6 +87,8 @@ class ArmConfig(StrictModel):
     site_tasks: dict[str, dict[str, Any]] = Field(default_factory=dict)
     """Keys of `[task]` that differ at single sites, by their names: other models, for sites that train alone or only
     exchange predictions on shared examples."""
+    script_arguments: tuple[str, ...] = ()
+    """Arguments for the script in this arm, after those of `[group]` and of the site."""
     num_sites: PositiveInt | None = None
     """Use only this many sites, from the top of the list, each with the same data as in the other arms; none: all."""
     sharing: Sharing | None = None

@@ -34,13 +34,21 @@ def find_scenario(given: Path) -> Path:
     return installed
 
 
-def load_scenario(path: Path, overrides: Sequence[str] = (), *, data: Sequence[Path] = ()) -> ScenarioConfig:
+def load_scenario(
+    path: Path,
+    overrides: Sequence[str] = (),
+    *,
+    data: Sequence[Path] = (),
+    table: dict[str, Any] | None = None,
+) -> ScenarioConfig:
     """The scenario in the file `path`, ready to run: its paths are absolute, and the topology fits the sites.
 
     `overrides` are `dotted.key=value` assignments; relative paths in them mean the same as in the file. `data`, relative to
-    the working directory, replaces all data in the file. Raises ConfigError or TopologyError: one line that says what to do.
+    the working directory, replaces all data in the file. `table` stands for the file's contents, if `path` is a script.
+
+    Raises ConfigError or TopologyError: one line that says what to do.
     """
-    table = override(load_scenario_table(path), overrides)
+    table = override(table or load_scenario_table(path), overrides)
     if "sites" not in table and "num_sites" not in table:
         table |= _sites_of_topology(table, path)
     try:
@@ -51,6 +59,10 @@ def load_scenario(path: Path, overrides: Sequence[str] = (), *, data: Sequence[P
     scenario = _resolve(scenario, path.parent.absolute())
     if data and scenario.synthetic is not None:
         raise ConfigError(f"{path}: nothing is trained with [synthetic]: leave out --data")
+    if data and scenario.has_script:
+        raise ConfigError(
+            "a script reads its own data: leave out --data, or put it after -- if it is the script's"
+        )
     if data:
         scenario = _replace_data(scenario, tuple(entry_in(Path(), given) for given in data))
     try:
@@ -93,6 +105,11 @@ def _resolve(scenario: ScenarioConfig, base: Path) -> ScenarioConfig:
         return arm.model_copy(update={"task": {key: task[key] for key in arm.task}})
 
     scenario = scenario.with_topology_files(lambda path: str(base / path))
+    if scenario.has_script:
+        group = scenario.group
+        if group.script is not None:
+            group = group.model_copy(update={"script": base / group.script})
+        return scenario.model_copy(update={"group": group})
     return scenario.model_copy(
         update={
             "sites": tuple(site.model_copy(update={"data": below(site.data)}) for site in scenario.sites),

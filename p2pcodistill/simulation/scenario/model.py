@@ -25,6 +25,7 @@ from p2pcodistill.simulation.scenario.arms import ArmConfig, Label
 from p2pcodistill.simulation.scenario.faults import FaultConfig, check_faults
 from p2pcodistill.simulation.scenario.file import lay_over
 from p2pcodistill.simulation.scenario.links import LinkConfig, check_links
+from p2pcodistill.simulation.scenario.script import check_script
 from p2pcodistill.simulation.scenario.search import SearchConfig, trial_arms
 from p2pcodistill.simulation.scenario.synthetic import MAX_SITES, SyntheticConfig
 from p2pcodistill.simulation.scenario.tables import DataConfig, ReportConfig, SiteConfig, VirtualConfig
@@ -44,9 +45,6 @@ DECIDED_BY_SIMULATION = {
     ("task", "num_shards"): "there is one for each site",
     ("task", "max_data_bytes"): "set data.max_bytes_per_site",
     ("task", "max_held_out_bytes"): "set data.max_held_out_bytes",
-    ("group", "script"): "run your own script with p2pcodistill node; scenarios use the reference loop",
-    ("group", "module"): "run your own module with p2pcodistill node; scenarios use the reference loop",
-    ("group", "script_arguments"): "remove it, with group.script",
     ("training", "seed"): "set seeds = [0] at the top level, from which each site derives its own",
 }
 """Each (section, key) that the simulation sets for the nodes, so that a scenario cannot, and what to write instead."""
@@ -85,7 +83,7 @@ class ScenarioConfig(StrictModel):
     arms: Annotated[tuple[ArmConfig, ...], Field(min_length=1)]
     data: DataConfig = DataConfig()
     group: GroupConfig = GroupConfig()
-    """The workers of each site. If `num_threads` is not set, jobs get more threads where cores would otherwise be idle."""
+    """The workers of each site. If `num_threads` is not set, built-in tasks get more threads where cores would be idle."""
     task: TaskConfig = LanguageModelConfig()
     training: TrainingConfig = TrainingConfig()
     codistillation: CodistillationConfig = CodistillationConfig()
@@ -112,6 +110,11 @@ class ScenarioConfig(StrictModel):
     def site_names(self) -> tuple[str, ...]:
         """The sites' names, in the order that every node uses."""
         return tuple(site.name for site in self.sites)
+
+    @property
+    def has_script(self) -> bool:
+        """Whether the sites run a user's script or module, in place of a built-in task."""
+        return self.group.program is not None
 
     def upload_caps_mbit(self) -> Callable[[str, str], float | None]:
         """A function that returns the cap on what a site sends to a peer; None: no cap."""
@@ -199,6 +202,7 @@ class ScenarioConfig(StrictModel):
                 return self.sites_of(arm)
 
     def _check_arm(self, arm: ArmConfig) -> None:
+        check_script(self, arm)
         if self.mode != "virtual":
             needs = [f"is {arm.kind}"] if arm.of_kind.module is not None else []
             needs += [f"has {key}" for key in sorted(OF_GROUPS) if getattr(arm, key) is not None]
@@ -230,7 +234,7 @@ class ScenarioConfig(StrictModel):
             raise ConfigError(
                 f"the arm {arm.name!r} only learns by steps: raise its training.num_steps, or remove the arm"
             )
-        for fault in run.faults if self.synthetic is None else ():
+        for fault in run.faults if self.synthetic is None and not self.has_script else ():
             if fault.at_step is not None and fault.at_step > num_steps and not run.training.num_passes:
                 raise ConfigError(
                     f"the fault {fault.kind!r} {fault.when} would never happen, because the arm {arm.name!r} trains for "

@@ -13,7 +13,7 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.scenario.arms import ArmConfig, Label
 
 MAX_TRIALS = 1000
-_SECTIONS = ("training", "task", "codistillation")
+_SECTIONS = ("training", "task", "codistillation", "global_model")
 _ARM_KEYS = ("outer_learning_rate", "outer_momentum")
 
 Settings: TypeAlias = dict[str, Any]
@@ -24,8 +24,9 @@ class GridConfig(StrictModel):
     """A key to search, and the values to try."""
 
     key: str
-    """The key to search: one of `[training]`, `[task]` or `[codistillation]`, such as `training.learning_rate`, or DiLoCo's
-    `outer_learning_rate` or `outer_momentum`."""
+    """The key to search: one of `[training]`, `[task]`, `[codistillation]` or an arm's `global_model`, such as
+    `training.learning_rate`; DiLoCo's `outer_learning_rate` or `outer_momentum`; or a script's argument, such as `--lr` or
+    Hydra's `lr=`."""
     values: Annotated[tuple[Any, ...], Field(min_length=1)]
     """The values to try."""
     arms: tuple[Label, ...] = ()
@@ -50,10 +51,11 @@ class SearchConfig(StrictModel):
         names = [arm.name for arm in arms]
         for searched in self.grid:
             section, _, name = searched.key.partition(".")
-            if searched.key not in _ARM_KEYS and (section not in _SECTIONS or not name):
+            is_known = searched.key in _ARM_KEYS or (section in _SECTIONS and name)
+            if not (is_known or _is_argument(searched.key)):
                 raise ConfigError(
                     f"search.grid: {searched.key!r} cannot be searched: choose a key of {', '.join(_SECTIONS)}, such as "
-                    f"training.learning_rate, or one of {', '.join(_ARM_KEYS)}"
+                    f"training.learning_rate, one of {', '.join(_ARM_KEYS)}, or a script's argument, such as --lr"
                 )
             for arm in searched.arms:
                 if arm not in names:
@@ -84,10 +86,16 @@ class SearchConfig(StrictModel):
         return [one for one in self.grid if _applies(one, arm) and (not one.arms or arm.name in one.arms)]
 
 
+def _is_argument(key: str) -> bool:
+    return key.startswith("--") or key.endswith("=")
+
+
 def _applies(searched: GridConfig, arm: ArmConfig) -> bool:
     """Whether arms of this kind have the key."""
     section = searched.key.partition(".")[0]
-    return section in ("training", "task") or section in arm.of_kind.keys
+    if section == "global_model":
+        return arm.global_model is not None
+    return _is_argument(searched.key) or section in ("training", "task") or section in arm.of_kind.keys
 
 
 def combinations(search: SearchConfig, arm: ArmConfig) -> list[Settings]:
@@ -105,6 +113,12 @@ def with_settings(arm: ArmConfig, settings: Mapping[str, Any]) -> ArmConfig:
     """`arm` with these keys overridden. Raises ConfigError for keys that it cannot have."""
     table = arm.model_dump(mode="json", exclude_unset=True)
     for key, value in settings.items():
+        if _is_argument(key):
+            table["script_arguments"] = [
+                *table.get("script_arguments", ()),
+                f"{key.removesuffix('=')}={value}",
+            ]
+            continue
         section, _, name = key.partition(".")
         table[section] = table.get(section, {}) | {name: value} if name else value
     return parse_model(ArmConfig, table, source=f"the arm {arm.name!r}")

@@ -25,6 +25,8 @@ class SiteConfig(StrictModel):
     data: tuple[Path, ...] = ()
     """Files or folders with this site's own data. Either all sites list some, or none does and `[data]` is split between
     them."""
+    script_arguments: tuple[str, ...] = ()
+    """Arguments for this site's script, after those of `[group]`."""
     max_upload_mbit: PositiveFloat | None = None
     """Cap on what the node sends to all peers together, as in a site's file; none: no cap."""
     behind_nat: bool = False

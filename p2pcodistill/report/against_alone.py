@@ -1,0 +1,133 @@
+"""Whether each site ended better or worse than alone, by the validation loss that its script logs.
+
+A site is only compared with itself, seed by seed, because each may validate on other data.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from statistics import fmean, stdev
+from typing import Any
+
+from p2pcodistill.consortium.cards.overview import metric_in_words
+from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
+from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.columns import Column, FittedTable
+from p2pcodistill.report.figure_words import ABSENT
+from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.training.metrics.scores import show
+
+_MIN_CHANGE_RATIO = 0.001
+_CONFIDENCE = 0.95
+_OUTCOMES = {
+    "worse": "ended worse than alone",
+    "diverged": "diverged",
+    "better": "ended better than alone",
+    "tie": "tied with training alone",
+    "unknown": "cannot be compared",
+}
+
+
+def against_alone(arms: Sequence[ArmResult], baseline: str | None) -> list[dict[str, Any]]:
+    """For `summary.json`: an entry for each site of each codistilled arm, against the lone arm `baseline`.
+
+    Its figures are means over the seeds under which the site has finished in both.
+    """
+    lone = {arm.seed: arm.sites for arm in arms if arm.name == baseline}
+    pairs: dict[tuple[str, str], list[tuple[SiteHistory, SiteHistory]]] = {}
+    for arm in arms:
+        if arm.kind != "codistilled" or arm.seed not in lone:
+            continue
+        for site, history in arm.sites.items():
+            pair = history, lone[arm.seed].get(site, SiteHistory())
+            of_site = pairs.setdefault((arm.name, site), [])
+            if all(each.reached_end and each.evaluations for each in pair):
+                of_site.append(pair)
+    return [
+        {
+            "arm": name,
+            "site": site,
+            "verdict": verdict(
+                [(ours.evaluations[-1][1], alone.evaluations[-1][1]) for ours, alone in of_site]
+            ),
+            "num_seeds": len(of_site),
+            "together": _means([ours for ours, _ in of_site]),
+            "alone": _means([alone for _, alone in of_site]),
+        }
+        for (name, site), of_site in pairs.items()
+    ]
+
+
+def verdict(losses: Sequence[tuple[float, float]]) -> str:
+    """One of `_OUTCOMES`, given a site's loss together and alone under each seed.
+
+    It is a tie if the mean difference is tiny, or if a paired, one-sided t-test cannot tell it from the spread of the seeds.
+    """
+    from scipy.special import stdtrit  # late: most reports do without
+
+    if not all(math.isfinite(together) for together, _ in losses):
+        return "diverged"
+    if not losses or not all(math.isfinite(alone) for _, alone in losses):
+        return "unknown"
+    differences = [together - alone for together, alone in losses]
+    margin = _MIN_CHANGE_RATIO * fmean(abs(alone) for _, alone in losses)
+    if len(losses) > 1:
+        standard_error = stdev(differences) / math.sqrt(len(losses))
+        margin = max(margin, stdtrit(len(losses) - 1, _CONFIDENCE) * standard_error)
+    if abs(fmean(differences)) <= margin:
+        return "tie"
+    return "better" if fmean(differences) < 0 else "worse"
+
+
+def _means(histories: Sequence[SiteHistory]) -> dict[str, float]:
+    """The last logged figures, without those that are not finite under every seed."""
+    finals = [{"val_loss": history.evaluations[-1][1], **history.final_metrics} for history in histories]
+    means = {name: fmean(of.get(name, math.nan) for of in finals) for final in finals[:1] for name in final}
+    return {name: mean for name, mean in means.items() if math.isfinite(mean) and name != ROWS_METRIC}
+
+
+def verdict_lines(entries: Sequence[Mapping[str, Any]]) -> list[str]:
+    """A sentence for each arm, which names the sites that were harmed first."""
+    arms = dict.fromkeys(entry["arm"] for entry in entries)
+    lines = []
+    for arm in arms:
+        told = []
+        for outcome, words in _OUTCOMES.items():
+            if sites := [of["site"] for of in entries if of["arm"] == arm and of["verdict"] == outcome]:
+                told.append(f"{sites_in_words(sites)} {words}")
+        where = f" in the arm {arm}" if len(arms) > 1 else ""
+        lines.append(f"By the validation loss{where}, {'; '.join(told)}.")
+    return lines
+
+
+def sites_in_words(names: Sequence[str]) -> str:
+    """Such as `sites 0, 1 and 2`."""
+    if len(names) == 1:
+        return f"site {names[0]}"
+    return f"sites {', '.join(names[:-1])} and {names[-1]}"
+
+
+def verdict_table(entries: Sequence[Mapping[str, Any]]) -> FittedTable:
+    """A row for each entry, with all that the script has logged."""
+
+    def cell(entry: Mapping[str, Any], name: str) -> str:
+        together, alone = (
+            show(of[name]) if name in of else ABSENT for of in (entry["together"], entry["alone"])
+        )
+        return f"{together} ({alone})"
+
+    keys = ["site", "verdict"]
+    if len({entry["arm"] for entry in entries}) > 1:
+        keys.insert(0, "arm")
+    columns = [Column(key, [entry[key] for entry in entries], is_text=True) for key in keys]
+    columns.append(Column("loss (alone)", [cell(entry, "val_loss") for entry in entries]))
+    metrics = dict.fromkeys(name for entry in entries for name in entry["together"] if name != "val_loss")
+    for index, name in enumerate(metrics):
+        columns.append(
+            Column(f"{metric_in_words(name)} (alone)", [cell(of, name) for of in entries], leaves=-index)
+        )
+    caption = "One seed cannot tell a small difference from chance: add --seeds 0 1 2."
+    if (num_seeds := max(entry["num_seeds"] for entry in entries)) > 1:
+        caption = f"Means of {num_seeds} seeds. A difference that their spread could explain is a tie."
+    return FittedTable("", columns, caption=caption)

@@ -1,0 +1,60 @@
+"""Scenarios whose sites run a user's script: what they cannot have, and the workers of each site."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pcodistill.assembly.config import GroupConfig
+from p2pcodistill.errors import ConfigError
+
+if TYPE_CHECKING:
+    from p2pcodistill.simulation.scenario.arms import ArmConfig
+    from p2pcodistill.simulation.scenario.model import ScenarioConfig
+
+_INSTEAD = "a script makes its own model and reads its own data: remove it, and give the script arguments"
+_IMPATIENT = {"max_restarts": 0, "stop_grace_s": 2.0}
+"""A crash should show at once. A job that was stopped begins anew, so its script has nothing to save."""
+
+
+def check_script(scenario: ScenarioConfig, arm: ArmConfig) -> None:
+    """Raise ConfigError for keys of the scenario or of this arm that would have no effect, with or without a script."""
+    if not scenario.has_script:
+        if (
+            scenario.group.script_arguments
+            or arm.script_arguments
+            or any(of.script_arguments for of in scenario.sites)
+        ):
+            raise ConfigError(
+                "there are arguments for a script, but no script: set group.script, or remove them"
+            )
+        return
+    if scenario.mode == "virtual":
+        raise ConfigError('a script needs real nodes: remove mode = "virtual"')
+    if arm.kind not in ("codistilled", "alone"):
+        raise ConfigError(
+            f"the arm {arm.name!r} is {arm.kind}, which a script cannot be: choose codistilled, global-model or alone"
+        )
+    for key in ("data", "task", "training"):
+        if key in scenario.model_fields_set:
+            raise ConfigError(f"[{key}] is for built-in tasks, and {_INSTEAD}")
+    for key in ("task", "site_tasks", "training", "sharing", "initialisation"):
+        if getattr(arm, key):
+            raise ConfigError(f"the arm {arm.name!r} has {key}, but {_INSTEAD}")
+    for site in scenario.sites:
+        if site.data:
+            raise ConfigError(f"the site {site.name!r} lists data, but {_INSTEAD}")
+
+
+def script_group(scenario: ScenarioConfig, arm: ArmConfig, site: str, seed: int, folder: Path) -> GroupConfig:
+    """The table `[group]` of a site with the run folder `folder`. `scenario` is as the arm runs it."""
+    number = scenario.site_names.index(site)
+    group = scenario.group
+    arguments = [*group.script_arguments, *scenario.sites[number].script_arguments, *arm.script_arguments]
+    known = {"name": site, "number": number, "num_sites": len(scenario.sites), "seed": seed, "folder": folder}
+    for key, value in known.items():  # not `format`: other braces belong to the script
+        arguments = [argument.replace(f"{{{key}}}", str(value)) for argument in arguments]
+    defaults = {key: value for key, value in _IMPATIENT.items() if key not in group.model_fields_set}
+    if any(fault.kind == "leave" for fault in scenario.faults):  # such a site should save before it goes
+        defaults.pop("stop_grace_s", None)
+    return group.model_copy(update={**defaults, "script_arguments": tuple(arguments)})

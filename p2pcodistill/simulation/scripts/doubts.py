@@ -1,0 +1,98 @@
+"""Reasons to doubt the comparison of a script's runs, each in a sentence that says what to do."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+
+from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.report.against_alone import sites_in_words
+from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.history import SiteHistory
+
+_MAX_NAMED_FILES = 3
+_MIN_STEPS_RATIO = 0.9
+"""Two numbers of steps are alike if the smaller is this share of the larger."""
+_OVERFITTED_RATIO = 0.01
+
+
+def doubts(arms: Sequence[ArmResult], baseline: str | None, shared_files: Sequence[str]) -> list[str]:
+    """The warnings about these `arms`. `baseline` names the lone one, and `shared_files` changed while they ran."""
+    told = []
+    if shared_files:
+        named = ", ".join(shared_files[:_MAX_NAMED_FILES])
+        if len(shared_files) > _MAX_NAMED_FILES:
+            named += " and others"
+        told.append(
+            f"Warning: files that all runs share were written meanwhile: {named}. If the script saves them, its runs "
+            "overwrite each other's, and may resume from them: save in p2pcodistill.site().folder."
+        )
+    lone = {arm.seed: arm.sites for arm in arms if arm.name == baseline}
+    has_several = len({arm.name for arm in arms if arm.kind == "codistilled"}) > 1
+    sites_of: dict[str, dict[str, None]] = {}
+    for arm in arms:
+        if arm.kind != "codistilled":
+            continue
+        for site, history in arm.sites.items():
+            found = [*_of_site(history), *_of_repetitions(arm, site, arms, lone.get(arm.seed, {}))]
+            if site in lone.get(arm.seed, {}):
+                found += _of_pair(history, lone[arm.seed][site])
+            for doubt in found:
+                sites_of.setdefault(doubt, {})[f"{site} ({arm.name})" if has_several else site] = None
+    return told + [f"Warning for {sites_in_words([*sites])}: {doubt}." for doubt, sites in sites_of.items()]
+
+
+def _of_site(history: SiteHistory) -> Iterator[str]:
+    yield from ending_of(history.state).shortfalls
+    yield from history.state.warnings
+    if not (history.finished and history.evaluations):
+        return
+    if history.state.has_global_model and not history.has_evaluated_global_model:
+        yield "the loss is not that of the final global model: log val_loss after codistiller.finish()"
+    elif history.evaluations[-1][0] < _MIN_STEPS_RATIO * history.num_steps:
+        yield "the last validation was long before the end: log val_loss after the last step, too"
+
+
+def _of_repetitions(
+    arm: ArmResult, site: str, arms: Sequence[ArmResult], lone: dict[str, SiteHistory]
+) -> Iterator[str]:
+    if any(_reads_like_another(site, sites) for sites in (arm.sites, lone) if site in sites):
+        yield (
+            "they read the same batches, so none knows more than the others: choose each site's data by "
+            "p2pcodistill.site().number, or put {number} into the script's arguments"
+        )
+    starts = [other.sites[site].start for other in arms if other.name == arm.name]
+    if any(
+        one == other and one and one.weights and one.batch for one, other in itertools.combinations(starts, 2)
+    ):
+        yield "different seeds began with the same weights and batch: seed the script with p2pcodistill.site().seed"
+
+
+def _reads_like_another(site: str, sites: dict[str, SiteHistory]) -> bool:
+    own = sites[site]
+    for other in sites.values():
+        if other is own or own.start is None or other.start is None:
+            continue
+        if own.start.batch is not None and own.start.batch == other.start.batch:
+            return True
+        # A script that never calls `loss` does not show its batches.
+        if own.start.batch is None and own.losses and own.losses == other.losses:
+            return True
+    return False
+
+
+def _of_pair(together: SiteHistory, alone: SiteHistory) -> Iterator[str]:
+    if together.start and alone.start and together.start.weights != alone.start.weights:
+        yield (
+            "training alone began with other weights, which may explain the difference: call "
+            "torch.manual_seed(p2pcodistill.site().seed) first, and load no checkpoint of another run"
+        )
+    if not all(history.finished and history.evaluations for history in (together, alone)):
+        return
+    fewer, more = sorted((together.num_steps, alone.num_steps))
+    if fewer < _MIN_STEPS_RATIO * more:
+        yield f"it made {together.num_steps} steps, but {alone.num_steps} alone"
+    loss = together.evaluations[-1][1]
+    best = min(each for _, each in alone.evaluations)
+    if best + _OVERFITTED_RATIO * abs(best) < loss < alone.evaluations[-1][1]:
+        yield "training alone overfits, and was better still at an earlier step: also try fewer steps"

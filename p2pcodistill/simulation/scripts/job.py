@@ -1,0 +1,142 @@
+"""The scripts of one job: where they start, what they are told, when they may train, and what went wrong."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from contextlib import ExitStack
+from pathlib import Path
+
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.assembly.this_site import (
+    NUM_SITES_VARIABLE,
+    NUMBER_VARIABLE,
+    SEED_VARIABLE,
+    SIMULATION_VARIABLE,
+    Simulation,
+)
+from p2pcodistill.core.node.workers.group_process import log_tail
+from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.core.telemetry.records import Record
+from p2pcodistill.errors import GroupError
+from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.simulation.faults import joiners
+from p2pcodistill.simulation.files import NodeFiles, node_files
+from p2pcodistill.simulation.jobs import Job
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scripts.folders import own_folder
+from p2pcodistill.simulation.scripts.gpus import GPUS_VARIABLE
+
+_CONNECT_S = 10.0
+"""How long sites wait for their links. Some never come about, as between two sites behind NAT."""
+_TRACEBACK = "Traceback (most recent call last)"
+
+
+class ScriptJob:
+    """The scripts of `job`, in the run folder `folder`. `gpus` has those of each site. Call `close` in the end."""
+
+    def __init__(
+        self,
+        job: Job,
+        scenario: ScenarioConfig,
+        folder: Path,
+        *,
+        gpus: Mapping[str, str],
+        started_in: Path,
+        run_root: Path,
+    ) -> None:
+        self._job = job
+        self._scenario = scenario
+        self._gpus = gpus
+        self._started_in = started_in
+        self._run_root = run_root
+        self._folders = ExitStack()
+        self._start_file = node_files(job, folder.absolute())[0].run_folder.parent / "started"
+        late = joiners(scenario.of_arm(job.arm).faults)
+        self._awaited = {site.name: SiteState() for site in job.sites if site.name not in late}
+        self._begun_s = time.monotonic()
+
+    def working_folder(self, place: NodeFiles) -> Path:
+        """Make the folder in which this node and its script start."""
+        return self._folders.enter_context(own_folder(place.run_folder, self._started_in, self._run_root))
+
+    def environment(self, site: str) -> dict[str, str]:
+        """The variables for the node of `site`. A lone site keeps its number, and so its data."""
+        simulation = Simulation(start_file=self._start_file, num_tokens=self._lone_budget_tokens())
+        variables = {
+            NUMBER_VARIABLE: str(self._scenario.site_names.index(site)),
+            NUM_SITES_VARIABLE: str(len(self._scenario.sites)),
+            SEED_VARIABLE: str(self._job.seed),
+            SIMULATION_VARIABLE: simulation.model_dump_json(),
+        }
+        if self._gpus or self._scenario.group.device == "cpu":
+            variables[GPUS_VARIABLE] = self._gpus.get(site, "")
+        return variables
+
+    def _lone_budget_tokens(self) -> int | None:
+        if self._job.arm.kind != "alone":
+            return None
+        for arm in self._scenario.arms:
+            table = self._scenario.of_arm(arm).global_model
+            if table is not None and table.num_tokens:
+                return max(1, table.num_tokens // len(self._scenario.sites_of(arm)))
+        return None
+
+    def note(self, site: str, record: Record) -> None:
+        """`site` has logged `record`."""
+        if site in self._awaited:
+            self._awaited[site].update(record)
+
+    def start_if_ready(self) -> None:
+        """Let the scripts train, once all have joined and their nodes have connected."""
+        for state in self._awaited.values():
+            if not (state.has_joined or state.has_finished or state.state in ("killed", "stopped")):
+                return
+            is_connecting = not self._awaited.keys().isdisjoint(state.missing_neighbours)
+            if is_connecting and time.monotonic() - self._begun_s < _CONNECT_S:
+                return
+        self._awaited = {}
+        self._start_file.touch()
+
+    def close(self) -> None:
+        """Tidy the working folders."""
+        self._folders.close()
+
+
+def script_failure(job: Job, place: NodeFiles) -> str | None:
+    """How the site's script failed, with its whole traceback; None if it did not."""
+    log = RunPaths(place.run_folder).group_log
+    lines = log_tail(log, max_lines=200).splitlines()
+    first = next((index for index, line in enumerate(lines) if _TRACEBACK in line), None)
+    if first is None or SiteHistory.read(place.events).state.has_finished:
+        return None
+    return "\n".join(
+        [f"the script failed at {_where(job, place)}; all its output is in {log}", *lines[first:]]
+    )
+
+
+def require_result(job: Job, place: NodeFiles) -> None:
+    """Raise GroupError unless the script, which has ended by itself, has left something to compare."""
+    history = SiteHistory.read(place.events)
+    script = f"the script at {_where(job, place)}"
+    old_files = "move its old checkpoints away, and let it save in p2pcodistill.site().folder"
+    if not history.state.has_joined:
+        raise GroupError(
+            f"{script} never joined the other sites: add codistiller = p2pcodistill.join(model), as in "
+            f"docs/how-to/training-loop.md. Its output is in {RunPaths(place.run_folder).group_log}"
+        )
+    if history.start is None:
+        raise GroupError(
+            f"{script} made no step: call codistiller.step() after each update. If it resumed a finished run, {old_files}"
+        )
+    if history.start.step and job.arm.kind == "alone":
+        raise GroupError(f"{script} has resumed another run at step {history.start.step}: {old_files}")
+    if not history.evaluations:
+        raise GroupError(
+            f"{script} logged no validation loss, so there is nothing to compare: add codistiller.log(val_loss=...) before "
+            'close(). A Trainer needs an eval_dataset, and Lightning self.log("val_loss", ...) in validation_step'
+        )
+
+
+def _where(job: Job, place: NodeFiles) -> str:
+    return f"site {place.site} ({job.arm.name}, seed {job.seed})"

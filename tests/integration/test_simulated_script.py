@@ -1,0 +1,74 @@
+"""`simulate` runs a user's script at real nodes."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+from patience import GENEROUS_S
+
+SCRIPT = """
+import sys
+from pathlib import Path
+import torch
+import p2pcodistill
+
+site = p2pcodistill.site()
+assert not Path("seen.txt").exists()
+Path("seen.txt").write_text(f"{site.number} of {site.num_sites}, {site.seed}, {Path(sys.argv[1]).read_text()}")
+torch.manual_seed(site.seed)
+model = torch.nn.Linear(2, 2, bias=False)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
+codistiller = p2pcodistill.join(model, optimizer, weight=1, outputs="classes")
+inputs, labels = torch.eye(2), torch.arange(2)
+own = [site.number]
+for _ in range(20):
+    logits = model(inputs[own])
+    optimizer.zero_grad()
+    (torch.nn.functional.cross_entropy(logits, labels[own]) + codistiller.loss(logits, inputs[own])).backward()
+    optimizer.step()
+    codistiller.step()
+codistiller.finish()
+codistiller.log(val_loss=torch.nn.functional.cross_entropy(model(inputs), labels))
+"""
+FAILING = """
+import sys, time
+
+def load():
+    raise KeyError("label")
+
+load() if sys.argv[1] == "1" else time.sleep(10_000)
+"""
+
+
+def simulate(folder: Path, script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    (folder / "train.py").write_text(script)
+    command = [
+        sys.executable,
+        "-m",
+        "p2pcodistill",
+        "simulate",
+        "train.py",
+        "--set=group.device=cpu",
+        *arguments,
+    ]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=3 * GENEROUS_S)
+
+
+def test_sites_that_each_know_one_class_end_better_than_alone(tmp_path: Path) -> None:
+    for number in range(2):
+        (tmp_path / f"{number}.txt").write_text(f"rows {number}")
+    run = simulate(tmp_path, SCRIPT, "--global-model", "--seeds=5", "--latency-ms=5", "--", "{number}.txt")
+    assert run.returncode == 0, run.stderr
+    assert "sites 0 and 1 ended better than alone" in run.stdout and "Warning" not in run.stdout, run.stdout
+    folder = tmp_path / "runs/latest"
+    first, second = json.loads((folder / "summary.json").read_text())["against_alone"]
+    assert first["together"] == second["together"] and first["alone"] != second["alone"]
+    assert [path.read_text() for path in folder.glob("*/1/work/*/seen.txt")] == ["1 of 2, 5, rows 1"] * 2
+
+
+def test_a_failure_shows_its_traceback_and_ends_the_other_sites(tmp_path: Path) -> None:
+    run = simulate(tmp_path, FAILING, "--", "{number}")
+    assert run.returncode == 2
+    assert "site 1" in run.stderr and "in load" in run.stderr and run.stderr.endswith("KeyError: 'label'\n")
+    assert run.stderr.count("Traceback") == 1 and "start again" not in run.stdout

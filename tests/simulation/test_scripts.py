@@ -1,0 +1,270 @@
+"""Scenarios with a user's script, without starting it: flags, files, GPUs, verdicts and warnings."""
+
+from __future__ import annotations
+
+import io
+import math
+import os
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import p2pcodistill
+from p2pcodistill.assembly import this_site
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.plan import SitePlan
+from p2pcodistill.cli.commands import main
+from p2pcodistill.core.config.strict import load_toml, parse_model
+from p2pcodistill.core.group.job.key import JobKey
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import Evaluated
+from p2pcodistill.errors import ConfigError, GroupError
+from p2pcodistill.report.against_alone import verdict
+from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.simulation.files import NodeFiles, loopback, node_files, write_node_files
+from p2pcodistill.simulation.jobs import Job, make_jobs
+from p2pcodistill.simulation.outcome import report
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scripts.doubts import doubts
+from p2pcodistill.simulation.scripts.folders import own_folder, shared_files
+from p2pcodistill.simulation.scripts.gpus import Gpus
+from p2pcodistill.simulation.scripts.job import ScriptJob, require_result
+from p2pcodistill.training.events import StartFingerprinted
+
+RUN = Path("runs/latest")
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The working folder, with a script. Simulations end once they have written their run folder."""
+    folder = tmp_path / "project"
+    folder.mkdir()
+    (folder / "train.py").touch()
+    monkeypatch.chdir(folder)
+    monkeypatch.setattr("p2pcodistill.simulation.processes.run._Simulation.go_on", lambda _: 0)
+    return folder
+
+
+def prepared(*arguments: str) -> ScenarioConfig:
+    assert main(["simulate", "train.py", *arguments]) == 0
+    return load_scenario(RUN / "scenario.toml")
+
+
+def files_of(job: Job, scenario: ScenarioConfig) -> list[NodeFiles]:
+    return write_node_files(job, scenario, RUN, addresses=[loopback(5600 + n) for n in range(len(job.sites))])
+
+
+def events(*losses: float, weights: str = "w", batch: str = "b", step: int = 0) -> list[Any]:
+    evaluations = [Evaluated(100 * n, loss, 0.0, {"dice": 1 / loss}) for n, loss in enumerate(losses, 1)]
+    return [GroupJoined(), StartFingerprinted(step, weights, batch), *evaluations, GroupExited(0, None)]
+
+
+def write_events(place: NodeFiles, logged: list[Any]) -> None:
+    place.run_folder.mkdir(parents=True)
+    log = EventLog(place.events)
+    for event in logged:
+        log.write(event)
+    log.close()
+
+
+def test_a_site_has_the_same_arguments_together_and_alone() -> None:
+    sites = ["--site", "berlin", "--site", "tokyo --rows '5 0'"]
+    scenario = prepared(
+        *sites, "--seeds", "7", "--ranks", "2", "--", "--data", "{name}{number}-{seed}", "{x}"
+    )
+    together, _, alone = make_jobs(scenario)
+    for job in (together, alone):
+        group = tomllib.loads(files_of(job, scenario)[-1].node_file.read_text())["group"]
+        assert group["script_arguments"] == ["--data", "tokyo1-7", "{x}", "--rows", "5 0"]
+        assert (group["num_ranks"], group["max_restarts"]) == (2, 0)
+
+
+def test_flags_choose_the_sites_and_their_links() -> None:
+    scenario = prepared("--topology", "ring:4", "--bandwidth-mbit", "2", "--latency-ms", "50")
+    assert len(scenario.sites) == 4
+    assert [(link.bandwidth_mbit, link.latency_ms) for link in scenario.links] == [(2, 50)]
+
+
+def test_a_search_tries_a_scripts_arguments_in_every_arm() -> None:
+    grid = '[{key="--lr", values=[0.1, 0.2]}, {key="global_model.outer_optimizer", values=["nesterov"]}]'
+    prepared("--global-model", "--set", f"search.grid={grid}")
+    trials = load_scenario(RUN / "search/scenario.toml").arms
+    assert [arm.script_arguments for arm in trials] == [("--lr=0.1",), ("--lr=0.2",)] * 2
+    assert [arm.global_model for arm in trials[1:3]] == [{"outer_optimizer": "nesterov"}, None]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        ("other.py", "no such script"),
+        ("train.py --sites 1", "--sites 2"),
+        ("train.py --site a --site 'b", "--site"),
+        ("train.py --data rows.csv", "after --"),
+        ("train.py --set training.num_steps=5", "[training]"),
+        ("train.py --set mode=virtual", "real nodes"),
+        ('train.py --set arms=[{name="a",kind="pooled"}]', "pooled"),
+        ('train.py --set search.grid=[{key="training.learning_rate",values=[1]}]', "arguments"),
+        ("pair --sites 3", "num_sites"),
+        ("--resume latest --seeds 1", "--seeds"),
+    ],
+)
+def test_what_would_have_no_effect_is_refused(
+    arguments: str, named: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["simulate", *arguments.split()]) == 2
+    assert named in capsys.readouterr().err
+    assert not Path("runs").exists()
+
+
+def test_a_script_learns_its_site_from_a_real_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert p2pcodistill.site() == this_site.Site("alone", 0, 1, 0, Path())
+    scenario = prepared("--sites", "3", "--seeds", "7")
+    place = files_of(make_jobs(scenario)[0], scenario)[2]
+    plan = SitePlan(
+        parse_model(NodeConfig, load_toml(place.node_file), source=""), base_folder=place.node_file.parent
+    )
+    spec = plan.group_spec(RunPaths(place.run_folder), link_address="ipc://link", link_token="")
+    Path("group.json").write_text(spec.model_dump_json())
+    monkeypatch.setenv("P2PCODISTILL_GROUP", "group.json")
+    assert p2pcodistill.site() == this_site.Site("2", 2, 3, 7, Path())
+
+
+def test_a_job_never_guesses_its_number(monkeypatch: pytest.MonkeyPatch) -> None:
+    JobKey.of(Identity.generate(), run="trial", site="lima").save(Path("key"))
+    monkeypatch.setenv("P2PCODISTILL_NODE", loopback(5610))
+    monkeypatch.setenv("P2PCODISTILL_JOB_KEY", "key")
+    monkeypatch.setenv(this_site.NUM_SITES_VARIABLE, "2")
+    for next_number in ("one", "2", "1"):
+        with pytest.raises(ConfigError, match=this_site.NUMBER_VARIABLE):
+            p2pcodistill.site()
+        monkeypatch.setenv(this_site.NUMBER_VARIABLE, next_number)
+    assert p2pcodistill.site() == this_site.Site("lima", 1, 2, 0, Path())
+
+
+def test_scripts_start_together_and_lone_ones_get_their_share_of_the_budget(project: Path) -> None:
+    scenario = prepared("--set", "global_model={outer_optimizer='nesterov', num_tokens=1000}")
+    jobs = make_jobs(scenario)
+    files_of(jobs[0], scenario)
+    together, _, alone = (
+        ScriptJob(job, scenario, RUN, gpus={}, started_in=project, run_root=project / "runs") for job in jobs
+    )
+    told = [
+        this_site.Simulation.model_validate_json(job.environment("1")[this_site.SIMULATION_VARIABLE])
+        for job in (together, alone)
+    ]
+    assert [each.num_tokens for each in told] == [None, 500]
+    for site in "01":
+        assert not told[0].start_file.exists()
+        together.note(site, to_record(GroupJoined()))
+        together.start_if_ready()
+    assert told[0].start_file.exists()
+
+
+def test_sites_only_share_gpus_if_there_are_too_few() -> None:
+    together, first, second = make_jobs(prepared("--ranks", "2"))
+    gpus = Gpus("abcdefg")
+    assert gpus.take(together) == {"0": "a,b", "1": "c,d"}
+    assert gpus.take(first) == {"0": "e,f"}
+    assert gpus.take(second) is None
+    gpus.release(together)
+    assert gpus.take(second) == {"1": "a,b"}
+    assert Gpus("abc").take(together) == {"0": "a,b", "1": "c,a"}
+
+
+def test_new_files_are_a_runs_own_and_shared_ones_are_named(project: Path) -> None:
+    Path("out").mkdir()
+    Path("train.py").write_text(f'save(f"{project.parent}/scratch{{step}}.pt")')
+    for name in ("../rows.csv", "old.pt", "train.py"):
+        Path(name).touch()
+        os.utime(name, (1, 1))
+    scenario = prepared()
+    with own_folder(RUN / "alone-seed0/0", project, project / "runs") as own:
+        assert (own / "../rows.csv").is_file()
+        for name in ("model.pt", "out/last.pt", "partial", project.parent / "scratch5.pt"):
+            (own / name).write_text("weights")
+        (own / "partial").replace(own / "old.pt")
+    assert sorted(path.name for path in own.iterdir()) == ["model.pt", "old.pt"]
+    assert not Path("model.pt").exists()
+    assert [Path(path).name for path in shared_files(scenario, RUN, project, 2)] == [
+        "old.pt",
+        "last.pt",
+        "scratch5.pt",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("logged", "named"),
+    [([], "join"), (events()[:1], "no step"), (events(), r"log\(val_loss="), (events(1, step=50), "step 50")],
+)
+def test_a_script_without_a_result_is_told_what_to_add(logged: list[Any], named: str) -> None:
+    job = make_jobs(prepared())[-1]
+    (place,) = node_files(job, RUN)
+    write_events(place, logged)
+    with pytest.raises(GroupError, match=named):
+        require_result(job, place)
+
+
+@pytest.mark.parametrize(
+    ("losses", "expected"),
+    [
+        ([(0.9, 1.0)], "better"),
+        ([(-0.9, -1.0)], "worse"),
+        ([(1.0001, 1.0)], "tie"),
+        ([(0.0, 0.0)] * 2, "tie"),
+        ([(0.9, 1.0), (1.05, 1.0), (0.9, 1.0)], "tie"),
+        ([(0.9, 1.0), (1.89, 2.0), (2.91, 3.0)], "better"),
+        ([(math.nan, 1.0), (0.5, 1.0)], "diverged"),
+        ([(1.0, math.nan)], "unknown"),
+        ([], "unknown"),
+    ],
+)
+def test_verdicts_go_by_paired_seeds(losses: list[tuple[float, float]], expected: str) -> None:
+    assert verdict(losses) == expected
+
+
+def test_one_sites_gain_does_not_hide_anothers_harm() -> None:
+    scenario = prepared("--sites", "3")
+    losses = {"codistilled": (1.0, 0.5, 1.0), "alone": (4.0, 0.4, 1.0)}
+    for job in make_jobs(scenario):
+        for place in node_files(job, RUN):
+            write_events(place, events(losses[job.arm.name][int(place.site)], batch=place.site))
+    report(scenario, RUN, stream := io.StringIO())
+    first, *lines = (" ".join(line.split()) for line in stream.getvalue().strip().splitlines())
+    assert first == (
+        "By the validation loss, site 1 ended worse than alone; site 0 ended better than alone; site 2 tied with "
+        "training alone."
+    )
+    assert "1 worse 0.500 (0.400) 2.000 (2.500)" in lines
+    assert "Warning" not in stream.getvalue()
+    assert first in (RUN / "report.html").read_text()
+
+
+@pytest.mark.parametrize(
+    ("other", "alone", "seeds", "named"),
+    [
+        (events(1, 1), events(2, 2), [0], "same batches"),
+        (None, events(2, 2, weights="other"), [0], "other weights"),
+        (None, events(2, 2), [0, 1], "different seeds"),
+        (None, events(0.5, 2), [0], "overfits"),
+        (None, events(2), [0], "100 alone"),
+    ],
+)
+def test_an_unfair_comparison_gets_a_warning(other: Any, alone: Any, seeds: list[int], named: str) -> None:
+    logs = {"codistilled": {"a": events(1, 1), "b": other or events(1, 1, batch="c")}, "alone": {"a": alone}}
+    arms = [
+        ArmResult(
+            kind, kind, seed, {site: SiteHistory.of(map(to_record, log)) for site, log in sites.items()}
+        )
+        for kind, sites in logs.items()
+        for seed in seeds
+    ]
+    (warning,) = doubts(arms, "alone", [])
+    assert named in warning
