@@ -1,4 +1,4 @@
-"""How much of the healthy sites' gain from codistillation each fault scenario in `simulations/` costs.
+"""How much of the healthy sites' gain from codistillation each fault scenario in `simulations/faults/` costs.
 
     python -m benchmarks.faults [--into FOLDER] [NAME ...]
 
@@ -34,7 +34,7 @@ from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.job import run_job
 
-SIMULATIONS = Path(__file__).parents[1] / "simulations"
+SIMULATIONS = Path(__file__).parents[1] / "simulations/faults"
 FAULTS = (
     "kills",
     "restart-all",

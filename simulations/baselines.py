@@ -5,7 +5,7 @@
 The folder is one that `p2pcodistill compare` has left for a classifier, entities or chats. The baseline is a logistic
 regression of scikit-learn, whose features and penalty are chosen on the validation rows, or for a table by cross-validation.
 Texts have TF-IDF or the embeddings of the frozen model as features. For chats, it is TRL's SFTTrainer.
-The line that is printed is the `baseline` of a file in `simulations/results/`.
+The line that is printed is the `baseline` of a file in `simulations/measured/comparisons/`.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ NAME is a file in simulations/comparisons, whose first lines say how to get the 
 `train` or `test`. The sites run in virtual time, with `[sums]` where `p2pcodistill new` writes that table, and end as real
 ones do: each tunes its baseline and recommends a model on its own validation rows. The test rows decide nothing.
 
-The figures go to simulations/own_models/NAME.json, from which `make docs` writes the manual's tables.
+The figures go to simulations/measured/own_models/NAME.json, from which `make docs` writes the manual's tables.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import numpy as np
 import pandas as pd  # type: ignore[import-untyped]
 import torch
 
-from p2pcodistill import load_table_model
+from p2pcodistill import __version__, load_table_model
 from p2pcodistill.assembly.config import GroupSpec, NodeConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
@@ -255,7 +255,9 @@ def main() -> None:
     parser.add_argument(
         "--runs", type=Path, help="keep the run folders here, and take finished ones from here"
     )
-    parser.add_argument("--out", type=Path, default=HERE / "own_models", help="the folder for the figures")
+    parser.add_argument(
+        "--out", type=Path, default=HERE / "measured/own_models", help="the folder for the figures"
+    )
     options = parser.parse_args()
     torch.set_num_threads(1)
     table = tomllib.loads((HERE / "comparisons" / f"{options.name}.toml").read_text())
@@ -279,7 +281,7 @@ def main() -> None:
     options.out.mkdir(exist_ok=True)
     lines = ",\n".join(results)
     (options.out / f"{options.name}.json").write_text(
-        f'{{"command": {json.dumps(shlex.join(command))}, "sites": [\n{lines}\n]}}\n'
+        f'{{"version": "{__version__}", "command": {json.dumps(shlex.join(command))}, "sites": [\n{lines}\n]}}\n'
     )
 
 

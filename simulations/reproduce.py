@@ -3,7 +3,7 @@
 Each scenario has a run folder in runs/reproduced. Complete runs are not repeated, and interrupted ones resume, unless the
 scenario file has changed since. To repeat a run, delete its folder. At the end, runs/reproduced/RESULTS.md has all tables.
 
-A complete run also replaces the scenario's summary in simulations/summaries. `make docs` writes the tables of
+A complete run also replaces the scenario's summary in simulations/measured/claims. `make docs` writes the tables of
 simulations/RESULTS.md from these summaries.
 """
 
@@ -20,64 +20,30 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.origin import current_commit, processor
+from p2pcodistill.core.config.strict import load_toml
 from p2pcodistill.report.results import RESULT_FILE, SUMMARY_FILE
 from p2pcodistill.simulation.run_record import is_run_of, read_run_record
 from p2pcodistill.simulation.scenario.file import load_scenario_table, scenario_digest
+from p2pcodistill.simulation.scenario.groups import OLD_NAMES, listed_scenarios
 
 FOLDER = Path(__file__).parent
 RUNS = Path("runs", "reproduced")
-SUMMARIES = FOLDER / "summaries"
+SUMMARIES = FOLDER / "measured/claims"
 ORIGINS_FILE = "origins.json"
 """In a run folder: the commit and the processor of each start that had something left to train."""
-CLAIMS = (
-    "private_data",
-    "private_data_fitted",
-    "private_data_alone",
-    "private_data_shrunk",
-    "private_data_unlike",
-    "private_data_words",
-    "private_data_outer",
-    "unlike_sites",
-    "versus_averaging",
-    "versus_averaging_fitted",
-    "versus_averaging_ring",
-    "versus_averaging_unlike",
-    "fig1_scaling",
-    "large_batch",
-    "large_batch_fitted",
-    "fig2a_baselines",
-    "fig2a_fitted",
-    "fig2b_same_data",
-    "fig3_images",
-    "fig3_images_fitted",
-    "fig4_intervals",
-    "table1_churn",
-    "minor_changes",
-    "two_phase",
-    "overfit_teacher",
-    "topologies",
-    "topologies_four",
-    "teacher_precision",
-    "teacher_quality",
-    "algorithm_variants",
-    "regularisation",
-    "unlabelled",
-    "weak_links",
-    "cheaper_teachers",
-    "fine_tuning",
-    "fine_tuning_all_weights",
-    "fine_tuning_four",
-    "fine_tuning_links",
-    "fine_tuning_random_start",
-    "fine_tuning_unlike",
-    "shared_predictions",
-    "shared_predictions_fitted",
-    "shared_predictions_models",
-    "shared_predictions_unlike",
-)
-"""The scenarios, in the order in which they run."""
+FILES = listed_scenarios(FOLDER)
 WITH_OWN_DATA = ("fig3_photos", "table1_fine_tuning", "table1_banking77")
 """Scenarios with claims that only run if they are named: their first lines say which data to download for them."""
+CLAIMS = tuple(
+    name
+    for name, file in FILES.items()
+    if load_scenario_table(file).get("claims") and name not in WITH_OWN_DATA
+)
+"""The other scenarios with claims, in the order in which they run."""
+MERGED_INTO = {
+    file.stem: Path(load_toml(file)["extends"]).stem for file in (FOLDER / OLD_NAMES).glob("*.toml")
+}
+"""For each old name, the scenario that has its arms."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -88,7 +54,8 @@ def main(arguments: Sequence[str]) -> int:
     known = (*CLAIMS, *WITH_OWN_DATA)
     about = f"of {', '.join(known)}; default: all that need no data of yours"
     parser.add_argument("names", nargs="*", metavar="NAME", help=about)
-    names = parser.parse_args(arguments).names or list(CLAIMS)
+    given = parser.parse_args(arguments).names or CLAIMS
+    names = [MERGED_INTO.get(name, name) for name in given]
     for name in names:
         if name not in known:
             parser.error(f"no such scenario: {name}")
@@ -118,7 +85,7 @@ def run(name: str) -> int:
     if folder is None:
         if any(_runs_of(name)):
             print(f"no run in {RUNS} matches the current {name}.toml: starting a new one", flush=True)
-        what = [str(FOLDER / f"{name}.toml"), "--runs", str(RUNS)]
+        what = [str(FILES[name]), "--runs", str(RUNS)]
     else:
         what = ["--resume", str(folder)]
     # Ctrl-C reaches the simulation, too, which stops its jobs and tells how to resume: wait for that.
@@ -133,7 +100,7 @@ def run(name: str) -> int:
 
 def latest_run(name: str) -> Path | None:
     """The newest run folder, complete or not, that matches the scenario file as it is now. Names end with date and time."""
-    digest = scenario_digest(FOLDER / f"{name}.toml")
+    digest = scenario_digest(FILES[name])
     return max((folder for folder in _runs_of(name) if is_run_of(folder, digest)), default=None)
 
 
@@ -146,7 +113,7 @@ def _runs_of(name: str) -> list[Path]:
 
 
 def store_summary(name: str, folder: Path) -> None:
-    """Replace the scenario's summary with that of the complete run in `folder`, if it is known which code made that."""
+    """Replace the scenario's summaries with that of the complete run in `folder`, if it is known which code made that."""
     origins = _read_origins(folder)
     if not origins:
         print(
@@ -154,12 +121,13 @@ def store_summary(name: str, folder: Path) -> None:
             file=sys.stderr,
         )
         return
-    scenario, versions = load_scenario_table(FOLDER / f"{name}.toml"), read_run_record(folder)
+    scenario, versions = load_scenario_table(FILES[name]), read_run_record(folder)
     comparison = json.loads((folder / SUMMARY_FILE).read_text(encoding="utf-8"))["comparison"]
     processors = ", then ".join(dict.fromkeys(origin["processor"] for origin in origins))
     cores = "1 core" if versions["cores"] == "1" else f"{versions['cores']} cores"
     summary = {
         "command": f"make reproduce ARGS={name}",
+        "version": versions["p2pcodistill"],
         "commit": ", then ".join(dict.fromkeys(origin["commit"] for origin in origins)),
         "hardware": f"{cores} of {processors}, torch {versions['torch']}",
         "is_carried_over": False,
@@ -174,7 +142,7 @@ def store_summary(name: str, folder: Path) -> None:
         },
     }
     file = SUMMARIES / f"{name}.json"
-    file.write_text(json.dumps(summary, indent=2) + "\n", encoding="utf-8")
+    file.write_text(json.dumps([summary], indent=2) + "\n", encoding="utf-8")
     print(f"wrote {file}")
 
 

@@ -3,8 +3,8 @@
     python -m simulations.verdict
 
 Three sites fit an exact regression with the package's own code. The first is judged in three ways: by cross-validation over
-its rows, on the eighth of them that a task holds out, and on further rows. The figures go to simulations/own_models/
-verdict.json, from which `make docs` writes the manual's table.
+its rows, on the eighth of them that a task holds out, and on further rows. The figures go to
+simulations/measured/own_models/verdict.json, from which `make docs` writes the manual's table.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import numpy as np
 from scipy.optimize import brentq
 from scipy.special import expit
 
+from p2pcodistill import __version__
 from p2pcodistill.training.metrics.choice import GLOBAL, LONE, OWN, compare_models
 from p2pcodistill.training.regression.at_home import OtherSites, fit_alone
 from p2pcodistill.training.regression.design import Design, Scale
@@ -54,10 +55,10 @@ class Case:
 
 CASES = (
     Case("the other sites are unrelated", "unrelated", 400, 10),
-    Case("the global and the lone model are equally good", "tie", 400, 10),
-    Case("the same, with an outcome of 6 %", "tie", 800, 10, intercept=-3.6),
-    Case("the same, with few columns", "tie", 400, 2),
-    Case("the same, for a number", "tie", 400, 10, family="gaussian"),
+    Case("no gain", "tie", 400, 10),
+    Case("no gain, with an outcome in 6% of rows", "tie", 800, 10, intercept=-3.6),
+    Case("no gain, with few columns", "tie", 400, 2),
+    Case("no gain, in a linear regression", "tie", 400, 10, family="gaussian"),
     Case("a clear gain", "alike", 400, 60, signal=3.0),
     Case("a smaller gain", "alike", 400, 20),
     Case("a gain at a small site", "alike", 120, 30),
@@ -178,7 +179,7 @@ def measure(case: Case, num_consortia: int) -> dict[str, Any]:
         for way, told in zip(WAYS, verdicts, strict=True):
             counts[way][told] += 1
     losses = {"lone_loss": round(lone_loss, 5), "joint_loss": round(float(np.mean(joint_losses)), 5)}
-    return asdict(case) | losses | counts
+    return {"version": __version__} | asdict(case) | losses | counts
 
 
 def main() -> None:
@@ -188,7 +189,10 @@ def main() -> None:
     )
     parser.add_argument("--consortia", type=int, default=200)
     parser.add_argument(
-        "--out", type=Path, default=Path(__file__).parent / "own_models", help="the folder for the figures"
+        "--out",
+        type=Path,
+        default=Path(__file__).parent / "measured/own_models",
+        help="the folder for the figures",
     )
     options, lines = parser.parse_args(), []
     for case in CASES:

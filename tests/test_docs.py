@@ -61,17 +61,13 @@ def test_the_study_of_own_models_shows_the_stored_figures() -> None:
     assert "<!-- own-models:" in text and text == own_models.with_tables(text), "run `make docs`"
 
 
-def test_pictures_show_the_stored_results() -> None:
-    drawn = {picture: results.digest_in(picture) for picture in (ROOT / "docs/images").glob("results-*")}
-    assert drawn == {result.picture: result.digest for result in results.stored().values()}, "run `make docs`"
-
-
-def test_another_figure_makes_the_results_page_and_its_picture_stale() -> None:
-    text, stored = results.PAGE.read_text(), results.stored()
-    changed = stored["banking77"]
-    changed.values[results.ALL_SITES][results.OURS][0] += 0.03
-    assert text != results.with_results(text, stored)
-    assert results.digest_in(changed.picture) != changed.digest
+def test_another_figure_makes_the_comparisons_stale() -> None:
+    text = results.PAGE.read_text()
+    for name in results.stored():
+        changed = results.stored()
+        for values in changed[name].values[results.ALL_SITES].values():
+            values[0] += 0.03
+        assert text != results.with_results(text, changed), f"the page does not show {name}"
 
 
 def blocks(page: Path, language: str) -> list[str]:

@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 from benchmarks import rows, summary
 from benchmarks.__main__ import BENCHMARKS
 from tools import blocks, pretraining, unlike_sites
-from tools.results import digest_in
+from tools.blocks import digest_in
 
 PAGE = Path(__file__).parent.parent / "benchmarks/RESULTS.md"
 

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+
+from PIL import Image
 
 
 def with_blocks(text: str, kind: str, lines_of: Callable[..., Iterable[str]]) -> str:
@@ -25,3 +28,11 @@ def table(heading: Sequence[str], *rows: Sequence[str]) -> list[str]:
 def commits_as_code(text: str) -> str:
     """The text, with backticks around the names of commits."""
     return re.sub(r"\b[0-9a-f]{7,}\b", r"`\g<0>`", text)
+
+
+def digest_in(picture: Path) -> str | None:
+    """The digest of the figures that a picture shows; None if there is no picture."""
+    if not picture.exists():
+        return None
+    with Image.open(picture) as image:
+        return image.info.get("Description")

@@ -1,28 +1,43 @@
 """Writes the tables of simulations/RESULTS.md from the stored summaries of the scenarios: `make docs`.
 
-`simulations/reproduce.py` stores a summary for each scenario in `simulations/summaries/`. `tools/claims.toml` has the
-rows of each table in words, and no result. Figures and verdicts come from the summaries, and bounds from the scenario files.
-The page asks for what stands between two comments:
+`simulations/reproduce.py` stores the summaries in `simulations/measured/claims/`. `tools/claims.toml` has the rows of each
+table in words, and no result. The page asks for a table by its name:
 
-    <!-- claims: topologies -->    a table of claims.toml; `origins` says where each summary comes from
+    <!-- claims: topologies -->
     <!-- end of claims -->
 """
 
 from __future__ import annotations
 
 import json
+import re
 import sys
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from p2pcodistill.simulation.scenario.file import load_scenario_table
-from simulations.reproduce import FOLDER, SUMMARIES, claim_key
+from simulations.reproduce import FILES, FOLDER, SUMMARIES
 from tools import blocks
 
 PAGE = FOLDER / "RESULTS.md"
+_PLACEHOLDER = re.compile(r"\{(.+?)\}")
+_SHARE = (100, "{:z.0f}% ± {:.0f}")
+_NATS = (1, "{:+z.3f} ± {:.3f}")
+_FORMATS = {
+    "gap-closed": _SHARE,
+    "steps-ratio": _SHARE,
+    "seconds-ratio": _SHARE,
+    "churn-ratio": _SHARE,
+    "loss-ratio": (100, "{:.1f}% ± {:.1f}"),
+    "final-loss": (1, "{:.3f} ± {:.3f}"),
+    "loss-difference": _NATS,
+    "excess_log_loss": _NATS,
+    "accuracy": (100, "{:+z.1f} ± {:.1f}"),
+}
+"""For each measure, the factor and the format of a mean and its spread."""
 
 
 @dataclass(frozen=True)
@@ -30,6 +45,7 @@ class Summary:
     """What a run of a scenario came to. `claims` are by `claim_key`, and `arms` by name."""
 
     command: str
+    version: str
     commit: str
     hardware: str
     is_carried_over: bool
@@ -38,40 +54,40 @@ class Summary:
     """The `settings_digest` of the scenario as it was run."""
     claims: dict[str, dict[str, Any]]
     arms: dict[str, dict[str, float | None]]
+    stands_for: str = ""
+    """The digest of later settings, for which the page shows this run. The next two fields say how it differs from them."""
+    used_all_held_out: bool = False
     note: str = ""
 
+    def has(self, key: str) -> bool:
+        return key in self.claims or key.removesuffix(" accuracy") in self.arms
 
-@dataclass(frozen=True)
-class Unit:
-    """How the figures of a measure are written."""
-
-    name: str
-    factor: int = 100
-    digits: int = 0
-    is_share: bool = True
-
-    def number(self, value: float) -> str:
-        scaled = self.factor * value
-        return f"{scaled:z.{self.digits}f}%" if self.is_share else f"{scaled:+z.{self.digits}f}"
-
-
-_NATS = Unit("nats", factor=1, digits=3, is_share=False)
-_UNITS = {
-    "gap-closed": Unit("of its gain"),
-    "steps-ratio": Unit("of the steps"),
-    "seconds-ratio": Unit("of the time"),
-    "churn-ratio": Unit("of the churn"),
-    "loss-ratio": Unit("of the loss", digits=1),
-    "loss-difference": _NATS,
-    "excess_log_loss": _NATS,
-    "accuracy": Unit("points of accuracy", digits=1, is_share=False),
-}
+    def figure(self, key: str, *, digits: int, num_seeds: int) -> str:
+        """What a placeholder stands for. `digits` is for an arm's loss."""
+        if key in self.arms:
+            return f"{self.arms[key]['loss']:.{digits}f}"
+        arm, measure, *_ = key.split()
+        if key not in self.claims:
+            return f"{self.arms[arm][measure]:.0%}"
+        outcome = self.claims[key]
+        num_never = len(outcome.get("never", ()))
+        if num_never == num_seeds:
+            return "never reached"
+        if "mean" not in outcome:
+            return str(outcome["verdict"])
+        factor, form = _FORMATS[measure]
+        figure = form.format(factor * outcome["mean"], factor * outcome["half_range"])
+        if num_never:
+            return f"{figure} or more (never with {num_never} of {num_seeds} seeds)"
+        return figure
 
 
-def stored() -> dict[str, Summary]:
-    """The summaries, by scenario."""
-    files = sorted(SUMMARIES.glob("*.json"))
-    return {file.stem: Summary(**json.loads(file.read_text(encoding="utf-8"))) for file in files}
+def stored() -> dict[str, list[Summary]]:
+    """The summaries of each scenario, the newest first. There are several if its arms were measured apart."""
+    return {
+        file.stem: [Summary(**run) for run in json.loads(file.read_text(encoding="utf-8"))]
+        for file in sorted(SUMMARIES.glob("*.json"))
+    }
 
 
 def tables() -> dict[str, Any]:
@@ -79,88 +95,42 @@ def tables() -> dict[str, Any]:
     return tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
 
 
-def with_claims(text: str, summaries: Mapping[str, Summary]) -> str:
+def keys_in(cells: Sequence[str]) -> list[str]:
+    """The figures that a row asks for."""
+    return _PLACEHOLDER.findall(" ".join(cells))
+
+
+def run_of(cells: Sequence[str], runs: Sequence[Summary]) -> Summary:
+    """The newest run that has all figures of a row. Those of different runs are not comparable."""
+    for run in runs:
+        if all(map(run.has, keys_in(cells))):
+            return run
+    raise LookupError(f"no stored run has all of {keys_in(cells)}: run `{runs[-1].command}`")
+
+
+def with_claims(text: str, summaries: Mapping[str, Sequence[Summary]]) -> str:
     """The text of the page, with the figures of these summaries."""
     worded = tables()
 
     def block(name: str) -> list[str]:
-        if name == "origins":
-            return blocks.table(*_origins(summaries))
         table = worded[name]
-        return blocks.table(*(_arms if "measure" in table else _claims)(table, summaries))
+        rows = (
+            _row(scenario, cells, run_of(cells, summaries[scenario]), table.get("digits", 3))
+            for scenario, *cells in table["rows"]
+        )
+        return blocks.table([*table["columns"], "scenario, version"], *rows)
 
     return blocks.with_blocks(text, "claims", block)
 
 
-def _claims(table: Mapping[str, Any], summaries: Mapping[str, Summary]) -> Iterator[list[str]]:
-    """A claim that its scenario's summary lacks has no row until the scenario has run again."""
-    yield ["scenario", "claim", "compared with", "figure", "bound", "verdict"]
-    for name, rows in table.items():
-        scenario = load_scenario_table(FOLDER / f"{name}.toml")
-        claims = {claim_key(claim): claim for claim in scenario["claims"]}
-        measured = {key: row for key, row in rows.items() if key in summaries[name].claims}
-        for number, (key, (words, compared)) in enumerate(measured.items()):
-            claim, outcome = claims[key], summaries[name].claims[key]
-            unit = _UNITS[claim.get("metric", claim["measure"])]
-            yield [
-                "" if number else f"`{name}`",
-                words,
-                compared,
-                _figure(outcome, unit, num_seeds=len(scenario["seeds"])),
-                _bound(claim, unit),
-                _verdict(outcome, unit),
-            ]
+def _row(scenario: str, cells: Sequence[str], run: Summary, digits: int) -> list[str]:
+    num_seeds = len(load_scenario_table(FILES[scenario])["seeds"])
 
+    def figure(placeholder: re.Match[str]) -> str:
+        return run.figure(placeholder[1], digits=digits, num_seeds=num_seeds)
 
-def _verdict(outcome: Mapping[str, Any], unit: Unit) -> str:
-    """A difference that is smaller than its spread reproduces nothing, even if its mean is within the bound."""
-    verdict: str = outcome["verdict"]
-    is_tie = verdict == "reproduced" and not unit.is_share and abs(outcome["mean"]) <= outcome["half_range"]
-    return "a tie" if is_tie else verdict
-
-
-def _figure(outcome: Mapping[str, Any], unit: Unit, *, num_seeds: int) -> str:
-    never = outcome.get("never", ())
-    if len(never) == num_seeds:
-        return "that loss is never reached"
-    if "mean" not in outcome:
-        return ""
-    figure = (
-        f"{unit.number(outcome['mean'])} ± {unit.factor * outcome['half_range']:.{unit.digits}f} {unit.name}"
-    )
-    # Under such a seed, the figure is only a lower bound.
-    return f"{figure} or more (never reached with seed {', '.join(never)})" if never else figure
-
-
-def _bound(claim: Mapping[str, Any], unit: Unit) -> str:
-    for key, words in (("at_most", "at most"), ("at_least", "at least")):
-        if key in claim:
-            bound = f"{words} {round(unit.factor * claim[key], 6):g}{'%' * unit.is_share}"
-            return bound + " with every seed" * claim.get("beyond_spread", False)
-    return ""
-
-
-def _arms(table: Mapping[str, Any], summaries: Mapping[str, Summary]) -> Iterator[list[str]]:
-    """The final loss or accuracy of arms: a row for each scenario, a column for each way of training."""
-    yield ["scenario", *table["columns"]]
-    for name, arms in table["rows"].items():
-        figures = [summaries[name].arms[arm][table["measure"]] if arm else None for arm in arms]
-        yield [
-            f"`{name}`",
-            *("" if figure is None else format(figure, table["format"]) for figure in figures),
-        ]
-
-
-def _origins(summaries: Mapping[str, Summary]) -> Iterator[list[str]]:
-    """Scenarios of the same origin share a row."""
-    yield ["scenarios", "origin", "commit", "hardware", "note"]
-    shared: dict[tuple[str, ...], list[str]] = {}
-    for name, summary in summaries.items():
-        origin = "carried over" if summary.is_carried_over else "written by its run"
-        commit = blocks.commits_as_code(summary.commit)
-        shared.setdefault((origin, commit, summary.hardware, summary.note), []).append(f"`{name}`")
-    for cells, names in shared.items():
-        yield [", ".join(names), *cells]
+    marks = "†" * run.used_all_held_out + "‡" * run.is_carried_over
+    return [*(_PLACEHOLDER.sub(figure, cell) for cell in cells), f"`{scenario}`, {run.version}{marks}"]
 
 
 if __name__ == "__main__":

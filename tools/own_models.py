@@ -1,4 +1,4 @@
-"""Writes the tables of `simulations/OWN_MODELS.md` from what is stored in `simulations/own_models/`: `make docs`.
+"""Writes the tables of `simulations/OWN_MODELS.md` from what is stored in `simulations/measured/own_models/`: `make docs`.
 
 `python -m simulations.own_model` and `python -m simulations.verdict` store those files. The page asks for a table by the
 name of its function here:
@@ -30,12 +30,10 @@ REGRESSIONS = {
 }
 NETWORKS = {"crossner": "CrossNER", "medquad": "MedQuAD", "office_caltech": "Office-Caltech10"}
 DATA = REGRESSIONS | NETWORKS
-TOLERANCE = 0.03
-"""A site has clearly lost if the interval of its loss lies more than this share above that of its lone model."""
 
 
 def stored(name: str) -> Any:
-    return json.loads((ROOT / "simulations/own_models" / f"{name}.json").read_text(encoding="utf-8"))
+    return json.loads((ROOT / "simulations/measured/own_models" / f"{name}.json").read_text(encoding="utf-8"))
 
 
 @dataclass(frozen=True)
@@ -45,11 +43,11 @@ class Site:
     name: str
     seeds: list[dict[str, Any]]
 
-    def figures(self, model: str, metric: str = "loss", rows: str = "at_home") -> list[float]:
+    def figures(self, model: str, metric: str = "loss") -> list[float]:
         """One for each seed. A site with a single class has no model of scikit-learn, and its lone one stands in."""
         names = (seed["recommended"] if model == "recommended" else model for seed in self.seeds)
         return [
-            seed[rows].get(name, seed[rows]["lone"])[metric]
+            seed["at_home"].get(name, seed["at_home"]["lone"])[metric]
             for seed, name in zip(self.seeds, names, strict=True)
         ]
 
@@ -58,17 +56,10 @@ class Site:
         return fmean(self.figures(model)) / fmean(self.figures("lone")) - 1
 
     @property
-    def intervals(self) -> list[list[float]]:
-        """Of the recommended model's `change`, for each seed that has one."""
-        return [
-            [end / seed["at_home"]["lone"]["loss"] for end in seed["interval_on_test_rows"]]
-            for seed in self.seeds
-            if seed["interval_on_test_rows"]
-        ]
-
-    @property
-    def has_clearly_lost(self) -> bool:
-        return any(low > TOLERANCE for low, _ in self.intervals)
+    def is_told_of_gain(self) -> bool:
+        """Whether its validation rows show a gain, under most seeds."""
+        intervals = (seed["interval_on_validation_rows"] for seed in self.seeds)
+        return fmean(bool(ends) and ends[1] < 0 for ends in intervals) > 0.5
 
 
 def sites_of(name: str) -> list[Site]:
@@ -87,70 +78,45 @@ def mean_of(sites: Sequence[Site], *which: str) -> str:
 
 
 def percent(share: float) -> str:
-    return f"{100 * share:+.1f} %".replace("-", "−")
+    return f"{100 * share:+.1f}%".replace("-", "−")
 
 
 def overview() -> Iterator[Sequence[str]]:
     yield (
-        *("data", "sites", "alone", "alone, with scikit-learn", "global", "own", "recommended"),
-        *("recommended beats alone at", "clearly loses at", 'told "gained"'),
+        *("data", "alone", "alone, with scikit-learn", "global", "own", "recommended"),
+        *("sites that gain", "sites whose report says so", "version"),
     )
-
-    def counts(sites: Sequence[Site]) -> list[str]:
-        told = [[seed["interval_on_validation_rows"] for seed in site.seeds] for site in sites]
-        return [
-            str(sum(site.change("recommended") < 0 for site in sites)),
-            str(sum(site.has_clearly_lost for site in sites)),
-            str(sum(fmean(bool(ends) and ends[1] < 0 for ends in of_site) > 0.5 for of_site in told)),
-        ]
-
     for name, title in DATA.items():
         sites = sites_of(name)
         alone, *together = (mean_of(sites, model) for model in ("lone", "global", "own", "recommended"))
         outside = mean_of(sites, "scikit-learn") if name in REGRESSIONS else ""
-        yield title, str(len(sites)), alone, outside, *together, *counts(sites)
-    sites = [site for name in DATA for site in sites_of(name)]
-    yield "all", str(len(sites)), *[""] * 5, *counts(sites)
+        gaining = f"{sum(site.change('recommended') < 0 for site in sites)} of {len(sites)}"
+        told = str(sum(site.is_told_of_gain for site in sites))
+        yield title, alone, outside, *together, gaining, told, stored(name)["version"]
 
 
 def losers() -> Iterator[Sequence[str]]:
-    yield (
-        "data",
-        "site",
-        "test rows",
-        "recommended",
-        "its loss against alone",
-        "95 % interval",
-        "the own model's",
-    )
+    yield "data", "the site's test rows", "its own model's loss against alone", "recommended model"
     for name, title in DATA.items():
-        for site in sites_of(name):
-            if site.change("recommended") >= 0:
-                ends = (percent(fmean(end)) for end in zip(*site.intervals, strict=True))
-                chosen = ", ".join(dict.fromkeys(seed["recommended"] for seed in site.seeds))
-                figures = percent(site.change("recommended")), " to ".join(ends) or "none"
-                if chosen == "lone":
-                    figures = "the same", ""
-                rows = f"{site.seeds[0]['num_test_rows']:,}"
-                yield title, site.name, rows, chosen, *figures, percent(site.change("own"))
+        site = max(sites_of(name), key=lambda site: site.change("own"))
+        if site.change("own") > 0:
+            chosen = ", ".join(dict.fromkeys(seed["recommended"] for seed in site.seeds))
+            rows = f"{site.seeds[0]['num_test_rows']:,}"
+            yield title, rows, percent(site.change("own")), chosen.replace("lone", "alone")
 
 
 def entities() -> Iterator[Sequence[str]]:
-    yield "F1 on the sentences of", "alone", "alone, after all steps", "global", "own"
-    sites, models = sites_of("crossner"), ("lone", "unstopped", "global", "own")
-    for title, chosen in [*((site.name, [site]) for site in sites), ("the site's own subject, mean", sites)]:
-        yield title, *(mean_of(chosen, model, "f1") for model in models)
-    on_all = (mean_of(sites, model, "f1", "on_all") if model != "unstopped" else "" for model in models)
-    yield "all five subjects, mean", *on_all
+    yield "metric", "alone, stopped early", "alone, after all steps", "global", "own"
+    sites = sites_of("crossner")
+    yield "F1", *(mean_of(sites, model, "f1") for model in ("lone", "unstopped", "global", "own"))
 
 
-def times() -> Iterator[Sequence[str]]:
-    yield "data", "the own model's time, as a share of the run's"
-    for name, title in NETWORKS.items():
-        own_s, run_s = (
-            sum(result[key] for result in stored(name)["sites"]) for key in ("own_model_s", "run_s")
-        )
-        yield title, f"{100 * own_s / run_s:.0f} %"
+def times() -> str:
+    shares = []
+    for name in NETWORKS:
+        sites = stored(name)["sites"]
+        shares.append(sum(site["own_model_s"] for site in sites) / sum(site["run_s"] for site in sites))
+    return f"A network's own model adds {min(shares):.0%} to {max(shares):.0%} to the run's processor time."
 
 
 def verdicts() -> Iterator[Sequence[str]]:
@@ -165,7 +131,7 @@ def verdicts() -> Iterator[Sequence[str]]:
     )
     for case in stored("verdict"):
         ways = (case[way] for way in ("cross-validated", "eighth", "further"))
-        shares = (f"{100 * counts.get('gained', 0) / sum(counts.values()):.1f} %" for counts in ways)
+        shares = (f"{100 * counts.get('gained', 0) / sum(counts.values()):.1f}%" for counts in ways)
         change = round(case["joint_loss"] / case["lone_loss"] - 1, 3)
         yield (
             case["name"],
@@ -178,11 +144,16 @@ def verdicts() -> Iterator[Sequence[str]]:
 
 def with_tables(text: str) -> str:
     """The text of a page, with the stored figures."""
-    tables = {each.__name__: each for each in (overview, losers, entities, times, verdicts)}
+    tables = {each.__name__: each for each in (overview, losers, entities)}
 
     def block(kind: str) -> Iterable[str]:
         if kind == "commands":
             return ["```sh", *(stored(name)["command"] for name in DATA), "```"]
+        if kind == "times":
+            return [times()]
+        if kind == "verdicts":
+            version = stored("verdict")[0]["version"]
+            return [*table(*verdicts()), "", f"`python -m simulations.verdict` measured this with {version}."]
         return table(*tables[kind]())
 
     return with_blocks(text, "own-models", block)

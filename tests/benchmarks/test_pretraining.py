@@ -19,7 +19,7 @@ from benchmarks.pretraining_job import NUM_HELD_OUT_PIECES, PIECE_BYTES, Job
 from benchmarks.torchft_peer import bytes_from_other_processes
 from p2pcodistill.errors import UserError
 from tools import pretraining
-from tools.results import digest_in
+from tools.blocks import digest_in
 
 
 def test_no_text_is_in_two_parts(tmp_path: Path) -> None:

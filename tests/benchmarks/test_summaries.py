@@ -15,7 +15,6 @@ from benchmarks import __main__ as runner
 from benchmarks import rows, summary
 from benchmarks.figure import print_figure
 from tools import benchmark_tables as page
-from tools import results
 
 ROWS = [row for table in rows.tables().values() for row in table]
 NO_BENCHMARKS = {"__main__", "codec_memory", "flower_peer", "hivemind_peer", "topologies", "torchft_peer"}
@@ -35,22 +34,6 @@ def test_the_page_shows_the_summaries() -> None:
 def test_the_page_begins_with_five_results() -> None:
     first = page.PAGE.read_text().partition("\n## ")[0]
     assert sum(f"| {row.headline} | {row.bound} | " in first for row in ROWS if row.headline) == 5
-
-
-def test_the_readme_s_picture_has_the_accuracies_of_the_runs_against_flower() -> None:
-    result, runs = results.stored()["banking77_minilm"], page.runs_against_flower(page.stored())
-    (seed,), drawn = result.seeds, result.values[results.ALL_SITES]
-    arms = {
-        "flower": "flower",
-        "flower-head": "flower_head",
-        "no-step": "no_step",
-        results.OURS: "slow_links",
-    }
-    baseline = runs["scikit_learn", seed]
-    assert drawn == {"alone": [baseline["alone"]]} | {
-        arm: [runs[run, seed]["value"]] for arm, run in arms.items()
-    }
-    assert result.baseline["value"] == baseline["value"]
 
 
 def test_every_benchmark_has_a_summary_and_a_row() -> None:

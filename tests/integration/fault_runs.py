@@ -1,4 +1,4 @@
-"""The fault scenarios of `simulations/` cut short, in virtual time or real processes, and what is asked of all of them."""
+"""The scenarios of `simulations/faults/` cut short, in virtual time or real processes, and what is asked of all of them."""
 
 from __future__ import annotations
 
@@ -20,17 +20,11 @@ from p2pcodistill.simulation.faults import absentees
 from p2pcodistill.simulation.files import SCENARIO_FILE, write_scenario
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.processes.run import simulate
-from p2pcodistill.simulation.scenario.file import load_scenario_table
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.virtual.job import run_job
 
-SIMULATIONS = Path(__file__).parents[2] / "simulations"
-FAULT_SCENARIOS = sorted(
-    path.stem
-    for path in SIMULATIONS.glob("*.toml")
-    if any(trouble in path.read_text() for trouble in ("[[faults]]", "[[links]]", "behind_nat"))
-    if load_scenario_table(path).get("mode") != "virtual"
-)
+SIMULATIONS = Path(__file__).parents[2] / "simulations/faults"
+FAULT_SCENARIOS = sorted(path.stem for path in SIMULATIONS.glob("*.toml"))
 SHORT: dict[str, Any] = merged(
     {key: TINY[key] for key in ("training", "group")},
     {

@@ -17,8 +17,6 @@ ROOT = Path(__file__).parents[2]
 SIMULATIONS = ROOT / "simulations"
 VARIANTS = {
     "cheaper_teachers",
-    "fig2a_fitted",
-    "fig3_images_fitted",
     "fine_tuning",
     "fine_tuning_all_weights",
     "fine_tuning_four",
@@ -26,36 +24,49 @@ VARIANTS = {
     "fine_tuning_random_start",
     "fine_tuning_unlike",
     "large_batch",
-    "large_batch_fitted",
     "private_data_alone",
-    "private_data_fitted",
     "private_data_outer",
     "private_data_shrunk",
     "private_data_unlike",
     "private_data_words",
     "shared_predictions",
-    "shared_predictions_fitted",
     "shared_predictions_models",
     "shared_predictions_unlike",
     "topologies_four",
     "unlike_sites",
-    "versus_averaging_fitted",
     "versus_averaging_ring",
     "versus_averaging_unlike",
 }
 """Scenarios that run on a GPU as they are."""
 
 
-def test_all_scenarios_with_claims_are_reproduced() -> None:
-    with_claims = {
-        file.stem for file in SIMULATIONS.glob("*.toml") if load_scenario_table(file).get("claims")
-    }
-    assert with_claims == {*reproduce.CLAIMS, *reproduce.WITH_OWN_DATA}
+@pytest.mark.parametrize(
+    ("old", "merged"),
+    [
+        ("private_data_fitted", "private_data"),
+        ("versus_averaging_fitted", "versus_averaging"),
+        ("large_batch_fitted", "large_batch"),
+        ("fig2a_fitted", "fig2a_baselines"),
+        ("fig3_images_fitted", "fig3_images"),
+        ("shared_predictions_fitted", "shared_predictions_unlike"),
+    ],
+)
+def test_an_old_name_reproduces_the_scenario_that_has_its_arms(
+    old: str, merged: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls: list[list[str]] = []
+    monkeypatch.setattr(reproduce, "RUNS", tmp_path)
+    monkeypatch.setattr(subprocess, "call", lambda command: calls.append(command) or 130)
+    assert reproduce.main([old]) == 130
+    ran = load_scenario(Path(calls[0][4]))
+    assert ran.name == merged
+    wanted = load_scenario_table(SIMULATIONS / f"{old}.toml")["arms"]
+    assert {arm["name"] for arm in wanted} <= {arm.name for arm in ran.arms}
 
 
 @pytest.mark.parametrize("name", reproduce.CLAIMS)
 def test_each_has_the_seeds_that_a_spread_needs_and_figures(name: str) -> None:
-    scenario = load_scenario(SIMULATIONS / f"{name}.toml")
+    scenario = load_scenario(reproduce.FILES[name])
     assert len(scenario.seeds) >= 3
     assert scenario.report.curves and scenario.report.bars
     assert scenario.mode == "virtual"
@@ -64,7 +75,7 @@ def test_each_has_the_seeds_that_a_spread_needs_and_figures(name: str) -> None:
 @pytest.mark.parametrize("name", sorted(set(reproduce.CLAIMS) - VARIANTS))
 def test_each_has_a_variant_for_a_gpu_that_says_whether_anybody_tried_it(name: str) -> None:
     file = SIMULATIONS / "gpu" / f"{name}.toml"
-    variant, small = load_scenario(file), load_scenario(SIMULATIONS / f"{name}.toml")
+    variant, small = load_scenario(file), load_scenario(reproduce.FILES[name])
     assert variant.group.device == "cuda"
     assert variant.name == f"{name}_gpu"
     assert variant.claims == small.claims
@@ -88,7 +99,7 @@ def test_what_is_complete_is_not_run_again_and_what_was_stopped_goes_on(
     monkeypatch.setattr(subprocess, "call", call)
     begin = [sys.executable, "-m", "p2pcodistill", "simulate"]
     assert reproduce.run("two_phase") == 0
-    assert calls.pop() == [*begin, str(SIMULATIONS / "two_phase.toml"), "--runs", str(tmp_path)]
+    assert calls.pop() == [*begin, str(reproduce.FILES["two_phase"]), "--runs", str(tmp_path)]
     (tmp_path / "two_phase-20260103-100000").mkdir()  # stopped before there was a scenario to go on with
     for name in (
         "two_phase-20260101-100000",
@@ -97,7 +108,7 @@ def test_what_is_complete_is_not_run_again_and_what_was_stopped_goes_on(
     ):
         (tmp_path / name).mkdir()
         (tmp_path / name / "scenario.toml").write_text("")
-        scenario = scenario_digest(SIMULATIONS / f"{name.partition('-')[0]}.toml")
+        scenario = scenario_digest(reproduce.FILES[name.partition("-")[0]])
         write_run_record(tmp_path / name, 2, scenario)
     newest = tmp_path / "two_phase-20260102-100000"
     (newest / "result.md").write_text("## Two phases\n")
@@ -120,10 +131,10 @@ def test_a_scenario_that_has_changed_since_is_run_anew(
         if scenario is not None:
             write_run_record(folder, 2, scenario)
     assert reproduce.run("two_phase") == 0
-    assert calls.pop()[4:] == [str(SIMULATIONS / "two_phase.toml"), "--runs", str(tmp_path)]
+    assert calls.pop()[4:] == [str(reproduce.FILES["two_phase"]), "--runs", str(tmp_path)]
     assert "no run in" in capsys.readouterr().out
     write_run_record(
-        folder.with_name("two_phase-20260101-100000"), 2, scenario_digest(SIMULATIONS / "two_phase.toml")
+        folder.with_name("two_phase-20260101-100000"), 2, scenario_digest(reproduce.FILES["two_phase"])
     )
     assert reproduce.run("two_phase") == 0
     assert calls.pop()[4:] == ["--resume", str(tmp_path / "two_phase-20260101-100000")], (

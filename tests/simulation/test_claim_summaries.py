@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from benchmarks import origin
+from p2pcodistill import __version__
 from p2pcodistill.simulation.report.claims import Settled
 from p2pcodistill.simulation.report.comparison import ArmRow, Comparison
 from p2pcodistill.simulation.report.verdicts import spread_of
@@ -22,51 +23,65 @@ from tools import claims
 
 
 def scenario(name: str) -> dict[str, Any]:
-    return load_scenario_table(reproduce.FOLDER / f"{name}.toml")
+    return load_scenario_table(reproduce.FILES[name])
 
 
 def test_the_page_shows_the_summaries() -> None:
     text = claims.PAGE.read_text()
     assert text == claims.with_claims(text, claims.stored()), "run `make docs`"
-    assert [name for name in (*claims.tables(), "origins") if f"<!-- claims: {name} -->" not in text] == []
+    assert [name for name in claims.tables() if f"<!-- claims: {name} -->" not in text] == []
 
 
 def test_no_scenario_has_changed_since_its_summary() -> None:
     summaries = claims.stored()
     assert summaries.keys() == {*reproduce.CLAIMS, *reproduce.WITH_OWN_DATA}
     stale = [
-        name for name, of in summaries.items() if of.settings != reproduce.settings_digest(scenario(name))
+        name
+        for name, runs in summaries.items()
+        if {run.stands_for or run.settings for run in runs} != {reproduce.settings_digest(scenario(name))}
     ]
     assert stale == [], f'run `make reproduce ARGS="{" ".join(stale)}"`'
 
 
-def test_every_claim_with_a_bound_has_a_row_whatever_its_verdict() -> None:
-    tables = [
-        table for name, table in claims.tables().items() if "measure" not in table and name != "headline"
-    ]
-    rows = {name: rows for table in tables for name, rows in table.items()}
-    for name in claims.stored():
-        keys = {reproduce.claim_key(claim): claim for claim in scenario(name)["claims"]}
-        assert len(keys) == len(scenario(name)["claims"]), f"two claims of {name} have the same key"
-        judged = {key for key, claim in keys.items() if {"at_most", "at_least"} & claim.keys()}
-        assert judged <= rows.get(name, {}).keys(), name
+def test_a_run_of_other_settings_says_how_it_differs() -> None:
+    for runs in claims.stored().values():
+        assert all(run.used_all_held_out or run.note for run in runs if run.stands_for)
 
 
-def test_every_row_is_a_sentence_with_a_figure() -> None:
-    cells = [line.split(" | ") for line in claims.PAGE.read_text().splitlines()]
-    verdicts = (
-        "reproduced |",
-        "a tie |",
-        "contradicted |",
-        "not at this scale |",
-        "missed its bound |",
-        "measured |",
-    )
-    rows = [row for row in cells if row[-1] in verdicts]
-    worded = [of for table in claims.tables().values() if "measure" not in table for of in table.items()]
+def test_the_page_has_every_claim_of_the_papers_and_every_claim_that_failed() -> None:
+    rows = [row for table in claims.tables().values() for row in table["rows"]]
+    lacking = []
+    for name, runs in claims.stored().items():
+        shown = {key for row in rows if row[0] == name for key in claims.keys_in(row)}
+        by_key = {reproduce.claim_key(claim): claim for claim in scenario(name)["claims"]}
+        assert len(by_key) == len(scenario(name)["claims"]), f"two claims of {name} have the same key"
+        for key, claim in by_key.items():
+            if not {"at_most", "at_least"} & claim.keys():
+                continue
+            verdicts = {run.claims[key]["verdict"] for run in runs if key in run.claims}
+            is_needed = "et al." in claim.get("source", "") or verdicts - {"reproduced", "a tie"}
+            has_losses = claim["measure"] == "loss-difference" and {claim["arm"], *claim["against"]} <= shown
+            if is_needed and key not in shown and not has_losses:
+                lacking.append((name, key))
+    assert lacking == []
+
+
+def test_the_claims_of_the_papers_are_in_the_table_that_their_verdicts_allow() -> None:
     summaries = claims.stored()
-    assert len(rows) == sum(key in summaries[name].claims for name, keys in worded for key in keys)
-    assert [row for row in rows if not row[1].endswith(".") or not row[3]] == []
+    for table, wrong in (("paper-shown", "contradicted"), ("paper-not-shown", "reproduced")):
+        for name, *cells in claims.tables()[table]["rows"]:
+            for key in claims.keys_in(cells):
+                outcome = claims.run_of(cells, summaries[name]).claims[key]
+                assert outcome["verdict"] != wrong or abs(outcome["mean"]) <= outcome["half_range"], key
+
+
+def test_a_row_never_mixes_two_runs() -> None:
+    run = claims.stored()["unlabelled"][0]
+    new, old = (replace(run, arms={"alone": {}, arm: {}}) for arm in ("fitted", "pooled"))
+    assert claims.run_of(["{alone}"], [new, old]) is new
+    assert claims.run_of(["{alone}", "{pooled}"], [new, old]) is old
+    with pytest.raises(LookupError, match="make reproduce"):
+        claims.run_of(["{fitted}", "{pooled}"], [new, old])
 
 
 def test_settings_and_bounds_make_a_summary_stale_and_wording_does_not() -> None:
@@ -89,7 +104,7 @@ class Simulations:
         self.commit, self.finishes = "aaaaaaa", True
 
     def __call__(self, command: object = None) -> int:
-        file = reproduce.FOLDER / "unlabelled.toml"
+        file = reproduce.FILES["unlabelled"]
         self.folder.mkdir(exist_ok=True)
         (self.folder / "scenario.toml").write_text("")
         write_run_record(self.folder, 2, scenario_digest(file))
@@ -104,7 +119,7 @@ class Simulations:
         return 0
 
     def summary(self) -> claims.Summary:
-        return claims.Summary(**json.loads((self.folder.parent / "unlabelled.json").read_text()))
+        return claims.Summary(**json.loads((self.folder.parent / "unlabelled.json").read_text())[0])
 
 
 @pytest.fixture
@@ -117,19 +132,17 @@ def simulations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Simulations:
     return simulations
 
 
-def test_a_run_replaces_figure_verdict_and_origin_on_the_page(simulations: Simulations) -> None:
+def test_a_run_replaces_figures_and_version_on_the_page(simulations: Simulations) -> None:
     assert reproduce.main(["unlabelled"]) == 0
     summary = simulations.summary()
-    assert summary.settings == claims.stored()["unlabelled"].settings
-    page = claims.with_claims(claims.PAGE.read_text(), claims.stored() | {"unlabelled": summary})
-    assert "| -0.300 ± 0.200 nats | at most 0 with every seed | reproduced |" in page
-    assert "| `unlabelled` | 1.500 | 1.500 | 1.500 | 1.500 |" in page
-    assert "| `unlabelled` | written by its run | `aaaaaaa` | 2 cores of " in page
-    noisy = {key: outcome | {"half_range": 0.4} for key, outcome in summary.claims.items()}
-    tied = claims.stored() | {"unlabelled": replace(summary, claims=noisy)}
-    assert "± 0.400 nats | at most 0 with every seed | a tie |" in claims.with_claims(page, tied)
-    carried = claims.stored() | {"unlabelled": replace(summary, is_carried_over=True)}
-    assert "| `unlabelled` | carried over | `aaaaaaa` |" in claims.with_claims(page, carried)
+    assert summary.settings == claims.stored()["unlabelled"][0].settings
+    (key,) = summary.claims
+    assert summary.figure(key, digits=3, num_seeds=3) == "-0.300 ± 0.200"
+    page = claims.with_claims(claims.PAGE.read_text(), claims.stored() | {"unlabelled": [summary]})
+    assert "loss 1.500 instead of 1.500" in page
+    assert f"| `unlabelled`, {__version__} |" in page
+    marked = replace(summary, version="0.0.1", is_carried_over=True, used_all_held_out=True)
+    assert "| `unlabelled`, 0.0.1†‡ |" in claims.with_claims(page, claims.stored() | {"unlabelled": [marked]})
 
 
 def test_a_summary_names_the_commits_that_trained_and_no_later_one(simulations: Simulations) -> None:

@@ -10,28 +10,25 @@ from pathlib import Path
 import pytest
 
 from p2pcodistill.simulation.processes.run import simulate
+from p2pcodistill.simulation.scenario.groups import listed_scenarios
 from p2pcodistill.simulation.scenario.loading import load_scenario
 
-FILES = sorted((Path(__file__).parents[2] / "simulations").glob("*.toml"))
+FILES = listed_scenarios(Path(__file__).parents[2] / "simulations")
 CUT_SHORT = ("table1_churn", "fig3_images", "regularisation", "minor_changes")
 """Scenarios of which one arm is run, too."""
 
 
-def named(name: str) -> Path:
-    return next(file for file in FILES if file.stem == name)
-
-
-@pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
+@pytest.mark.parametrize("file", FILES.values(), ids=list(FILES))
 def test_every_scenario_file_loads_and_says_how_to_run_it(file: Path) -> None:
     scenario = load_scenario(file)
     assert scenario.name == file.stem
     assert scenario.description
-    assert f"simulate simulations/{file.name}" in file.read_text()
+    assert f"simulate {file.stem}" in file.read_text()
 
 
 @pytest.mark.parametrize("name", CUT_SHORT)
 def test_scenarios_of_claims_have_seeds_and_sources(name: str) -> None:
-    scenario = load_scenario(named(name))
+    scenario = load_scenario(FILES[name])
     assert len(scenario.seeds) >= 3
     assert any(claim.is_judged and claim.source for claim in scenario.claims)
     assert scenario.report.curves and scenario.report.bars
@@ -43,11 +40,11 @@ def test_scenarios_of_claims_have_seeds_and_sources(name: str) -> None:
 def test_scenarios_of_claims_run_for_a_few_steps(
     name: str, tmp_path: Path, in_process: Callable[..., int]
 ) -> None:
-    scenario = load_scenario(named(name))
+    scenario = load_scenario(FILES[name])
     arm = next(arm.name for arm in scenario.arms if arm.kind == "codistilled")
     shortened = tmp_path / "simulations" / f"{name}.toml"
     shortened.parent.mkdir()
-    shortened.write_text(without_claims(named(name).read_text(), arm))
+    shortened.write_text(without_claims(FILES[name].read_text(), arm))
     overrides = [
         "seeds=[7]",
         "training.num_steps=6",

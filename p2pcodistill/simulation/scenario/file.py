@@ -16,6 +16,7 @@ from typing import Any
 
 from p2pcodistill.core.config.strict import load_toml, override
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.simulation.scenario.groups import in_its_group
 
 _KEY = "extends"
 _WITHOUT_KEY = "without_arms"
@@ -27,7 +28,7 @@ def load_scenario_table(path: Path) -> dict[str, Any]:
     Raises ConfigError if a file cannot be read, if files extend each other, if `extends` does not name files, or if
     `without_arms` does not name arms of the extended files.
     """
-    return _load(path, ())
+    return _load(in_its_group(path), ())
 
 
 def scenario_digest(path: Path, overrides: Sequence[str] = (), *, data: Sequence[Path] = ()) -> str:
@@ -54,7 +55,7 @@ def _load(path: Path, variants: tuple[Path, ...]) -> dict[str, Any]:
     variants = (*variants, path.resolve())
     merged: dict[str, Any] = {}
     for other in others:
-        base = path.parent / other
+        base = in_its_group(path.parent / other)
         if base.resolve() in variants:
             raise ConfigError(f"{path}: {_KEY} leads back to {base}: remove it from one of the files")
         try:

@@ -12,6 +12,7 @@ from p2pcodistill.errors import ConfigError, DataError, TopologyError
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.checks import check_edges, refuse_overlaps, refuse_waiting
 from p2pcodistill.simulation.scenario.file import load_scenario_table
+from p2pcodistill.simulation.scenario.groups import base_folder, in_its_group, listed_scenarios
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import complete_table, numbered_sites
 from p2pcodistill.training.config import entry_in
@@ -24,12 +25,13 @@ def find_scenario(given: Path) -> Path:
 
     Raises ConfigError if there is none.
     """
+    given = in_its_group(given)
     if given.is_file():
         return given
     name = given.relative_to("simulations") if given.is_relative_to("simulations") else given
-    installed = INSTALLED_SCENARIOS / (name if name.suffix == ".toml" else f"{name}.toml")
+    installed = in_its_group(INSTALLED_SCENARIOS / (name if name.suffix == ".toml" else f"{name}.toml"))
     if not installed.is_file():
-        known = sorted(file.stem for file in INSTALLED_SCENARIOS.glob("*.toml"))
+        known = sorted(listed_scenarios(INSTALLED_SCENARIOS))
         raise ConfigError(f"no such scenario file: {given}; those that come by name are {', '.join(known)}")
     return installed
 
@@ -56,7 +58,7 @@ def load_scenario(
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
     scenario = parse_model(ScenarioConfig, table, source=str(path), flags=flags_of(overrides))
-    scenario = _resolve(scenario, path.parent.absolute())
+    scenario = _resolve(scenario, base_folder(path))
     if data and scenario.synthetic is not None:
         raise ConfigError(f"{path}: nothing is trained with [synthetic]: leave out --data")
     if data and scenario.has_script:
@@ -84,7 +86,7 @@ def _sites_of_topology(table: dict[str, Any], path: Path) -> dict[str, Any]:
     """The sites that the topology defines. Raises ConfigError if it fits any number of sites."""
     spec = table.get("topology")
     try:
-        members = default_members(spec, base_folder=path.parent) if isinstance(spec, str) else None
+        members = default_members(spec, base_folder=base_folder(path)) if isinstance(spec, str) else None
     except TopologyError as error:
         raise TopologyError(f"{path}: {error}") from None
     if members is None:
