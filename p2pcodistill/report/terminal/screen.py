@@ -26,8 +26,6 @@ from p2pcodistill.report.terminal.progress import (
     duration,
     gain_in_words,
     refusals_in_words,
-    reload_in_words,
-    stall_in_words,
     synthetic_steps_behind,
 )
 from p2pcodistill.report.terminal.run_progress import RunProgress
@@ -364,35 +362,14 @@ def _fault_lines(groups: Groups) -> list[Text]:
 
 def _warning_lines(groups: Groups) -> list[Text]:
     """The last warnings in the order of their kinds, whichever site they are of."""
-    of_sites = [
-        _warnings_by_kind(f"! {site} ({group})", site, progress)
-        for group, sites in groups.items()
-        for site, progress in sites.items()
-    ]
-    lines = [line for of_kind in zip(*of_sites, strict=True) for of_site in of_kind for line in of_site]
+    by_kind: dict[str, list[str]] = {kind: [] for kind in troubles.KINDS}
+    for group, sites in groups.items():
+        for site, progress in sites.items():
+            for kind, words, lead in troubles.troubles_of(progress):
+                if progress.state not in ENDED or kind in ("publishing", "model"):
+                    by_kind[kind].append(f"! {site} ({group}){lead} {words}")
+    lines = [line for of_kind in by_kind.values() for line in of_kind]
     return [Text(printable(line), style="yellow") for line in lines[-MAX_WARNING_LINES:]]
-
-
-def _warnings_by_kind(who: str, site: str, progress: SiteState) -> list[list[str]]:
-    def always(start: str, *sentences: str | None) -> list[str]:
-        return [f"{start} {sentence}" for sentence in sentences if sentence]
-
-    def until_end(start: str, *sentences: str | None) -> list[str]:
-        return [] if progress.state in ENDED else always(start, *sentences)
-
-    model, resting = progress.global_model, progress.resting_teachers
-    return [
-        always(who, troubles.failed_publishing(progress)),
-        until_end(who, *(f"does not learn from {teacher}: {why}" for teacher, why in resting.items())),
-        until_end(f"{who} warns:", *progress.warnings, progress.sum_wait_in_words),
-        until_end(f"{who}:", troubles.last_crash(progress)),
-        always(who, troubles.awaited_job(progress)),
-        always(who, troubles.awaited_admission(progress)),
-        always(who, troubles.awaited_weights(progress)),
-        always(who, *state_in_words(model, site)) if model is not None and model.finished is None else [],
-        until_end(f"{who}:", None if progress.stalled is None else stall_in_words(progress.stalled)),
-        until_end(f"{who}:", None if progress.reloaded is None else reload_in_words(progress.reloaded)),
-    ]
 
 
 def _lasting_warning_lines(groups: Groups) -> list[Text]:

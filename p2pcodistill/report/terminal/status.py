@@ -34,9 +34,7 @@ from p2pcodistill.report.terminal.progress import (
     main_metric_in_words,
     published_in_words,
     refusals_in_words,
-    reload_in_words,
     speed_in_words,
-    stall_in_words,
 )
 
 _PARTS = ("store", "training")
@@ -206,8 +204,6 @@ class SiteStatus:
             )
             if told := averaging_in_words(name, teacher):
                 yield "weights", told
-        if notice := troubles.awaited_weights(state):
-            yield "weights", notice
         if state.final_mean is not None:
             yield "weights", final_mean_in_words(state.final_mean)
         if state.privacy is not None:
@@ -222,8 +218,6 @@ class SiteStatus:
                 "published",
                 f"{state.num_published} {published_in_words(state)}{'' if state.num_published == 1 else 's'}{last}",
             )
-        if notice := troubles.failed_publishing(state):
-            yield "warning", notice
         for peer in state.neighbours:
             yield "link", f"{peer}: {self._link_in_words(peer)}"
         for reading in state.reading_relays.values():
@@ -232,20 +226,11 @@ class SiteStatus:
         yield from (("waiting", absence) for absence in refusals.open_absences)
         if refusals.refused:
             yield "refused", f"{refusals_in_words(refusals.refused)}, the last: {refusals.last_refused}"
-        if state.sum_wait_in_words is not None:
-            yield "sum", state.sum_wait_in_words
-        for warning in state.warnings:
-            yield "warning", warning
-        if notice := troubles.last_crash(state):
-            yield "crash", notice
-        if notice := troubles.awaited_job(state):
-            yield "job", printable(notice)
-        if notice := troubles.awaited_admission(state):
-            yield "members", notice
-        if state.stalled is not None:
-            yield "warning", stall_in_words(state.stalled)
-        if state.reloaded is not None:
-            yield "reload", reload_in_words(state.reloaded)
+        for kind, words, _ in troubles.troubles_of(state):
+            if kind in ("publishing", "stall"):
+                yield "warning", words
+            elif kind not in ("teacher", "model"):  # these have their lines above
+                yield kind, words
         parts = ", ".join(f"{name} {byte_count(size)}" for name, size in self.disk.parts.items() if size)
         free, total = byte_count(self.disk.free), byte_count(self.disk.total)
         yield "disk", f"{free} free; the run folder takes {total} ({parts})"

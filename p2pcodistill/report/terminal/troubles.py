@@ -1,33 +1,67 @@
-"""What holds a site up, in words that all views in a terminal share. Each function gives None if there is nothing to say."""
+"""What holds a site up, in words that all views in a terminal share."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from typing import NamedTuple
+
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.terminal.averaging import wait_in_words
+from p2pcodistill.report.terminal.progress import reload_in_words, stall_in_words
+
+KINDS = (
+    "publishing",
+    "teacher",
+    "warning",
+    "sum",
+    "crash",
+    "job",
+    "members",
+    "weights",
+    "model",
+    "stall",
+    "reload",
+)
+"""In the order in which they are shown. A screen that lacks room keeps the last."""
+
+
+class Trouble(NamedTuple):
+    """One of `KINDS`, in words. `lead` stands between the site's name and these."""
+
+    kind: str
+    words: str
+    lead: str = ""
+
+
+def troubles_of(state: SiteState) -> Iterator[Trouble]:
+    """All that holds the site up, or did so when it ended."""
+    if words := failed_publishing(state):
+        yield Trouble("publishing", words)
+    for teacher, why in state.resting_teachers.items():
+        yield Trouble("teacher", f"does not learn from {teacher}: {why}")
+    for warning in state.warnings:
+        yield Trouble("warning", warning, " warns:")
+    if state.sum_wait_in_words:
+        yield Trouble("sum", state.sum_wait_in_words, " warns:")
+    if (crash := state.last_crash) is not None:
+        yield Trouble("crash", f"its workers {crash.how}{crash.last_words}", ":")
+    if state.state == "no job" and state.awaited is not None:
+        yield Trouble("job", printable(state.awaited.in_words))
+    if state.state == "admission" and state.admission_awaited:
+        yield Trouble("members", state.admission_awaited)
+    if state.state == "averaging" and state.mean_awaited is not None:
+        yield Trouble("weights", wait_in_words(state.mean_awaited))
+    if state.global_model is not None and state.global_model.finished is None:
+        for words in state_in_words(state.global_model, state.site):
+            yield Trouble("model", words)
+    if state.stalled is not None:
+        yield Trouble("stall", stall_in_words(state.stalled), ":")
+    if state.reloaded is not None:
+        yield Trouble("reload", reload_in_words(state.reloaded), ":")
 
 
 def failed_publishing(state: SiteState) -> str | None:
     """Why the site's last checkpoint was not published."""
     return None if state.unpublished is None else f"could not publish {state.unpublished}"
-
-
-def last_crash(state: SiteState) -> str | None:
-    """How the site's workers last crashed."""
-    crash = state.last_crash
-    return None if crash is None else f"its workers {crash.how}{crash.last_words}"
-
-
-def awaited_job(state: SiteState) -> str | None:
-    """Where the node waits for a job to attach."""
-    return state.awaited.in_words if state.awaited is not None and state.state == "no job" else None
-
-
-def awaited_admission(state: SiteState) -> str | None:
-    """Whom the lead has to admit before the site can train."""
-    return state.admission_awaited if state.state == "admission" else None
-
-
-def awaited_weights(state: SiteState) -> str | None:
-    """Whose last weights the site waits for, to take their mean."""
-    awaited = state.mean_awaited
-    return wait_in_words(awaited) if awaited is not None and state.state == "averaging" else None
