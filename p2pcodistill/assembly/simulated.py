@@ -54,7 +54,8 @@ class SimulatedCodistiller(Codistiller):
         super().step(is_last=is_last, num_tokens=num_tokens)
 
     def _fingerprint_weights(self) -> str | None:
-        return _fingerprint([weight for weight in self.context.model.parameters() if weight.requires_grad])
+        trained = [weight for weight in self.context.model.parameters() if weight.requires_grad]
+        return _fingerprint(trained[:4] + trained[-4:])
 
 
 def _fingerprint(nested: Any) -> str | None:

@@ -16,7 +16,6 @@ from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.training.metrics.scores import show
 
 _MIN_CHANGE_RATIO = 0.001
 _CONFIDENCE = 0.95
@@ -113,7 +112,7 @@ def verdict_table(entries: Sequence[Mapping[str, Any]]) -> FittedTable:
 
     def cell(entry: Mapping[str, Any], name: str) -> str:
         together, alone = (
-            show(of[name]) if name in of else ABSENT for of in (entry["together"], entry["alone"])
+            f"{of[name]:#.4g}" if name in of else ABSENT for of in (entry["together"], entry["alone"])
         )
         return f"{together} ({alone})"
 

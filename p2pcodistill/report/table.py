@@ -206,7 +206,7 @@ def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
     caption = headline(summary)
     if follows_story:
         gap = [] if summary["gap_closed_ratio"] is None else [_gap_sentence(summary)]
-        caption = " ".join([*gap, *_details(summary, with_time="against_alone" in summary)])
+        caption = " ".join([*gap, *_details(summary, with_time=False)])
     is_one_fit = summary.get("is_exact") and not summary["is_compared"]
     length = "exact fit" if is_one_fit else f"{summary['num_steps']} steps"
     shown = site_table(summary, summary["arms"], columns)

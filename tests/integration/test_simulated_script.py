@@ -1,6 +1,7 @@
 """`simulate` runs a user's script at real nodes."""
 
 import json
+import math
 import subprocess
 import sys
 from pathlib import Path
@@ -16,8 +17,8 @@ import p2pcodistill
 site = p2pcodistill.site()
 assert not Path("seen.txt").exists()
 Path("seen.txt").write_text(f"{site.number} of {site.num_sites}, {site.seed}, {Path(sys.argv[1]).read_text()}")
-torch.manual_seed(site.seed)
 model = torch.nn.Linear(2, 2, bias=False)
+torch.nn.init.zeros_(model.weight)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
 codistiller = p2pcodistill.join(model, optimizer, weight=1, outputs="classes")
 inputs, labels = torch.eye(2), torch.arange(2)
@@ -63,7 +64,10 @@ def test_sites_that_each_know_one_class_end_better_than_alone(tmp_path: Path) ->
     assert "sites 0 and 1 ended better than alone" in run.stdout and "Warning" not in run.stdout, run.stdout
     folder = tmp_path / "runs/latest"
     first, second = json.loads((folder / "summary.json").read_text())["against_alone"]
-    assert first["together"] == second["together"] and first["alone"] != second["alone"]
+    assert first["together"] == second["together"]
+    assert (
+        first["together"]["val_loss"] < math.log(2) / 2 < first["alone"]["val_loss"]
+    )  # alone, it guesses one class
     assert [path.read_text() for path in folder.glob("*/1/work/*/seen.txt")] == ["1 of 2, 5, rows 1"] * 2
 
 

@@ -242,7 +242,7 @@ def test_one_sites_gain_does_not_hide_anothers_harm() -> None:
         "By the validation loss, site 1 ended worse than alone; site 0 ended better than alone; site 2 tied with "
         "training alone."
     )
-    assert "1 worse 0.500 (0.400) 2.000 (2.500)" in lines
+    assert "1 worse 0.5000 (0.4000) 2.000 (2.500)" in lines
     assert "Warning" not in stream.getvalue()
     assert first in (RUN / "report.html").read_text()
 

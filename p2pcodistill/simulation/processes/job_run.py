@@ -100,6 +100,7 @@ class JobRun:
         self._steps: dict[str, int] = {}
         self._finished: set[str] = set()
         self._ended: set[str] = set()  # nodes that have ended by themselves, after training
+        self._crashes: dict[str, GroupExited] = {}  # of scripts
         self._crawls: dict[str, asyncio.Task[None]] = {}
         self._taken_ports = taken_ports
         self._clocks: dict[str, WrongClock] = {}
@@ -203,8 +204,9 @@ class JobRun:
                 self._read_events()
                 # A node that has finished also complains if nothing came of the exchange. The report says so.
                 if status != 0 and not (status == UserError.exit_status and name in self._ended):
-                    traceback = script_failure(self._job, site.place) if self._scripts else None
-                    raise GroupError(traceback or failure(self._job, site.place, describe_exit(status)))
+                    if name in self._crashes:
+                        raise GroupError(script_failure(self._job, site.place, self._crashes[name]))
+                    raise GroupError(failure(self._job, site.place, describe_exit(status)))
                 return
 
     async def _run_impostor(self, impostor: SiteProcess) -> None:
@@ -267,6 +269,9 @@ class JobRun:
                     self._finished.add(name)
             case GroupExited(exit_status=0) if self._scripts is not None:
                 self._finished.add(name)
+                return
+            case GroupExited(restart_in_s=None) if self._scripts is not None:
+                self._crashes[name] = event
                 return
             case StepMeasured(step=step):
                 pass

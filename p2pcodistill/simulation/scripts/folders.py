@@ -21,7 +21,7 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 _WORK_FOLDER = "work"
 _MAX_SEARCHED_FILES = 100_000
 _OUTER_PATH = re.compile(r"""(?:^|["'=])((?:~|\.\.)?/[\w.][^"'{\n]*)""", re.MULTILINE)
-_HARMLESS = re.compile(r"\..*|__pycache__|site-packages|.*\.(log|out|err)")
+_HARMLESS = re.compile(r"\..*|__pycache__|site-packages|.*\.(log|out|err|py)")
 
 
 @contextmanager
@@ -53,13 +53,15 @@ def shared_files(scenario: ScenarioConfig, folder: Path, started_in: Path, since
     texts += [argument for arm in scenario.arms for argument in arm.script_arguments]
     roots = [started_in]
     if (script := scenario.group.script) is not None and script.is_file():
-        roots.append(script.parent)
+        roots += [script, script.parent]
         texts.append(script.read_text(encoding="utf-8", errors="replace"))
     for named in _OUTER_PATH.findall("\n".join(texts)):
         with suppress(OSError):  # a text may only look like a path
             path = (started_in / Path(named).expanduser()).resolve()
-            if path.parts[1:2] not in (("dev",), ("proc",), ("sys",)):
-                # The script may add a number to the name.
+            if not path.name or path.parts[1] in ("dev", "proc", "sys"):
+                continue
+            roots.append(path)
+            if path.parent.name:  # the script may add a number to the name
                 roots += [entry for entry in _entries(path.parent) if entry.name.startswith(path.name)]
     found = set()
     for path in itertools.islice(_walk(dict.fromkeys(roots)), _MAX_SEARCHED_FILES):

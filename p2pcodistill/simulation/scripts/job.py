@@ -17,6 +17,7 @@ from p2pcodistill.assembly.this_site import (
 )
 from p2pcodistill.core.node.workers.group_process import log_tail
 from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.errors import GroupError
 from p2pcodistill.report.history import SiteHistory
@@ -103,15 +104,14 @@ class ScriptJob:
         self._folders.close()
 
 
-def script_failure(job: Job, place: NodeFiles) -> str | None:
-    """How the site's script failed, with its whole traceback; None if it did not."""
+def script_failure(job: Job, place: NodeFiles, exited: GroupExited) -> str:
+    """How the site's script failed, with its traceback, or else with its last lines."""
     log = RunPaths(place.run_folder).group_log
     lines = log_tail(log, max_lines=200).splitlines()
-    first = next((index for index, line in enumerate(lines) if _TRACEBACK in line), None)
-    if first is None or SiteHistory.read(place.events).state.has_finished:
-        return None
+    first = next((index for index, line in enumerate(lines) if _TRACEBACK in line), -12)
+    how = exited.signal or f"status {exited.exit_status}"
     return "\n".join(
-        [f"the script failed at {_where(job, place)}; all its output is in {log}", *lines[first:]]
+        [f"the script at {_where(job, place)} failed ({how}); its output is in {log}", *lines[first:]]
     )
 
 
