@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from p2pcodistill.training.regression.codings import History
 from p2pcodistill.training.regression.cohort import describe_cohort
 from p2pcodistill.training.regression.columns import Coded, Columns
 from p2pcodistill.training.regression.scales import Declared
@@ -18,6 +19,7 @@ from p2pcodistill.training.regression.summing import Part, Summing
 def together(summings: Sequence[Summing[Any]], log: list[Part] | None = None) -> list[Any]:
     """The result of each site. The totals are appended to `log`."""
     total = None
+    names = set[str]()
     while True:
         parts, results = [], []
         for summing in summings:
@@ -29,6 +31,8 @@ def together(summings: Sequence[Summing[Any]], log: list[Part] | None = None) ->
             assert not parts, "all sites end at the same sum"
             return results
         assert len({(part.name, part.values.shape) for part in parts}) == 1
+        assert parts[0].name not in names, "a node would answer with the earlier total"
+        names.add(parts[0].name)
         total = np.sum([part.values for part in parts], axis=0)
         if log is not None:
             log.append(Part(parts[0].name, total))
@@ -61,6 +65,7 @@ def studies_of(
     min_rows: int = 5,
     rule: str | None = "pairs",
     declared: Mapping[str, Declared] | None = None,
+    histories: Mapping[str, History] | None = None,
     **options: Any,
 ) -> dict[str, Study]:
     """What each `site` finds for the label `y`, and for Cox's model the column `time`."""
@@ -72,8 +77,9 @@ def studies_of(
         family, numbers, "y", classes, time, **{"references": {}, "may_change": ["*"], **options}
     )
 
-    def at(own: Columns) -> Summing[Study]:
-        cohort = yield from describe_cohort(own, [], min_rows, None, declared, rule)
+    def at(site: str, own: Columns) -> Summing[Study]:
+        history = None if histories is None else histories[site]
+        cohort = yield from describe_cohort(own, [], min_rows, None, declared, rule, history)
         return (yield from study(own, cohort, question))
 
-    return dict(zip(sites, together([at(own) for own in sites.values()], log), strict=True))
+    return dict(zip(sites, together([at(*each) for each in sites.items()], log), strict=True))

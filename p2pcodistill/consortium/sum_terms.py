@@ -9,6 +9,11 @@ from p2pcodistill.assembly.length import budget_of
 from p2pcodistill.federated.sums.config import SumsConfig, has_head, is_of_use, is_regression, takes_head
 from p2pcodistill.training.config.common_keys import ReadsTables
 
+NO_GUARANTEE = (
+    "Exact totals carry no guarantee. Thresholds stop the known ways of reading a person out of them, but two runs on "
+    "nearly the same rows give the difference away. Only differential privacy bounds what a member learns."
+)
+
 
 def what_is_summed(config: NodeConfig) -> Iterator[str]:
     """What the site adds to sums, and what masks do not hide; nothing without the table."""
@@ -29,7 +34,7 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
         only = "" if is_regression(config.task) else "if it runs `node --describe`, "
         yield (
             f"{only}the counts, means and deviations of its columns, in all and by class, and the categories that enough "
-            "people have; how many rows have gaps, and which codes it uses"
+            "people have; how many rows have gaps, and which codes and precision it uses"
         )
         if sums.thresholds:
             yield f"{only}which categories follow from others, and whether the exceptions are few"
@@ -90,9 +95,8 @@ def what_is_defended(config: NodeConfig) -> Iterator[str]:
         return
     if config.uses_task:
         yield (
-            "Thresholds keep a member from reading a person out of the totals of a table, a classifier's head or an "
-            f"evaluation: no cell of fewer than {sums.min_rows} people is summed, nor rows again of which only so few have "
-            "changed."
+            f"For a table, a classifier's head or an evaluation, no cell of fewer than {sums.min_rows} people is summed, "
+            "nor within this run are rows summed again of which only so few have changed."
         )
         if is_regression(config.task):
             yield what_is_left_open(sums)
@@ -102,7 +106,7 @@ def what_is_defended(config: NodeConfig) -> Iterator[str]:
         "Thresholds do not stop members that work together or cheat, do not hide whether a record that a member already "
         "knows is here, and do not cover weights."
     )
-    yield "Only differential privacy, the table [privacy], limits all that others can learn of one person."
+    yield f"{NO_GUARANTEE} The table [privacy] switches that on."
 
 
 def how_long(config: NodeConfig) -> str | None:

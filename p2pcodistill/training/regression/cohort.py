@@ -1,8 +1,9 @@
 """The pooled cohort. Only figures that enough people stand behind are summed.
 
-The first sum shows whether the sites mean the same model, and has nothing of their rows. Then they find the `common_values`,
-and take categories together until no cell is few (see `thresholds`): first in all rows, and then in each class. They also
-withhold a column of each of the `combinations` that is few. The last sum has the names, counts, means and deviations.
+The first sum shows whether the sites mean the same model, and has nothing of their rows. Then they round the values
+that are `marks`, find the `common_values`, and take categories together until no cell is few (see `thresholds`): first in
+all rows, and then in each class. They withhold a column of each of the `combinations` that is few, and those whose
+`codings` nearly equal earlier ones. The last sum has the names, counts, means and deviations.
 
 Axes of arrays: N rows, G groups of rows (all of them, and then each class), K classes, L categories of a column.
 """
@@ -20,6 +21,14 @@ from typing import TypeVar
 import numpy as np
 
 from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.training.regression.codings import (
+    DIFFERS,
+    CategoryCoding,
+    Coding,
+    History,
+    NumberCoding,
+    id_of,
+)
 from p2pcodistill.training.regression.columns import Coded, Columns
 from p2pcodistill.training.regression.combinations import find_combinations
 from p2pcodistill.training.regression.common_values import (
@@ -27,16 +36,25 @@ from p2pcodistill.training.regression.common_values import (
     find_common_values,
     require_short_names,
 )
+from p2pcodistill.training.regression.grids import Grid
+from p2pcodistill.training.regression.marks import find_extreme_values, round_odd_values
 from p2pcodistill.training.regression.merging import Meaning, joined, neighbours, taken_together
 from p2pcodistill.training.regression.scales import MAX_STEPS, Declared
 from p2pcodistill.training.regression.summing import Array, SumAnewError, Summing, add_up
 from p2pcodistill.training.regression.tally import MAX_IN_KEY, MAX_KEYS, Count, Key, hashed, tally
-from p2pcodistill.training.regression.thresholds import Thresholds, Verdict, count_people
+from p2pcodistill.training.regression.thresholds import Contest, Thresholds, Verdict, count_people
 
 GAP, OTHER = "", "(Other)"
 """The category of empty cells, and that of all the rare ones. Those of the data are in lower case."""
 JOINER = " OR "
 """Between the names of categories that are taken together."""
+RELEASE = "0.5.0"
+"""The one in which the sums last changed."""
+ODD = "a few people have more precise values than all others"
+_EXTREME = (
+    "a few people have extreme values, such as a code for a gap; as the column was not summed, a new run may correct or "
+    "transform it"
+)
 _MAX_COMBINED = 2000
 """So many categories and codes are searched for combinations. No model has more."""
 _MAX_NAMED = 3
@@ -133,6 +151,11 @@ class Cohort:
     """The columns that are not summed, each with those in whose combination it would pick out a few people."""
     withheld_here: set[str] = field(default_factory=set)
     """Those that would do so among this site's rows."""
+    reasons: dict[str, str] = field(default_factory=dict)
+    """Why columns are `withheld`, if it is not for a combination."""
+    grids: dict[str, Grid | None] = field(default_factory=dict)
+    """The columns in which a few values are rounded, each with its grid if these are this site's."""
+    history: History = field(default_factory=History)
 
     @property
     def num_rows(self) -> int:
@@ -178,6 +201,7 @@ class _Screening:
     own: Columns
     common: CommonValues
     thresholds: Thresholds
+    history: History
     levels: dict[str, list[tuple[int, ...]]] = field(default_factory=dict)
     """The categories that are counted together. The rest is in the last, unless nobody has a further category."""
     hosts: dict[str, tuple[int, ...]] = field(default_factory=dict)
@@ -194,6 +218,33 @@ class _Screening:
     withheld: dict[str, set[str]] = field(default_factory=dict)
     withheld_by_class: set[str] = field(default_factory=set)
     withheld_here: set[str] = field(default_factory=set)
+    reasons: dict[str, str] = field(default_factory=dict)
+    fills: dict[str, float] = field(default_factory=dict)
+    """The most frequent code of each column that has codes and gaps."""
+
+    def withhold(self, column: str, along_with: Collection[str] = (), reason: str = "") -> None:
+        """Sum nothing of `column`."""
+        self.withheld[column] = {*along_with}
+        if reason:
+            self.reasons[column] = reason
+        if column in self.levels:
+            self.levels[column] = [(*range(len(self.common.categories[column]) + 1),)]
+            self.hosts[column] = ()
+
+    def ids_of(self, column: str, level: tuple[int, ...]) -> list[str]:
+        """Of its categories."""
+        return [id_of(self.common.categories[column][index].key[2:]) for index in level]
+
+    def coding_of(self, column: str) -> CategoryCoding:
+        """Its `levels`, for the `history`."""
+        named = self.named(column)
+        return CategoryCoding(
+            column=column,
+            num_rows=len(self.own),
+            min_rows=self.thresholds.min_rows,
+            groups={each: place for place, level in enumerate(named) for each in self.ids_of(column, level)},
+            rest=len(named) - bool(self.hosts.get(column)),
+        )
 
     def level_N(self, column: str) -> Array:
         """Each row's index in `levels`."""
@@ -220,9 +271,9 @@ class _Screening:
         ranks = {index: ranks[index] for index in used if index in ranks}
         self.ranks[column] = ranks if max(1, len(used) / 2) < len(ranks) <= MAX_STEPS else {}
 
-    def take_verdict(self, column: str, verdict: Verdict) -> None:
+    def take_verdict(self, column: str, verdict: Verdict, host: int | None) -> None:
         """Ordered `levels` that are few join a neighbour, and other such levels the rest. If only the rest is few, it
-        joins the largest level. Levels of a scale that nobody has are dropped."""
+        joins the level `host`. Levels of a scale that nobody has are dropped."""
         *named, rest = self.levels[column]
         is_kept_L = ~verdict.is_empty_C[:-1]
         named, size_L = [*itertools.compress(named, is_kept_L)], verdict.size_C[:-1][is_kept_L]
@@ -234,9 +285,9 @@ class _Screening:
         if pairs := neighbours(named, ordered, size_L, meaning):
             self.levels[column] = [*joined(named, pairs), rest]
             return
-        if not few:
-            few = [largest := int(size_L.argmax())]
-            self.hosts[column] = () if column in self.hosts else named[largest]
+        if host is not None:
+            few = [named.index(self.levels[column][host])]
+            self.hosts[column] = () if column in self.hosts else self.levels[column][host]
         rest += tuple(index for place in few for index in named[place])
         self.levels[column] = [*(level for place, level in enumerate(named) if place not in few), rest]
 
@@ -263,35 +314,45 @@ def describe_cohort(
     secret: bytes | None = None,
     declared: Mapping[str, Declared] | None = None,
     rule: str | None = "pairs",
+    history: History | None = None,
 ) -> Summing[Cohort]:
     """The cohort of all sites, of which this one adds the rows `own`, which may be none.
 
     `settings` are phrases for all that has to be the same at every site; see `Thresholds` for the `secret`. The site
-    may have `declared` the categories of some columns, and its `rule` is `sums.thresholds`.
+    may have `declared` the categories of some columns, its `rule` is `sums.thresholds`, and its `history` has what it
+    has summed before.
 
     Raises ConfigError if the settings differ, DataError if there are too few people or too many categories, and
     SumAnewError.
     """
     require_short_names(own)
     thresholds = yield from agree_on_thresholds(
-        len(own) > 0, settings, min_rows, secret or os.urandom(32), "0.4.0", rule
+        len(own) > 0, settings, min_rows, secret or os.urandom(32), RELEASE, rule
     )
-    screening = _Screening(own, (yield from find_common_values(own, thresholds, declared or {})), thresholds)
+    grids, still_odd = yield from round_odd_values(own, thresholds)
+    rounded = own.rounded(grids)
+    common = yield from find_common_values(rounded, thresholds, declared or {})
+    screening = _Screening(rounded, common, thresholds, history or History())
     classes = yield from _screen_all_rows(screening)
+    for name in still_odd:
+        screening.withhold(name, reason=ODD)
+    yield from _screen_numbers(screening)
     yield from _screen_combinations(screening)
+    yield from _screen_codings(screening, own, grids)
     has_classes = bool(own.num_classes) and not classes.is_few_C.any()
     screening.by_class = {name: [(*range(len(levels)),)] for name, levels in screening.levels.items()}
     if has_classes:
         yield from _screen_classes(screening)
     cohort = yield from _sum_columns(screening, has_classes=has_classes)
-    cohort.numbers.update((yield from _centred(own, cohort.numbers)))
+    cohort.numbers.update((yield from _centred(rounded, cohort.numbers)))
+    cohort = replace(cohort, grids=grids, reasons=screening.reasons, history=screening.history)
     return replace(cohort, rare_classes=(*np.flatnonzero(classes.is_few_C | classes.is_empty_C).tolist(),))
 
 
 def describe_site(own: Columns, like: Cohort) -> Cohort:
     """The rows `own` alone, with the categories of the cohort `like`. Nothing is summed."""
     numbers = {}
-    for name, values_N in own.numbers.items():
+    for name, values_N in own.rounded(like.grids).numbers.items():
         origin = like.numbers[name].origin
         count_G, sum_G, squares_G = _moments_of(own, values_N - origin)
         numbers[name] = Numbers(
@@ -396,12 +457,74 @@ def _screen_all_rows(screening: _Screening) -> Summing[Verdict]:
     for name in columns:
         screening.find_order(name, first[name])
     for number in itertools.count(1):
+        hosts = yield from _choose_hosts(
+            f"largest-{number}", screening, {name: found[name] for name in columns}
+        )
         for name in columns:
-            screening.take_verdict(name, found[name])
+            screening.take_verdict(name, found[name], hosts.get(name))
         if not (columns := [name for name in columns if found[name].is_few_C.any()]):
             break
         found = yield from _judge(thresholds, f"cells-{number}", cells_of(columns))
     return first[classes]
+
+
+def _choose_hosts(
+    title: str, screening: _Screening, verdicts: Mapping[str, Verdict]
+) -> Summing[dict[str, int]]:
+    """In the columns in which only the rest is few, the level that it joins."""
+    earlier = screening.history.hosts(screening.own)
+    contests = {}
+    for name, verdict in verdicts.items():
+        named = verdict[:-1]
+        if verdict.is_few_C[-1] and not named.is_few_C.any():
+            levels = screening.levels[name]
+            counts_L = count_people(screening.level_N(name), len(levels), screening.own.groups_N)[:-1]
+            was_host_L = [
+                bool(earlier.get(name, set()) & {*screening.ids_of(name, each)}) for each in levels[:-1]
+            ]
+            most_L = screening.thresholds.at_most(named.size_C) * ~named.is_empty_C
+            contests[name] = Contest(
+                counts_L, ~named.is_empty_C & was_host_L, most_L > named.size_C.max(), most_L.max()
+            )
+    return (yield from screening.thresholds.choose_largest(title, contests))
+
+
+def _screen_numbers(screening: _Screening) -> Summing[None]:
+    """Withhold the columns that have a few extreme values, and find the `fills`."""
+    own = screening.own
+    thresholds = screening.thresholds
+    measured = [
+        name for name in own.numbers if screening.is_told(name) and not screening.has_two_values(name)
+    ]
+    for name in (yield from find_extreme_values(own, measured, thresholds)):
+        screening.withhold(name, reason=_EXTREME)
+    earlier = screening.history.fills(own)
+    contests = {}
+    for name, usual in screening.common.usual.items():
+        verdict = screening.numbers[name]
+        if len(usual) > 1 and screening.is_told(name) and not verdict.is_empty_C[_GAPS]:
+            contests[name] = Contest(
+                np.array([own.people_in(own.numbers[name] == value) for value in usual]),
+                np.array(usual) == earlier.get(name),
+                np.ones(len(usual), bool),
+                thresholds.at_most(verdict.size_C)[_VALUES],
+            )
+    for name, place in (yield from thresholds.choose_largest("largest-0", contests)).items():
+        screening.fills[name] = screening.common.usual[name][place]
+
+
+def _screen_codings(
+    screening: _Screening, unrounded: Columns, grids: Mapping[str, Grid | None]
+) -> Summing[None]:
+    """Withhold the columns that would differ in a few people from earlier sums, and note the others."""
+    codings: list[Coding] = [*map(screening.coding_of, screening.levels)]
+    for name in filter(screening.is_told, unrounded.numbers):
+        codings.append(NumberCoding(column=name, num_rows=len(unrounded), grid=grids.get(name)))
+    for name in (
+        yield from screening.history.find_differing("earlier", unrounded, codings, screening.thresholds)
+    ):
+        screening.withhold(name, reason=DIFFERS)
+    screening.history.note(each for each in codings if each.column not in screening.withheld)
 
 
 def _screen_combinations(screening: _Screening) -> Summing[None]:
@@ -427,10 +550,7 @@ def _screen_combinations(screening: _Screening) -> Summing[None]:
             if not screening.withheld.keys().isdisjoint(columns):
                 continue
             if verdicts["all"].is_few_C[index]:
-                screening.withheld[name] = {*others}
-                if name in screening.levels:
-                    screening.levels[name] = [(*range(len(screening.common.categories[name]) + 1),)]
-                    screening.hosts[name] = ()
+                screening.withhold(name, others)
             elif verdicts["classes"].is_few_C.reshape(len(found), -1)[index].any():
                 screening.withheld_by_class.add(name)
             if 0 < people_RG[index, 0] < screening.thresholds.min_rows:
@@ -447,6 +567,9 @@ def _screen_classes(screening: _Screening) -> Summing[None]:
         cell_N = np.where(index_N < 0, -1, index_N * own.num_classes + own.class_N)
         return count_people(cell_N, size * own.num_classes, own.groups_N)
 
+    def group_N(column: str) -> Array:
+        return _group_of(by_class[column], len(screening.levels[column])).take(screening.level_N(column))
+
     cells: dict[str, tuple[Array, Array | bool]] = {}
     for name in filter(screening.is_told, own.numbers):
         sets = _sets_of(own.numbers[name], screening.common.usual[name])
@@ -458,8 +581,7 @@ def _screen_classes(screening: _Screening) -> Summing[None]:
     columns = [*by_class]
     for number in itertools.count():
         for name in columns:
-            group_N = _group_of(by_class[name], len(screening.levels[name]))[screening.level_N(name)]
-            cells[name] = in_classes(group_N, len(by_class[name])), False
+            cells[name] = in_classes(group_N(name), len(by_class[name])), False
         found = yield from _judge(screening.thresholds, f"classes-{number}", cells)
         for name in found.keys() & own.numbers:
             gaps_K, others_C = np.split(found[name].is_few_C, [own.num_classes])
@@ -468,13 +590,14 @@ def _screen_classes(screening: _Screening) -> Summing[None]:
             if not others_C.any() and name not in screening.withheld_by_class:
                 screening.told_by_class.add(name)
         columns, cells = [name for name in columns if found[name].is_few_C.any()], {}
-        for name in columns:
-            is_few_L = found[name].is_few_C.reshape(-1, own.num_classes).any(axis=1)
-            size_L = found[name].size_C.reshape(-1, own.num_classes).sum(axis=1)
-            few = np.flatnonzero(is_few_L).tolist()
-            by_class[name] = taken_together(by_class[name], few, size_L, screening.meaning_of(name))
         if not columns:
             return
+        # The last sum has these counts in any case.
+        counts = [np.bincount(group_N(name), minlength=len(by_class[name])) for name in columns]
+        for name, size_L in zip(columns, (yield from add_up(f"columns-{number}", *counts)), strict=True):
+            is_few_L = found[name].is_few_C.reshape(-1, own.num_classes).any(axis=1)
+            few = np.flatnonzero(is_few_L).tolist()
+            by_class[name] = taken_together(by_class[name], few, size_L, screening.meaning_of(name))
 
 
 def _sum_columns(screening: _Screening, *, has_classes: bool) -> Summing[Cohort]:
@@ -515,6 +638,8 @@ def _sum_columns(screening: _Screening, *, has_classes: bool) -> Summing[Cohort]
         count_G, sum_G, squares_G = totals[name, "moments"]
         num_zeros, num_ones = np.nan_to_num(totals[name, "codes"]).astype(int).tolist()
         others = dict(zip(common.usual[name], verdict.size_C[_VALUES + 1 :].tolist(), strict=True))
+        if name in screening.fills:
+            others[screening.fills[name]] = -1
         cohort.numbers[name] = Numbers(
             count_G,
             num_zeros,

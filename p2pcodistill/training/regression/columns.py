@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from p2pcodistill.training.regression.grids import Grid
 from p2pcodistill.training.regression.summing import Array
 from p2pcodistill.training.regression.thresholds import count_people
 
@@ -52,6 +53,11 @@ class Columns:
             class_N=self.class_N[chosen],
             groups_N=None if self.groups_N is None else self.groups_N[chosen],
         )
+
+    def rounded(self, grids: Mapping[str, Grid | None]) -> Columns:
+        """With some columns of numbers on these `grids`."""
+        changed = {name: grid.rounded(self.numbers[name]) for name, grid in grids.items() if grid}
+        return replace(self, numbers={**self.numbers, **changed})
 
     def by_group(self, values_N: Array) -> Array:
         """The sums_G of `values_N`."""

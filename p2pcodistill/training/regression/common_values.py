@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-import struct
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -21,7 +20,7 @@ from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.columns import Coded, Columns
 from p2pcodistill.training.regression.scales import Declared, steps_of
 from p2pcodistill.training.regression.summing import Array, Summing
-from p2pcodistill.training.regression.tally import MAX_KEYS, Key, hashed, tally
+from p2pcodistill.training.regression.tally import MAX_KEYS, Key, hashed, key_of_number, number_of, tally
 from p2pcodistill.training.regression.thresholds import Thresholds, count_people
 
 MAX_NAME_BYTES = 1000
@@ -132,7 +131,7 @@ def find_common_values(
         places = {key: place for place, key in enumerate(keys)}
         common.index_N[name] = np.array([places.get(key, len(keys)) for key in own_keys], np.int64)[index_N]
     for name, keys in zip(own.numbers, by_column[len(own.categories) :], strict=True):
-        common.usual[name] = tuple(map(_number_of, keys))
+        common.usual[name] = tuple(map(number_of, keys))
     return common
 
 
@@ -202,12 +201,5 @@ def _usual_of(place: int, values_N: Array) -> tuple[list[Key], Array]:
         if counts_V[most] < _USUAL_SHARE * num_left:
             break
         index_N[values_N == values_V[most]], num_left = len(keys), num_left - counts_V[most]
-        packed = struct.pack(">d", float(values_V[most]) + 0.0)
-        keys.append(
-            (place, int.from_bytes(packed[:3]), int.from_bytes(packed[3:6]), int.from_bytes(packed[6:]))
-        )
+        keys.append(key_of_number(place, float(values_V[most])))
     return keys, index_N
-
-
-def _number_of(key: Key) -> float:
-    return float(struct.unpack(">d", key[1].to_bytes(3) + key[2].to_bytes(3) + key[3].to_bytes(2))[0])

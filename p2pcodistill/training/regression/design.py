@@ -19,12 +19,14 @@ from pydantic import Field, FiniteFloat, model_validator
 
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.training.regression.cohort import GAP, JOINER, OTHER, Cohort
+from p2pcodistill.training.regression.cohort import GAP, JOINER, ODD, OTHER, Cohort
 from p2pcodistill.training.regression.columns import Columns
+from p2pcodistill.training.regression.grids import recoded
 from p2pcodistill.training.regression.summing import Array
 
 OUTCOME = "(Outcome)"
 LEFT_OUT = "is left out"
+ROUNDED = "a few values rounded"
 _CONSTANT = "it is the same in all rows"
 _MAX_JOINED = 4
 
@@ -58,13 +60,6 @@ class Term(NamedTuple):
 def shown(category: str) -> str:
     """The name of a category for readers."""
     return category or "(Missing)"
-
-
-def recoded(values_N: Array, codes: Sequence[float] | None) -> Array:
-    """Each value as the nearer of two `codes`, if there are any. Gaps stay."""
-    if codes is None:
-        return values_N
-    return np.select([values_N <= sum(codes) / 2, values_N > sum(codes) / 2], sorted(codes), np.nan)
 
 
 class Change(NamedTuple):
@@ -131,12 +126,17 @@ class Design(StrictModel):
     def places(self, rows: Columns) -> dict[str, Array]:
         """For each column, the place of each row's category among `categories`; -1 if it has none, not even `OTHER`."""
         places = {}
-        for name, levels in self.categories.items():
-            known, coded = {level: place for place, (level, _) in enumerate(levels)}, rows.categories[name]
-            known |= {level: known.get(joint, -1) for level, joint in self.merged.get(name, {}).items()}
+        for name in self.categories:
+            known = self.places_by_name(name)
+            coded = rows.categories[name]
             lookup = [known.get(level, known.get(OTHER, -1)) for level in coded.names]
             places[name] = np.array(lookup, np.int64)[coded.index_N]
         return places
+
+    def places_by_name(self, column: str) -> dict[str, int]:
+        """The same for the names that `column` is known to have."""
+        known = {level: place for place, (level, _) in enumerate(self.categories[column])}
+        return known | {level: known.get(joint, -1) for level, joint in self.merged.get(column, {}).items()}
 
     def ridge(self, num_outputs: int) -> Array:
         """The penalty's quadratic form ridge_PP. It is that of a term for every category and of an output for each of
@@ -173,12 +173,18 @@ class Terms:
     causes: dict[str, set[str]] = field(default_factory=dict)
     """For each column that has lost terms, the columns along with which these would have picked out a few people."""
     codes: dict[str, tuple[float, float]] = field(default_factory=dict)
+    fills: dict[str, float] = field(default_factory=dict)
+    """What gaps without a term count as."""
+    reasons: dict[str, str] = field(default_factory=dict)
+    """Why columns are left out, if it is not for a cell."""
 
     @classmethod
     def of(cls, cohort: Cohort, numbers: Sequence[str], *, by_class: bool) -> Terms:
         """All that the `cohort` tells of these `numbers` and of its categories. With `by_class`, only the categories that
         it tells in each class, since a gradient has these figures."""
-        terms = cls({}, {}, {name: {*others} for name, others in cohort.withheld.items()})
+        terms = cls(
+            {}, {}, {name: {*others} for name, others in cohort.withheld.items()}, reasons={**cohort.reasons}
+        )
         for name in numbers:
             column = cohort.numbers[name]
             if not column.is_thin(cohort.min_rows):
@@ -223,7 +229,7 @@ def design_of(
                 mean=float(mean_G[0]),
                 deviation=float(deviation_G[0]),
                 gap_share=float(gap_share) if has_gap_term else 0.0,
-                fill=column.fill if gap_share and not has_gap_term else None,
+                fill=terms.fills.get(name),
             )
         changes[name] = _change_of_numbers(name, cohort, terms, scales[name])
     categories, merged = {}, {}
@@ -284,6 +290,8 @@ def _joined(members: Sequence[str], *, is_ordered: bool) -> str:
 
 
 def _why(name: str, cohort: Cohort, terms: Terms) -> str:
+    if name in terms.reasons:
+        return terms.reasons[name]
     causes = [
         "the outcome" if each == OUTCOME else repr(each)
         for each in sorted(terms.causes.get(name, set()) - {name})
@@ -305,9 +313,14 @@ def _change_of_numbers(name: str, cohort: Cohort, terms: Terms, scale: Scale) ->
         done.append(
             "its rare values counted as the nearer of {:g} and {:g}".format(*sorted(terms.codes[name]))
         )
-    if column.count_G[0] < cohort.num_rows and not terms.numbers[name]:
-        done.append("its gaps counted as " + ("the mean" if scale.fill is None else f"{scale.fill:g}"))
-    needs_consent = name in terms.codes or scale.fill is not None or not column.has_few_gaps
+    needs_consent = name in terms.codes
+    if scale.fill is not None:
+        done.append(
+            f"its gaps counted as {'the mean, about ' if column.fill is None else ''}{scale.fill:.8g}"
+        )
+        needs_consent |= column.fill is not None or not column.has_few_gaps
+    if name in cohort.grids:
+        return Change(f"has {', and '.join([*done, ROUNDED])}", ODD)
     return Change(f"has {', and '.join(done)}", _why(name, cohort, terms), needs_consent) if done else None
 
 

@@ -18,6 +18,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import partial
 
 import numpy as np
 
@@ -25,7 +26,8 @@ from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.cohort import GAP, Cohort
 from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.combinations import find_combinations
-from p2pcodistill.training.regression.design import OUTCOME, Terms, recoded
+from p2pcodistill.training.regression.design import OUTCOME, Terms
+from p2pcodistill.training.regression.grids import recoded
 from p2pcodistill.training.regression.merging import taken_together
 from p2pcodistill.training.regression.summing import Array, Summing
 from p2pcodistill.training.regression.thresholds import count_overlaps
@@ -58,13 +60,16 @@ def clear_small_cells(
     label: str,
     stratum_N: Array | None,
     first_hessian: Callable[[Array], Array],
+    approve: Callable[[int], Summing[bool]],
 ) -> Summing[None]:
     """Change `terms` until no cell is few. This site adds the rows `own`; `label` counts if it is a column of numbers.
 
     If each site has a baseline of its own, `stratum_N` says which rows have a bearing on the slopes. Raises DataError if
-    too few such rows have an outcome. See `find_combinations` for the `first_hessian`.
+    too few such rows have an outcome. See `find_combinations` for the `first_hessian`. No products of terms are summed
+    unless `approve`, which is given the round's number, has left the terms as they are.
     """
     if cohort.min_rows == 1:
+        yield from approve(0)
         return
     yield from _leave_out_copies(own, cohort, terms)
     # Intercepts by site weight each site's products differently, in each block of the first Hessian. Together with a fit
@@ -75,14 +80,18 @@ def clear_small_cells(
     for number in itertools.count():
         sets = [*_outcomes_of(own, cohort, family, label), *_sets_of(own, cohort, terms)]
         if not sets:
+            yield from approve(number)
             return
         is_few_SS, size_S = yield from _few_overlaps(
             f"pairs-{number}", own, cohort, sets, stratum_N, shows_parts
         )
         if not is_few_SS.any():
-            for places in (
-                yield from _few_combinations(number, own, cohort, sets, stratum_N, shows_parts, first_hessian)
-            ):
+            search = partial(_few_combinations, own, cohort, sets, stratum_N, shows_parts)
+            if not (few := (yield from search(f"combinations-own-{number}", None))):
+                if not (yield from approve(number)):
+                    continue
+                few = yield from search(f"combinations-pooled-{number}", first_hessian)
+            for places in few:
                 if not is_few_SS[places].any():
                     of_terms = [at for at in places if sets[at].kind is not _Kind.OUTCOME]
                     least = min(of_terms, key=lambda at: (not sets[at].is_gap, size_S[at]))
@@ -132,30 +141,27 @@ def _few_overlaps(
 
 
 def _few_combinations(
-    number: int,
     own: Columns,
     cohort: Cohort,
     sets: Sequence[_Set],
     stratum_N: Array | None,
     shows_parts: bool,
-    first_hessian: Callable[[Array], Array],
+    name: str,
+    first_hessian: Callable[[Array], Array] | None,
 ) -> Summing[list[list[int]]]:
     """The places of the `sets` in each combination that is few."""
-    coded = [place for place, each in enumerate(sets) if each.is_coded]
-    in_hessian = [at for at in coded if sets[at].kind is not _Kind.OUTCOME and not sets[at].has_values]
-    for search, places, hessian in (("own", coded, None), ("pooled", in_hessian, first_hessian)):
-        name = f"combinations-{search}-{number}"
-        chosen = [(sets[place].column, sets[place].is_in_N) for place in places]
-        num_further_visits = cohort.num_rows - cohort.num_people - (len(own) - own.num_people)
-        found, people_RG = yield from find_combinations(
-            name, own, chosen, cohort.thresholds, stratum_N, hessian, num_further_visits
-        )
-        verdict = yield from cohort.thresholds.judge(name, people_RG[:, 0])
-        is_few_R = verdict.is_few_at_a_site_C if shows_parts else verdict.is_few_C
-        few = [[places[at] for at in each] for each in itertools.compress(found, is_few_R)]
-        if few := [each for each in few if sets[each[-1]].kind is not _Kind.OUTCOME]:
-            return few
-    return []
+    places = [place for place, each in enumerate(sets) if each.is_coded]
+    if first_hessian:
+        places = [at for at in places if sets[at].kind is not _Kind.OUTCOME and not sets[at].has_values]
+    chosen = [(sets[place].column, sets[place].is_in_N) for place in places]
+    num_further_visits = cohort.num_rows - cohort.num_people - (len(own) - own.num_people)
+    found, people_RG = yield from find_combinations(
+        name, own, chosen, cohort.thresholds, stratum_N, first_hessian, num_further_visits
+    )
+    verdict = yield from cohort.thresholds.judge(name, people_RG[:, 0])
+    is_few_R = verdict.is_few_at_a_site_C if shows_parts else verdict.is_few_C
+    few = [[places[at] for at in each] for each in itertools.compress(found, is_few_R)]
+    return [each for each in few if sets[each[-1]].kind is not _Kind.OUTCOME]
 
 
 def _leave_out_copies(own: Columns, cohort: Cohort, terms: Terms) -> Summing[None]:
@@ -243,7 +249,8 @@ def _give_way(terms: Terms, cohort: Cohort, sets: Sequence[_Set], is_few_SS: Arr
         num_few_S -= is_few_SS[:, gone].sum(axis=1)
         num_few_S[gone], is_few_SS[gone], is_few_SS[:, gone] = 0, False, False
     for name, places in chosen.items():
-        size_L = size_S[of_column[name, _Kind.CATEGORY]]
+        counts = cohort.categories[name]
+        size_L = np.array([sum(counts[level][0] for level in group) for group in terms.categories[name]])
         terms.categories[name] = taken_together(
             terms.categories[name], places, size_L, cohort.meaning_of(name)
         )

@@ -11,10 +11,12 @@ from functools import partial
 import numpy as np
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.regression.cohort import Cohort
+from p2pcodistill.training.regression.codings import DIFFERS, NumberCoding
+from p2pcodistill.training.regression.cohort import ODD, Cohort
 from p2pcodistill.training.regression.columns import Columns
-from p2pcodistill.training.regression.design import Change, Design, Terms, design_of
+from p2pcodistill.training.regression.design import ROUNDED, Change, Design, Terms, design_of
 from p2pcodistill.training.regression.likelihood import Sample, means_of
+from p2pcodistill.training.regression.marks import choose_fills
 from p2pcodistill.training.regression.newton import (
     PENALTIES,
     Fit,
@@ -62,6 +64,15 @@ class Question:
         """The linear predictors of a row."""
         return max(1, len(self.classes) - 1)
 
+    @property
+    def outcome_columns(self) -> list[str]:
+        """The further columns whose values are in the fit's totals. Cox's model only has the order of its times."""
+        return [] if self.classes else [*filter(None, (self.label, self.time))]
+
+    def rounded(self, rows: Columns, cohort: Cohort) -> Columns:
+        """The `rows` as the site adds them to the fit."""
+        return rows.rounded({name: cohort.grids.get(name) for name in (*self.numbers, *self.outcome_columns)})
+
     def sample(self, design: Design, rows: Columns) -> Sample:
         """The terms and labels of `rows`."""
         labels_N = (rows.class_N if self.classes else rows.numbers[self.label]).astype(np.float64)
@@ -92,6 +103,7 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
     """
     _require_outcomes(cohort, question)
     design, changes = yield from _choose_design(own, cohort, question)
+    own = question.rounded(own, cohort)
     is_used_P = np.tile([term.unit > 0 for term in design.terms], question.num_outputs).astype(bool)
     problem = Problem(
         _start_of(cohort, question, len(design.terms)),
@@ -154,7 +166,7 @@ def _start_of(cohort: Cohort, question: Question, num_terms: int) -> Array:
 
 
 def _guards_border(cohort: Cohort, question: Question) -> bool:
-    return question.family in ("binomial", "multinomial") and 1 not in (cohort.num_sites, cohort.min_rows)
+    return question.family in ("binomial", "multinomial") and cohort.thresholds.has_readers
 
 
 def _require_overlap(
@@ -183,15 +195,42 @@ def _require_overlap(
 
 
 def _choose_design(
-    own: Columns, cohort: Cohort, question: Question
+    unrounded: Columns, cohort: Cohort, question: Question
 ) -> Summing[tuple[Design, dict[str, Change]]]:
     """See `design_of`. A model that is shared only has terms that pick out enough people."""
     family, label = question.family, question.label
+    own = question.rounded(unrounded, cohort)
     checks_pairs = question.is_shared and cohort.thresholds.checks_pairs
     terms = Terms.of(
         cohort, question.numbers, by_class=checks_pairs and family in ("binomial", "multinomial")
     )
-    design, changes = design_of(cohort, family, question.numbers, label, question.references, terms)
+
+    def approve(number: int) -> Summing[bool]:
+        num_columns = len(terms.numbers)
+        yield from _fill_gaps(f"fills-{number}", own, cohort, terms)
+        codings = [
+            NumberCoding(
+                column=name,
+                num_rows=len(own),
+                grid=cohort.grids.get(name),
+                is_term=True,
+                codes=terms.codes.get(name),
+                fill=terms.fills.get(name),
+            )
+            for name in terms.numbers
+        ]
+        for name in (
+            yield from cohort.history.find_differing(
+                f"earlier-{number}", unrounded, codings, cohort.thresholds
+            )
+        ):
+            del terms.numbers[name]
+            terms.reasons[name] = DIFFERS
+        _allowed_design(cohort, question, terms)
+        cohort.history.note(each for each in codings if each.column in terms.numbers)
+        return len(terms.numbers) == num_columns
+
+    design, _ = design_of(cohort, family, question.numbers, label, question.references, terms)
     if question.is_shared and _num_parameters(design, cohort, question) <= MAX_PARAMETERS:
         sample = question.sample(design.model_copy(update={"numbers": {}, "categories": {}}), own)
 
@@ -202,14 +241,47 @@ def _choose_design(
             return part.hessian_PP[:size, :size]
 
         yield from clear_small_cells(
-            own, cohort, terms, family, label, _stratum_of(own, question), first_hessian
+            own, cohort, terms, family, label, _stratum_of(own, question), first_hessian, approve
         )
-        design, changes = design_of(cohort, family, question.numbers, label, question.references, terms)
-    refused = [
-        name for name, each in changes.items() if each.needs_consent and name not in question.may_change
-    ]
+    else:
+        yield from _fill_gaps("fills", own, cohort, terms)
+    design, changes = _allowed_design(cohort, question, terms)
+    _require_size(design, cohort, question)
+    return design, changes
+
+
+def _fill_gaps(title: str, own: Columns, cohort: Cohort, terms: Terms) -> Summing[None]:
+    """Find what the gaps without a term count as: the usual code, or a number within a deviation of the mean."""
+    wanted = {}
+    for name, has_gap_term in terms.numbers.items():
+        column = cohort.numbers[name]
+        if column.count_G[0] < cohort.num_rows and not has_gap_term and name not in terms.fills:
+            mean_G, deviation_G = column.for_model(cohort.num_rows).mean_and_deviation()
+            if column.fill is None:
+                wanted[name] = float(mean_G[0]), float(deviation_G[0])
+            else:
+                wanted[name] = column.fill, 0.0
+    terms.fills |= yield from choose_fills(title, own, wanted, cohort.history.fills(own), cohort.thresholds)
+    for name in wanted.keys() - terms.fills.keys():
+        del terms.numbers[name]
+        terms.reasons[name] = (
+            "the sites' values have different units or steps, so that no number can fill its few gaps unseen"
+        )
+
+
+def _allowed_design(cohort: Cohort, question: Question, terms: Terms) -> tuple[Design, dict[str, Change]]:
+    """See `design_of`. Raises DataError unless the sites have allowed the changes."""
+    design, changes = design_of(
+        cohort, question.family, question.numbers, question.label, question.references, terms
+    )
+    changes |= {
+        name: Change(f"has {ROUNDED}", ODD) for name in question.outcome_columns if name in cohort.grids
+    }
+    allowed = {*map(str.lower, question.may_change)}
+    refused = [name for name, each in changes.items() if each.needs_consent and name.lower() not in allowed]
     if refused and "*" not in question.may_change:
         columns = json.dumps(sorted([*question.may_change, *refused]), ensure_ascii=False)
+        checks_pairs = question.is_shared and cohort.thresholds.checks_pairs
         has_pairs = checks_pairs and (terms.causes.keys() - cohort.withheld.keys() or terms.codes)
         relax = 'try thresholds = "terms" or a lower min_rows' if has_pairs else "lower min_rows"
         raise DataError(
@@ -219,7 +291,6 @@ def _choose_design(
             "rows, so the others need enough people without it. The changes: "
             + "; ".join(f"{name!r} {changes[name].what}, since {changes[name].why}" for name in refused)
         )
-    _require_size(design, cohort, question)
     return design, changes
 
 
@@ -249,6 +320,12 @@ def _require_outcomes(cohort: Cohort, question: Question) -> None:
             f"all sites together, or all but one, have fewer than {cohort.min_rows} rows or people (sums.min_rows) of the "
             f"class {rare[0]!r}: add rows, or merge it with another class at all sites"
         )
+    for name in question.outcome_columns:
+        if name in cohort.reasons:
+            column = "label" if name == question.label else "exposure"
+            raise DataError(
+                f"nothing is fitted, since sums.min_rows withholds the {column}: {cohort.reasons[name]}"
+            )
     if not question.classes and not cohort.numbers[question.label].mean_and_deviation()[1][0] > 0:
         raise DataError(
             f"the label is the same in all rows of all sites, or in all but fewer than {cohort.min_rows}: check "

@@ -47,6 +47,7 @@ def table_one(
     """The header and the rows. `rows` are this site's, and `rest` those of the others; the last column has their
     standardised mean difference. A figure is `WITHHELD` if fewer than `min_rows` people have it, or if it would give such a
     figure away."""
+    rows = rows.rounded(cohort.grids)
     own = describe_site(rows, cohort)
     table = [["column", "figure", "all", *(f"{label} = {name}" for name in classes), "this site", "SMD"]]
     shown_G = _shown(cohort.count_G[None], cohort.min_rows)[0]

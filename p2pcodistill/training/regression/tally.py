@@ -7,6 +7,7 @@ out of its other cells frees more: an invertible Bloom lookup table (Goodrich an
 from __future__ import annotations
 
 import hashlib
+import struct
 from collections.abc import Mapping
 from typing import NamedTuple, TypeAlias
 
@@ -33,6 +34,17 @@ def hashed(text: str) -> tuple[int, int]:
     """Two numbers for a key, which stand for `text`."""
     digest = hashlib.blake2b(text.encode(errors="replace"), digest_size=6).digest()
     return int.from_bytes(digest[:3]), int.from_bytes(digest[3:])
+
+
+def key_of_number(place: int, value: float) -> Key:
+    """For a `value` in the column at `place`."""
+    packed = struct.pack(">d", value + 0.0)
+    return place, int.from_bytes(packed[:3]), int.from_bytes(packed[3:6]), int.from_bytes(packed[6:])
+
+
+def number_of(key: Key) -> float:
+    """The inverse of `key_of_number`."""
+    return float(struct.unpack(">d", key[1].to_bytes(3) + key[2].to_bytes(3) + key[3].to_bytes(2))[0])
 
 
 def tally(name: str, counts: Mapping[Key, int]) -> Summing[dict[Key, Count] | None]:

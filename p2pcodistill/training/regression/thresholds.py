@@ -15,6 +15,8 @@ Axes of arrays: N rows, C cells, B blocks (the rows of all sites but one, for ea
 from __future__ import annotations
 
 import hashlib
+import itertools
+from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 
 import numpy as np
@@ -31,6 +33,8 @@ _PAD_BITS, _KEY_WORDS = 48, 5
 _MAX_NUMBERS = 1 << 21
 """In one sum."""
 _BATCH_ROWS = 1 << 14
+_MAX_COMPARED = 1 << 12
+"""Larger counts are compared in larger units."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +53,17 @@ class Verdict:
 
 
 @dataclass(frozen=True, slots=True)
+class Contest:
+    """Cells of which one is to be chosen. This site has `counts_C` people in them, and knows which `was_chosen_C` before. No
+    two totals differ by more than `max_lead`."""
+
+    counts_C: Array
+    was_chosen_C: Array
+    may_win_C: Array
+    max_lead: float
+
+
+@dataclass(frozen=True, slots=True)
 class Thresholds:
     """One site's side of these tests. `place` is its rank by lot among the `num_sites` that add; None if it adds nothing.
     Its `secret` has to be new for each series of sums, and the same if that series is run again."""
@@ -63,6 +78,11 @@ class Thresholds:
     """Whether all sites have agreed to the sums that check combinations and separation. If not, each checks its own rows,
     and only tells whether it refuses to go on."""
 
+    @property
+    def has_readers(self) -> bool:
+        """Whether there are other members, from whom a few people have to be hidden."""
+        return self.num_sites > 1 and self.min_rows > 1
+
     def judge(self, name: str, counts_C: Array, *, subtracts_C: Array | bool = True) -> Summing[Verdict]:
         """The verdict on cells in which this site has `counts_C` people. Each test of a series needs its own `name`.
 
@@ -74,9 +94,7 @@ class Thresholds:
             return Verdict(np.zeros(0, bool), np.zeros(0, bool), np.zeros(0), np.zeros(0, bool), np.zeros(0))
         has_enough_C = counts_C >= least
         size_C = has_enough_C * least * 2.0 ** np.floor(np.log2(np.maximum(counts_C / least, 1)))
-        # Of any magnitude, so that the total hardly tells how many sites have a few.
-        flags_C = np.floor(2.0 ** (40 * _random(self.secret, f"{name} flags", counts_C.shape, 30) / 2**30))
-        part = np.stack([has_enough_C, size_C, flags_C * ((counts_C > 0) & ~has_enough_C)])
+        part = np.stack([has_enough_C, size_C, self._blurred(name, (counts_C > 0) & ~has_enough_C)])
         num_enough_C, size_C, flags_C = yield from self._add(f"{name}-sizes", part)
         subtracts_C = np.broadcast_to(subtracts_C & (self.num_sites > 1), counts_C.shape)
         is_open_C = (flags_C > 0) & (num_enough_C < 1 + subtracts_C)
@@ -85,7 +103,7 @@ class Thresholds:
             is_open_C &= ~subtracts_C
         if self.num_sites > 1 and is_open_C.any():
             is_left_out_CB = subtracts_C[is_open_C, None] & (np.arange(self.num_sites) == self.place)
-            counts_CB = counts_C[is_open_C, None] * ~is_left_out_CB
+            counts_CB = np.minimum(counts_C[is_open_C, None], least) * ~is_left_out_CB
             is_few_C[is_open_C] = yield from self._is_among(name, counts_CB, np.arange(1, least))
         return Verdict(is_few_C, (num_enough_C == 0) & (flags_C == 0), size_C, flags_C > 0, num_enough_C)
 
@@ -93,18 +111,62 @@ class Thresholds:
         """Which cells have `min_rows` people at all sites together, even if any member `subtracts` its own. Nobody learns
         whether the other cells have any."""
         is_counted_B = np.arange(self.num_sites) != self.place if subtracts else True
-        is_short_C = yield from self._is_among(
-            name, counts_C[:, None] * is_counted_B, np.arange(self.min_rows)
-        )
+        counts_CB = np.minimum(counts_C[:, None], self.min_rows) * is_counted_B
+        is_short_C = yield from self._is_among(name, counts_CB, np.arange(self.min_rows))
         return np.logical_not(is_short_C)
 
     def is_refused(self, name: str, refuses: bool) -> Summing[bool]:
         """Whether any site `refuses` the sums from `name` on. Nobody is told which site. Unless one does, all add zeros."""
-        return not (yield from self.judge(f"refusal-{name}", np.array([refuses]))).is_empty_C[0]
+        return bool((yield from self.is_anywhere(f"refusal-{name}", np.array([refuses])))[0])
+
+    def is_anywhere(self, name: str, flags_C: Array) -> Summing[Array]:
+        """Which of the `flags_C` any site has set."""
+        if not len(flags_C):
+            return np.zeros(0, bool)
+        return np.asarray((yield from self._add(f"{name}-flags", self._blurred(name, flags_C))) > 0)
+
+    def has_a_few(self, name: str, counts_CS: Array) -> Summing[Array]:
+        """For each cell, whether any of its sets is few. Unlike `judge`, this tells no sizes, nor which set."""
+        if not len(counts_CS):
+            return np.zeros(0, bool)
+        counts_CSB = counts_CS[:, :, None] * (np.arange(self.num_sites) != self.place)
+        counts_CB = np.minimum(counts_CSB, self.min_rows).reshape(len(counts_CS), -1)
+        return (yield from self._is_among(name, counts_CB, np.arange(1, self.min_rows)))
+
+    def at_most(self, size_C: Array) -> Array:
+        """How many people cells can have whose rough sizes are `size_C`."""
+        return 2 * size_C + self.num_sites * self.min_rows
+
+    def choose_largest(self, name: str, contests: Mapping[str, Contest]) -> Summing[dict[str, int]]:
+        """In each contest, a cell that was chosen before, or else the one with the most people. Only comparisons are told:
+        from the counts, those of the few people in no cell would follow."""
+        flags = [each.was_chosen_C for each in contests.values()]
+        was_chosen = iter((yield from self.is_anywhere(name, np.concatenate([[], *flags]))))
+        left = {}
+        for key, each in contests.items():
+            earlier = [place for place in range(len(each.counts_C)) if next(was_chosen)]
+            left[key] = earlier or np.flatnonzero(each.may_win_C).tolist()
+        for number in itertools.count():
+            duels = [(key, of[at : at + 2]) for key, of in left.items() for at in range(0, len(of) - 1, 2)]
+            if not duels:
+                break
+            leads = np.array([np.diff(contests[key].counts_C[pair]) for key, pair in duels])
+            max_leads = np.array([[contests[key].max_lead] for key, _ in duels])
+            units = np.ceil(max_leads / _MAX_COMPARED)
+            positive_T = np.arange(1, int((max_leads / units).max()) + self.num_sites + 1)
+            rounded = np.rint(leads / units).astype(np.int64)
+            is_ahead = yield from self._is_among(f"{name}-{number}", rounded, positive_T)
+            for (key, (first, second)), second_wins in zip(duels, is_ahead, strict=True):
+                left[key].remove(first if second_wins else second)
+        return {key: places[0] for key, places in left.items()}
+
+    def _blurred(self, name: str, flags_C: Array) -> Array:
+        """Of any magnitude, so that the total hardly tells how many sites have set a flag."""
+        powers_C = 40 * _random(self.secret, f"{name} flags", flags_C.shape, 30) / 2**30
+        return np.asarray(np.floor(2.0**powers_C) * flags_C)
 
     def _is_among(self, name: str, counts_CB: Array, small_T: Array) -> Summing[Array]:
         """For each cell, whether the total of any of its blocks is one of the numbers `small_T`."""
-        counts_CB = np.minimum(counts_CB, self.min_rows)
         if self.num_sites < len(_ROLES):
             total_CB = yield from self._add(f"{name}-counts", counts_CB)
             return np.asarray(np.isin(total_CB, small_T).any(axis=1))

@@ -121,6 +121,18 @@ def test_a_few_changes_are_found_behind_other_columns_and_in_any_earlier_version
     assert is_refused(frame[:110].assign(person=lambda f: np.minimum(f.index, 100)))
 
 
+@pytest.mark.parametrize("recoded", ["age", "weight", "dose"])
+def test_one_corrected_category_is_found_beside_a_column_in_another_unit(
+    recoded: str, tmp_path: Path
+) -> None:
+    frame = random_table(0)
+    AddedRows(tmp_path, "table").note(views_of(columns_of(frame, 2)))
+    frame[recoded] *= 12
+    for changed, is_refused in ((frame, False), (frame.replace("prison", "east"), True)):
+        rows = columns_of(changed, 2)
+        assert differs_in_few(rows, AddedRows(tmp_path, "table").changes(views_of(rows)), 5) == is_refused
+
+
 def test_a_site_with_few_deaths_may_correct_a_column(tmp_path: Path) -> None:
     frame = random_table(0).assign(y=lambda f: (f.index < 2).astype(int))
     AddedRows(tmp_path, "table").note(views_of(columns_of(frame, 2)))

@@ -201,6 +201,7 @@ def test_near_separation_leaves_nobody_alone_in_a_hessian(
 ) -> None:
     frame = plain_table().drop(columns="ward")
     frame["y"] = (frame["age"] > 60.5).astype(int)
+    frame.loc[frame["age"] > 70, "age"] += 0.5  # or else the few halves would be rounded
     frame.loc[[*at_berlin, 250], "age"] = 60.5
     frame.loc[[0, 1], "y"] = 0, 1
     points = []

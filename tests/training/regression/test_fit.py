@@ -195,7 +195,7 @@ def test_counts_with_a_far_outlier_converge_and_are_called_overdispersed() -> No
     frame = patients("poisson")
     frame.loc[0, ["age", "y"]] = 900, 20_000
     terms = terms_of(frame).assign(**{"(Intercept)": 1.0})
-    found = first(studies_of(frame, "poisson", penalty=0.0, **REFERENCES))
+    found = first(studies_of(frame, "poisson", penalty=0.0, min_rows=1, **REFERENCES))
     assert_like(found, sm.GLM(frame["y"], terms, sm.families.Poisson()).fit(tol=1e-12), [*terms], [*terms])
     assert "overdispersion" in next(cautions_of(found))
 

@@ -17,12 +17,16 @@ _ROWS = "(Rows)"
 """The view of whole rows. The others are columns, each with the class."""
 _IN_CLASS = "\n"
 """Between a column's name and a class's index, in the view of that column in the rows of that class."""
+_TIMES = "\t"
+"""Between two columns' names, in the view of both. Their products are summed, and show a change that the totals of a column
+with few values do not."""
 _VALUES_PER_PERSON = 4
 """In a column with fewer distinct values for each of `min_rows` people, changes of many rows may cancel."""
 
 
-def views_of(rows: Columns) -> dict[str, Keys]:
-    """They do not depend on the order of rows or columns."""
+def views_of(rows: Columns, num_partners: int = 2) -> dict[str, Keys]:
+    """They do not depend on the order of rows or columns. Each column is also seen with the `num_partners` that have the
+    most values, of which one may have been recoded."""
     class_N = mixed(rows.class_N.astype(np.uint64))
     cells = {
         name: np.where(np.isnan(values_N), np.inf, values_N + 0.0).astype(np.float64).view(np.uint64)
@@ -37,6 +41,10 @@ def views_of(rows: Columns) -> dict[str, Keys]:
         for name, keys_N in views.items():
             in_classes[f"{name}{_IN_CLASS}{index}"] = by_person(keys_N[is_in_N], groups_N)
     views[_ROWS] = mixed(sum(views.values(), class_N))
+    for other in sorted(cells, key=lambda name: (-_num_values(rows, name), name))[:num_partners]:
+        views |= {
+            f"{name}{_TIMES}{other}": mixed(views[name] + views[other]) for name in cells if name != other
+        }
     return {name: by_person(keys_N, rows.groups_N) for name, keys_N in views.items()} | in_classes
 
 
@@ -62,7 +70,9 @@ def differs_in_few(rows: Columns, changes: Iterable[Mapping[str, int]], min_rows
             continue
         if _ROWS in few or all(count < min_rows for name, count in change.items() if name != _ROWS):
             return True
-        if any(_num_values(rows, name) >= _VALUES_PER_PERSON * min_rows for name in few):
+        if any(
+            _num_values(rows, name.rpartition(_TIMES)[2]) >= _VALUES_PER_PERSON * min_rows for name in few
+        ):
             return True
     return False
 

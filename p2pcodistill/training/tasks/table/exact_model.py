@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 from pydantic import FiniteFloat
-from safetensors import SafetensorError
+from safetensors import SafetensorError, safe_open
 from safetensors.numpy import load_file, save_file
 
 from p2pcodistill.core.config.strict import StrictModel, parse_model
@@ -21,7 +21,7 @@ from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.writing import write_table
-from p2pcodistill.training.regression.cohort import Cohort
+from p2pcodistill.training.regression.cohort import RELEASE, Cohort
 from p2pcodistill.training.regression.design import Design, shown
 from p2pcodistill.training.regression.estimates import (
     MODEL_NAMES,
@@ -112,7 +112,8 @@ def _write(
     **more_columns: list[Any],
 ) -> None:
     tensors = {"parameters": parameters_P.reshape(-1, len(described.design.terms)), "moments": moments_3M}
-    save_file({name: np.ascontiguousarray(each) for name, each in tensors.items()}, folder / WEIGHTS_FILE)
+    tensors = {name: np.ascontiguousarray(each) for name, each in tensors.items()}
+    save_file(tensors, folder / WEIGHTS_FILE, metadata={"sums": RELEASE})
     unused = None if described.design.codes else {"design": {"codes"}}  # so that 0.3.0 opens the model
     text = described.model_dump_json(indent=2, exclude=unused)
     (folder / REGRESSION_FILE).write_text(text + "\n", encoding="utf-8")
@@ -120,6 +121,15 @@ def _write(
     write_table(
         folder / COEFFICIENTS_FILE, [{name: [row[name] for row in rows] for name in rows[0]} | more_columns]
     )
+
+
+def is_of_earlier_release(folder: Path) -> bool:
+    """Whether `folder` has a regression from other sums than this release makes."""
+    try:
+        with safe_open(folder / WEIGHTS_FILE, "numpy") as file:
+            return (folder / COEFFICIENTS_FILE).is_file() and (file.metadata() or {}).get("sums") != RELEASE
+    except (SafetensorError, FileNotFoundError):
+        return False
 
 
 def moments_of(cohort: Cohort, names: Sequence[str]) -> Array:

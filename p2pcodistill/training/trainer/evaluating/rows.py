@@ -38,7 +38,8 @@ class EvaluatedRows:
     @property
     def digest(self) -> str:
         """The same for the same rows in any order."""
-        keys = (np.sort(keys_N).tobytes() for _, keys_N in sorted(views_of(self.rows).items()))
+        views = views_of(self.rows, num_partners=0)
+        keys = (np.sort(keys_N).tobytes() for _, keys_N in sorted(views.items()))
         return hashlib.sha256(b"".join(keys)).hexdigest()
 
     def fewest_people(self, num_rows: Array) -> Array:

@@ -1,4 +1,4 @@
-"""Protects the results of a release before 0.4.0. Its sums cannot be followed, so a start on them makes a new fit."""
+"""Protects the results of an earlier release. Its sums cannot be followed, so a start on them makes a new fit."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, GLOBAL_MODEL_FILE, RECOMMENDATION_FILE, RunPaths
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.tasks.model_folder import read_json
-from p2pcodistill.training.tasks.table.exact_model import COEFFICIENTS_FILE, SITE_INTERCEPTS_FILE
+from p2pcodistill.training.tasks.table.exact_model import (
+    COEFFICIENTS_FILE,
+    SITE_INTERCEPTS_FILE,
+    is_of_earlier_release,
+)
 
 _RESULTS = (
     "*model",
@@ -27,8 +31,7 @@ def keep_earlier_fit(spec: GroupSpec) -> Path | None:
     Raises ConfigError if the new fit would lack a retired member's rows although nobody has asked for one, and OSError.
     """
     model = spec.model_path.with_suffix("")
-    table = model / COEFFICIENTS_FILE
-    if not table.is_file() or b"change" in table.read_bytes().partition(b"\n")[0]:  # a column since 0.4.0
+    if not is_of_earlier_release(model):
         return None
     if spec.global_model is not None and (model / GLOBAL_MODEL_FILE).is_file():
         fitted = read_json(model / GLOBAL_MODEL_FILE)
@@ -41,8 +44,10 @@ def keep_earlier_fit(spec: GroupSpec) -> Path | None:
                 "continue --help`"
             )
     kept = RunPaths(model.parent).aside / "earlier-release"
+    if b"change" in (model / COEFFICIENTS_FILE).read_bytes().partition(b"\n")[0]:  # a column since 0.4.0
+        kept = kept.with_name("release-0.4.0")
     if not kept.exists():
-        partial = kept.with_suffix(".part")
+        partial = kept.with_name(f"{kept.name}.part")
         shutil.rmtree(partial, ignore_errors=True)
         partial.mkdir(parents=True)
         for pattern in _RESULTS:

@@ -6,6 +6,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.assembly.config import GroupSpec
@@ -39,6 +40,7 @@ from p2pcodistill.training.tasks.table.review import Review, doubts_of, review
 from p2pcodistill.training.tasks.table.task import TableTask
 from p2pcodistill.training.trainer.exact.earlier import keep_earlier_fit
 from p2pcodistill.training.trainer.exact.ending import ExactEnding
+from p2pcodistill.training.trainer.exact.history import open_history
 from p2pcodistill.training.trainer.exact.summing import PrivateMembersError, Series, Summed
 
 if TYPE_CHECKING:
@@ -67,6 +69,11 @@ class ExactFit:
         self._declared = declared_of(self._rows)
         self._sums = self._spec.sums or SumsConfig(min_rows=1)
         self._may_change = sorted({*map(simplified, self._sums.may_change)})
+        self._history = None
+        if len(members) > 1:
+            self._history = open_history(
+                self._spec, self._rows.rows, self._sums.min_rows, writes=training.is_rank_zero
+            )
         self._started_s = clock()
         self._num_sums = 0
         """Those of a fit, which count as its steps."""
@@ -78,14 +85,15 @@ class ExactFit:
         `[privacy]`. Raises UserError, at all members alike if the cause is in the pooled rows."""
         spec, rows, report = self._spec, self._rows, self._training.report
         series = self._series("regression", heeds_privacy=True)
+        describe = partial(self._describe, series)
         if spec.privacy is not None:
-            if (exact := (yield from series.decline(self._describe))) and not self._has_made_steps:
+            if (exact := (yield from series.decline(describe))) and not self._has_made_steps:
                 raise _mixed_privacy(spec.site, ", ".join(exact))
             return False
         question = replace(rows.question(is_shared=len(self._members) > 1), may_change=self._may_change)
 
         def work(own: Columns, secret: bytes) -> Summing[tuple[Cohort, Review, Study]]:
-            cohort, reviewed = yield from self._describe(own, secret)
+            cohort, reviewed = yield from describe(own, secret)
             self._tell_of(cohort, has_added=len(own) > 0)
             found = yield from study(own, cohort, question)
             if found.changes:
@@ -123,11 +131,15 @@ class ExactFit:
     def describe(self) -> Steps[bool]:
         """Only write Table 1. Returns True. Raises UserError like `fit`."""
         self._report_start("describes the pooled cohort, and trains nothing")
-        summed = yield from self._series("cohort", heeds_privacy=False).run(self._describe, is_repeated=True)
+        series = self._series("cohort", heeds_privacy=False)
+        summed = yield from series.run(partial(self._describe, series), is_repeated=True)
         cohort, reviewed = summed.result
         self._tell_of(cohort, has_added=summed.has_added)
         self._training.report(TaskDescribed([f"the cohort has {cohort.num_rows:,} rows; {reviewed.gaps}"]))
-        for caution in reviewed.cautions:
+        withheld = [
+            f"{self._rows.name_of(name)!r} is withheld, since {why}" for name, why in cohort.reasons.items()
+        ]
+        for caution in (*withheld, *reviewed.cautions):
             self._training.report(WorkerWarned(caution))
         self._warn_of_rows(summed)
         self._has_finished = True
@@ -143,13 +155,14 @@ class ExactFit:
         sums = self._training.codistiller.sums
         return Series(sums, self._spec, self._members, self._rows, purpose, heeds_privacy=heeds_privacy)
 
-    def _describe(self, own: Columns, secret: bytes) -> Summing[tuple[Cohort, Review]]:
+    def _describe(self, series: Series, own: Columns, secret: bytes) -> Summing[tuple[Cohort, Review]]:
         min_rows = self._sums.min_rows
         if len(self._members) == 1:  # nothing is disclosed, so the smallest site has a model, too
             min_rows = max(1, min(min_rows, own.num_people // 4))
         settings = [*self._rows.settings, f"sums.may_change = {self._may_change}"]
         rule = self._sums.thresholds
-        cohort = yield from describe_cohort(own, settings, min_rows, secret, self._declared, rule)
+        history = None if series.is_stale else self._history
+        cohort = yield from describe_cohort(own, settings, min_rows, secret, self._declared, rule, history)
         return cohort, (yield from review(own, self._rows, cohort))
 
     def _report_start(self, what: str) -> None:

@@ -121,6 +121,8 @@ class Series:
         self._mark = int(self._journal.setdefault(_MARK, str(1 + secrets.randbits(32))))
         self._secret = self._journal.setdefault(_SECRET, secrets.token_hex(32))
         self._members: tuple[str, ...] | None = None
+        self.is_stale = False
+        """Whether the work only follows totals to which the site has added with other rows or thresholds."""
         self._min_rows = rules.min_rows
         self._added, self._views = AddedRows(spec.training_folder, kind), views_of(self._rows)
         self._refuses = differs_in_few(self._rows, self._added.changes(self._views), self._min_rows)
@@ -137,7 +139,7 @@ class Series:
             key = self._key(generation)
             if (entry := self._journal.get(key)) == _OVER:
                 continue
-            is_stale = self._enter(generation)
+            self.is_stale = is_stale = self._enter(generation)
             try:
                 summed = yield from self._sum_generation(generation, work, is_stale, is_repeated)
             except SumAnewError:

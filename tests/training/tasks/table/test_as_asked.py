@@ -11,16 +11,19 @@ import pytest
 import statsmodels.formula.api as smf
 from federated.sums.test_repeats import run_again
 from lockstep import columns_of, studies_of, together
+from training.regression.test_codings import wards
 from training.tasks.table.test_exact import LOGISTIC, Sites, fit, patients
 from training.tasks.table.test_for_a_paper import NEW, assert_like, visits_of_patients
 from wording import Naming
 
 from p2pcodistill import load_table_model
 from p2pcodistill.cli.commands import main
+from p2pcodistill.consortium.sum_terms import NO_GUARANTEE
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.training.regression.cohort import agree_on_thresholds, describe_cohort
+from p2pcodistill.training.trainer.exact.fit import ExactFit
 
 
 def trial() -> pd.DataFrame:
@@ -73,8 +76,8 @@ def test_one_site_that_asks_for_pairs_decides_and_one_of_an_earlier_release_stop
             [describe_cohort(rows, [], 5, rule=each) for each in ("terms", strict, "terms")]
         ):
             assert cohort.thresholds.checks_pairs and cohort.thresholds.checks_jointly == bool(strict)
-    with pytest.raises(ConfigError, match=r"0\.4\.0 .* update"):
-        together([describe_cohort(rows, [], 5), agree_on_thresholds(True, [], 5, b"", "0.3.0")])
+    with pytest.raises(ConfigError, match=r"0\.5\.0 .* update"):
+        together([describe_cohort(rows, [], 5), agree_on_thresholds(True, [], 5, b"", "0.4.0")])
 
 
 def test_changed_thresholds_are_refused_on_a_restart_and_hold_in_a_new_stage(
@@ -105,7 +108,9 @@ def test_a_run_makes_the_sums_that_the_page_lists_and_no_others(
     frame = visits_of_patients().assign(day=lambda f: 20240101 + f.index % 28)
     frame["day"] += 22 * frame["died"]  # which nearly separates the outcomes
     frame.loc[frame["id"] < 3, "ward"] = "south"
-    frame.loc[::3, "dose"] = frame.loc[::4, "age"] = np.nan
+    frame.loc[::3, "dose"] = frame.loc[::4, "age"] = frame.loc[1, "day"] = np.nan
+    frame.loc[2, "day"] += 0.4
+    frame.loc[frame.index[-1], "ward"] = "prison"
     task = {
         "features": ["age", "dose", "day", "ward", "grade"],
         "group_column": "id",
@@ -114,7 +119,7 @@ def test_a_run_makes_the_sums_that_the_page_lists_and_no_others(
     events = fit(tmp_path, frame, LOGISTIC | task | {"penalty": 1}, may_change=("*",), thresholds=rule)
     made = {re.sub(r"-\d+", "", event.title.split("-", 2)[2]) for _, event in events["part-published"]}
     made = {
-        re.sub("-(sizes|padded|terms|verdict)$", "", name) for name in made
+        re.sub("-(sizes|flags|padded|terms|verdict|votes|grids-.*)$", "", name) for name in made
     }  # the steps of one test of cells
 
     page = (Path(__file__).parents[4] / "docs/explanations/what-leaves-a-site.md").read_text()
@@ -133,4 +138,28 @@ def test_new_writes_the_choice_of_thresholds_and_a_site_is_told_and_may_be_stric
     assert 'thresholds = "terms"' in Path("t/t.run.toml").read_text()
     for flags, is_open in (("--name b", True), ("--name c --set sums.thresholds=pairs", False)):
         assert main(f"accept t/t.run.toml --data a.csv {flags}".split()) == 0
-        assert ("work out the row" in " ".join(capsys.readouterr().err.split())) == is_open
+        said = " ".join(capsys.readouterr().err.split())
+        assert ("work out the row" in said) == is_open and NO_GUARANTEE in said
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/explanations/what-leaves-a-site.md"])
+def test_the_manual_promises_no_more_than_accept(page: str) -> None:
+    text = (Path(__file__).parents[4] / page).read_text()
+    assert NO_GUARANTEE in " ".join(re.sub(r"\*|\[|\]\(.*?\)", "", text).split())
+
+
+def test_a_stricter_stage_stops_before_it_would_move_one_patient(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ExactFit, "fit", ExactFit.describe)
+    task = {"label_column": "y", "classes": [0, 1], "features": ["x", "ward"]}
+    failures = dict[str, Exception]()
+    sites = Sites(tmp_path, wards(), task, on_failure=failures.__setitem__, thresholds="terms")
+    sites.copies.run()
+    monkeypatch.undo()
+    sites.tables["sums"] = SumsConfig(min_rows=10, thresholds="terms")
+    sites.tables["global_model"] = GlobalModelConfig(wait_s=60, stage=2)
+    sites.copies.go_on()
+    run_again(sites)
+    assert [*map(str, failures.values())] == [Naming("'ward' is left out", "earlier sum", "restore")] * 3
+    assert "north" not in (tmp_path / "berlin/table1.csv").read_text()
