@@ -57,6 +57,7 @@ BENCHMARKS = (
 )
 _ONLY_IF_NAMED = ("head_membership", "fragment_turns", "large_fine_tuning", "privacy")
 _WITH_ARGUMENTS = (
+    "wan_goodput",
     "unlike_sites",
     "head_membership",
     "large_exchange",
