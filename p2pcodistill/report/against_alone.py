@@ -18,11 +18,14 @@ from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.report.history import SiteHistory
 
 _MIN_CHANGE_RATIO = 0.001
+_LARGE_CHANGE_RATIO = 0.05
 _CONFIDENCE = 0.95
 _OUTCOMES = {
     "worse": "ended worse than alone",
+    "probably worse": "probably ended worse than alone",
     "diverged": "diverged",
     "better": "ended better than alone",
+    "probably better": "probably ended better than alone",
     "tie": "tied with training alone",
     "unknown": "cannot be compared",
 }
@@ -62,6 +65,7 @@ def verdict(losses: Sequence[tuple[float, float]]) -> str:
     """One of `_OUTCOMES`, given a site's loss together and alone under each seed.
 
     It is a tie if the mean difference is tiny, or if a paired, one-sided t-test cannot tell it from the spread of the seeds.
+    With few seeds, that test also misses large differences. These are probable if no seed speaks against them.
     """
     from scipy.special import stdtrit  # late: most reports do without
 
@@ -70,13 +74,19 @@ def verdict(losses: Sequence[tuple[float, float]]) -> str:
     if not losses or not all(math.isfinite(alone) for _, alone in losses):
         return "unknown"
     differences = [together - alone for together, alone in losses]
-    margin = _MIN_CHANGE_RATIO * fmean(abs(alone) for _, alone in losses)
+    mean = fmean(differences)
+    scale = fmean(abs(alone) for _, alone in losses)
+    tiny = _MIN_CHANGE_RATIO * scale
+    margin = 0.0
     if len(losses) > 1:
-        standard_error = stdev(differences) / math.sqrt(len(losses))
-        margin = max(margin, stdtrit(len(losses) - 1, _CONFIDENCE) * standard_error)
-    if abs(fmean(differences)) <= margin:
-        return "tie"
-    return "better" if fmean(differences) < 0 else "worse"
+        margin = stdtrit(len(losses) - 1, _CONFIDENCE) * stdev(differences) / math.sqrt(len(losses))
+    direction = "better" if mean < 0 else "worse"
+    if abs(mean) > max(tiny, margin):
+        return direction
+    is_contradicted = any(difference * mean < 0 and abs(difference) > tiny for difference in differences)
+    if abs(mean) > _LARGE_CHANGE_RATIO * scale and not is_contradicted:
+        return f"probably {direction}"
+    return "tie"
 
 
 def _means(histories: Sequence[SiteHistory]) -> dict[str, float]:
@@ -128,5 +138,5 @@ def verdict_table(entries: Sequence[Mapping[str, Any]]) -> FittedTable:
         )
     caption = "One seed cannot tell a small difference from chance: add --seeds 0 1 2."
     if (num_seeds := max(entry["num_seeds"] for entry in entries)) > 1:
-        caption = f"Means of {num_seeds} seeds. A difference that their spread could explain is a tie."
+        caption = f"Means of {num_seeds} seeds. Their spread could explain a tie or a probable difference."
     return FittedTable("", columns, caption=caption)

@@ -224,6 +224,9 @@ def test_a_script_without_a_result_is_told_what_to_add(logged: list[Any], named:
         ([(math.nan, 1.0), (0.5, 1.0)], "diverged"),
         ([(1.0, math.nan)], "unknown"),
         ([], "unknown"),
+        ([(0.234, 0.494), (0.244, 0.473), (0.246, 0.270)], "probably better"),
+        ([(2.0, 1.0), (1.0, 1.0), (1.2, 1.0)], "probably worse"),
+        ([(1.02, 1.0), (1.0, 1.0), (1.002, 1.0)], "tie"),
     ],
 )
 def test_verdicts_go_by_paired_seeds(losses: list[tuple[float, float]], expected: str) -> None:

@@ -213,6 +213,15 @@ class _Simulation:
         if not waiting:
             print(f"{folder} is complete", file=self._stream)
             return None
+        script = scenario.group.script
+        if (
+            script
+            and len(waiting) < len(stage)
+            and script.stat().st_mtime > (folder / SCENARIO_FILE).stat().st_mtime
+        ):
+            print(
+                f"warning: {script} has changed, but the runs that have finished are kept", file=self._stream
+            )
         note_start(self._folder, self._num_cores)
         with self._show(title) as view:
             watch = JobWatch(scenario, stage, progress=progress, finished=finished, view=view)
