@@ -15,6 +15,9 @@ COMPILE := PYTHONDONTWRITEBYTECODE= $(BIN)/python -c
 # For the benchmarks against hivemind, which needs an older numpy, Flower and torchft.
 PEERS := .venv-peers
 PEERS_READY := $(PEERS)/.ready
+# The newest torchtitan, which is tested beside the one in .venv.
+TITAN := $(VENV)/newest-torchtitan
+TITAN_READY := $(TITAN)/.ready
 ARGS ?=
 
 # What the GPU check imports, besides PyTorch. Pip adds what these need.
@@ -31,7 +34,7 @@ reproduce: $(READY) ## run the scenarios of all claims; takes five hours, resume
 	$(BIN)/python -m simulations.reproduce $(ARGS)
 	$(BIN)/python -m tools.claims
 
-test: $(READY) ## the test suite
+test: $(READY) $(TITAN_READY) ## the test suite
 	$(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder $(ARGS) # 3 even on two cores: tests with real processes wait
 
 quick: $(READY) ## the tests without real sites that take less than a second each: about three minutes on two cores
@@ -101,6 +104,11 @@ $(READY) $(DEMO_READY): pyproject.toml constraints.txt
 	    PYTHONWARNINGS=ignore $(INSTALL) --editable '.$(EXTRAS)'; } && wait
 	@$(COMPILE) 'import p2pcodistill.training.trainer.main, torch._dynamo, matplotlib.figure'
 	@touch $@ $(DEMO_READY)
+
+$(TITAN_READY): tests/integration/titan-requirements.txt | $(READY)
+	rm -rf $(TITAN)
+	$(BIN)/python -m pip install --quiet --no-compile --no-deps $(PIP_ARGS) --target $(TITAN) --requirement $<
+	@touch $@
 
 $(PEERS_READY): constraints.txt Makefile
 	$(PYTHON) -m venv $(PEERS)

@@ -1,14 +1,15 @@
-"""The recipe for torchtitan against the published package: one rank at one site, two at the other, and a kill."""
+"""The recipe for torchtitan against the published packages: one rank at one site, two at the other, and a kill."""
 
 import asyncio
 import json
 import os
 import re
+import runpy
 import sys
 import sysconfig
 import warnings
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 import tokenizers
@@ -18,6 +19,8 @@ import torch.distributed.checkpoint as dcp
 from ports import free_ports
 
 ON_CPU = str(Path(__file__).with_name("titan_on_cpu.py"))
+RECIPE = str(Path(__file__).parents[2] / "examples/titan.py")
+NEWEST = Path(sys.prefix, "newest-torchtitan")
 BATCH_SIZE, WINDOW, INTERVAL_STEPS = 8, 32, 10
 PARTS = ("berlin", "tokyo", "held-out")
 
@@ -74,7 +77,7 @@ def weights_in(checkpoint):
     return weights
 
 
-async def train_together(sites, flavor, num_steps):
+async def train_together(sites, arguments_of):
     """The weights with which both sites end, after the site with two ranks has been killed."""
     table = {"outer_optimizer": "orthogonal", "initial_weights_from": "berlin"}
     berlin, tokyo = sites.make(
@@ -82,7 +85,7 @@ async def train_together(sites, flavor, num_steps):
     )
     berlin.set(global_model={"shares_initial_weights": True})
     for num_ranks, site in enumerate((berlin, tokyo), start=1):
-        arguments = ["titan", job(sites.folder, site.name, flavor, num_steps, num_ranks=num_ranks)]
+        arguments = ["titan", *arguments_of(site.name, num_ranks)]
         site.set(
             group={"script": ON_CPU, "script_arguments": arguments, "num_ranks": num_ranks, "max_restarts": 0}
         )
@@ -108,8 +111,75 @@ async def train_together(sites, flavor, num_steps):
     return weights
 
 
-async def test_both_sites_save_the_same_model(sites, folder):
-    assert "output.weight" in await train_together(sites, "tiny", 50)
+async def start_by_hand(*arguments):
+    """The exit status and the errors of a rank without a node."""
+    rank = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1"}
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, ON_CPU, *arguments),
+        env=os.environ | rank | {"MASTER_PORT": str(free_ports(1)[0])},
+        stderr=asyncio.subprocess.PIPE,
+    )
+    _, errors = await process.communicate()
+    return process.returncode, errors.decode()
+
+
+def jobs_of(folder, flavor, num_steps):
+    return lambda name, num_ranks: [job(folder, name, flavor, num_steps, num_ranks=num_ranks)]
+
+
+async def test_both_sites_save_the_same_model_and_a_start_by_hand_leaves_it(sites, folder):
+    def files():
+        return {file: file.stat().st_mtime_ns for file in folder.glob("berlin-out/*/step-*/*")}
+
+    assert "output.weight" in await train_together(sites, jobs_of(folder, "tiny", 50))
+    saved = files()
+    status, errors = await start_by_hand("titan", job(folder, "berlin", "tiny", 50))
+    assert status == 1 and "through the site's node" in errors and "Traceback" not in errors
+    assert saved and files() == saved
+
+
+@pytest.mark.skipif(not NEWEST.exists(), reason="`make test` installs the newest torchtitan")
+async def test_both_sites_save_the_same_model_with_the_newest_release(sites, folder, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(NEWEST), prepend=os.pathsep)
+    monkeypatch.setenv("TITAN_FOLDER", str(folder))
+    weights = await train_together(sites, lambda name, _: ["--module=titan_jobs", f"--config={name}"])
+    assert "lm_head.weight" in weights
+
+
+def test_another_release_is_refused_in_one_line(monkeypatch):
+    monkeypatch.setattr("importlib.metadata.version", lambda _: "0.3.0")
+    with pytest.raises(SystemExit, match=r"^.*0\.4\.0 and 0\.2\.0.*0\.3\.0.*$"):
+        runpy.run_path(RECIPE)
+
+
+@pytest.mark.parametrize(
+    ("steps", "is_connected", "saved"),
+    [([], True, [0]), ([], False, []), ([8], False, [8]), ([9, 10], True, [0])],
+)
+def test_only_new_steps_and_a_global_model_are_saved_at_the_end(steps, is_connected, saved, monkeypatch):
+    class Resumed:
+        def __init__(self, _config):
+            self.step = 7
+            self.checkpointer = MagicMock(interval=5)
+
+        def __getattr__(self, _name):
+            return MagicMock()
+
+        def train_step(self, step):
+            self.step = step
+
+        def train(self):
+            for step in steps:
+                self.train_step(step)
+
+    for name in ("config", "tools.logging", "train"):
+        monkeypatch.setitem(sys.modules, f"torchtitan.{name}", Mock(Trainer=Resumed))
+    monkeypatch.setattr(
+        "p2pcodistill.join", lambda *_, **__: Mock(is_connected=is_connected, stop_requested=False)
+    )
+    trainer = runpy.run_path(RECIPE)["SiteTrainer"](Mock(checkpoint=Mock(load_only=False)))
+    trainer.train()
+    assert [call.args[0] for call in trainer.checkpointer.save.call_args_list] == saved
 
 
 @pytest.mark.soak
@@ -120,18 +190,11 @@ async def test_two_sites_end_below_torchtitan_alone_in_as_many_steps(sites, fold
     from torchtitan.models.llama3 import Transformer, llama3_args
 
     num_steps = 100
-    together = await train_together(sites, "debugmodel", num_steps)
-    rank = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1"}
-    lone = await asyncio.create_subprocess_exec(
-        *(
-            sys.executable,
-            ON_CPU,
-            "torchtitan.train",
-            job(folder, "lone", "debugmodel", num_steps, data="berlin"),
-        ),
-        env=os.environ | rank | {"MASTER_PORT": str(free_ports(1)[0])},
+    together = await train_together(sites, jobs_of(folder, "debugmodel", num_steps))
+    status, errors = await start_by_hand(
+        "torchtitan.train", job(folder, "lone", "debugmodel", num_steps, data="berlin")
     )
-    assert await lone.wait() == 0
+    assert status == 0, errors
 
     text = "".join(
         json.loads(line)["text"] for line in (folder / "held-out/train.jsonl").read_text().splitlines()
