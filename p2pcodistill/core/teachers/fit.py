@@ -63,7 +63,7 @@ class TeacherFit:
         self._gate = context.gate
         self.weights: dict[str, float] = {}
         """Of the teachers that have been measured; the same on every rank."""
-        self.repeats = Repeats()
+        self.repeats = Repeats(context.ranks)
         self.advice = _ADVICE
         """How the user of this training loop can provide validation data."""
         self.classes = ClassBalance(self._gate)
@@ -251,6 +251,8 @@ class TeacherFit:
 
     def after_sync(self, step: int) -> None:
         """On every rank: fit the weights if enough batches have been measured, or else see to it that some are."""
+        if not self._has_repeated:
+            self.repeats.share_marks()
         if self._has_own_loss or not self._may_fit(step):
             return
         ranks = self._context.ranks
@@ -292,10 +294,7 @@ class TeacherFit:
 
     def _are_fresh(self) -> bool:
         if not self._has_repeated:
-            ranks = self._context.ranks
-            votes = torch.tensor([1 if self.repeats.are_fresh(ranks.world_size) else -1], device="cpu")
-            ranks.all_reduce(votes)
-            self._has_repeated = int(votes) <= 0
+            self._has_repeated = not self.repeats.are_fresh()
         return not self._has_repeated
 
     def _fit_on(self, measured: Measurements, step: int, batches: str, num_validated: int = 0) -> None:

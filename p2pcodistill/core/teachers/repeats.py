@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.teachers.bank import map_tensors
 
 _NUM_MARKED = 64
@@ -31,9 +32,11 @@ def tensors_in(inputs: Any) -> list[Tensor]:
 
 
 class Repeats:
-    """Keeps fingerprints of this rank's first examples, and counts them in later batches without waiting for a device."""
+    """Keeps fingerprints of a site's first examples, and counts them in later batches without waiting for a device."""
 
-    def __init__(self) -> None:
+    def __init__(self, ranks: Ranks | None = None) -> None:
+        self._ranks = ranks or Ranks()
+        self._num_shared = 0
         self._marks = torch.zeros(0, dtype=torch.int64, device="cpu")
         self._counts = self._marks.clone()
         self._uncounted: list[Tensor] = []
@@ -63,12 +66,33 @@ class Repeats:
             self._marks = torch.cat([self._marks, new])
             self._counts = torch.cat([self._counts, torch.zeros_like(new)])
 
-    def are_fresh(self, num_ranks: int) -> bool:
-        """Whether batches are known to be mostly new to the student. An example may have come back to any of the ranks."""
-        if self.told_passes is not None:
-            return self.told_passes < 1
+    def share_marks(self) -> None:
+        """On every rank, from early on: agree on the marks, since an example may come back to any rank. Each gives some."""
+        ranks = self._ranks
+        if ranks.world_size == 1 or self._num_shared == _NUM_MARKED:
+            return
         self._count()
-        return int(self._counts.count_nonzero()) * num_ranks < 0.6 * len(self._marks)
+        self._num_shared, _ = ranks.min_max(len(self._marks))
+        if not self._num_shared:
+            return
+        own = self._marks[: self._num_shared].cpu()
+        self._marks = torch.zeros_like(own)
+        self._marks[ranks.rank :: ranks.world_size] = own[ranks.rank :: ranks.world_size]
+        ranks.all_reduce(self._marks)
+        self._counts = self._counts[: self._num_shared].cpu() * (own == self._marks)
+
+    def are_fresh(self) -> bool:
+        """On every rank: whether batches are known to be mostly new to the student."""
+        if self.told_passes is not None:
+            return self._ranks.min_max(self.told_passes >= 1)[1] == 0
+        self._count()
+        self.share_marks()
+        if not self._ranks.min_max(len(self._marks))[0]:
+            return False
+        # Each rank keeps what all have seen, because any rank's state may be the one that is saved.
+        self._counts = self._counts.cpu().clamp_max(1)
+        self._ranks.all_reduce(self._counts)
+        return int(self._counts.count_nonzero()) < 0.6 * len(self._marks)
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data."""
@@ -78,6 +102,7 @@ class Repeats:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from `state`."""
         self._uncounted = []
+        self._num_shared = 0
         self._marks = torch.tensor(state["marks"], dtype=torch.int64, device="cpu")
         self._counts = torch.tensor(state["counts"], dtype=torch.int64, device="cpu")
 

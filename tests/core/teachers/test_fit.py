@@ -250,7 +250,7 @@ def test_text_is_recognised_wherever_it_is_cut(num_tokens: int, are_fresh: bool)
     for _ in range(20):
         tokens = windows[torch.randint(len(windows), (8,))]
         repeats.add({"mask": torch.ones_like(tokens), "tokens": tokens})
-    assert repeats.are_fresh(1) == are_fresh
+    assert repeats.are_fresh() == are_fresh
 
 
 @pytest.mark.parametrize("dtype", [torch.int64, torch.float32])
@@ -264,7 +264,7 @@ def test_rows_are_recognised_in_a_reused_buffer_and_before_a_restart(
         repeats.add(buffer.copy_(rows[8 * step % num_rows :][:8]))
     repeats.add(rows[:1, :3])
     again.load_state_dict(repeats.state_dict())
-    assert again.are_fresh(1) == repeats.are_fresh(1) == (num_rows > 64)
+    assert again.are_fresh() == repeats.are_fresh() == (num_rows > 64)
 
 
 def test_a_teacher_of_the_rare_classes_passes_the_gate_and_teaches_less_on_frequent_ones() -> None:
