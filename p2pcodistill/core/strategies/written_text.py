@@ -8,12 +8,14 @@ site's data, where one that knows another subject does badly. The text is made h
 A version is left out if it knows neither this site's text nor text that an earlier version wrote, which stands in for the
 teacher's own data. So a teacher that has been ruined from its first version on is only left out if it is not finite.
 
-Axes of tensors: B rows of text, T tokens of a row, V tokens of the vocabulary.
+Axes of tensors: B rows of text, T tokens of a row, P positions of all rows, V tokens of the vocabulary.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import torch
@@ -21,10 +23,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.core.strategies.base import Batch, Context, Teaching
+from p2pcodistill.core.strategies.checks.dry_run import functions_behind, may_pass
 from p2pcodistill.core.teachers.batch_checks import are_finite_classes
 from p2pcodistill.core.teachers.head_logits import gather_like, gather_logits
 from p2pcodistill.core.teachers.schedule import distillation_weight, teachers_due
-from p2pcodistill.core.teachers.sharding import has_shards
+from p2pcodistill.core.teachers.sharding import has_shards, replicated_by_ddp, sharded_root, with_own_backward
 from p2pcodistill.core.teachers.writing import TextRunner, tokens_in
 from p2pcodistill.core.telemetry.training_events import TeacherWrites, WorkerWarned
 from p2pcodistill.errors import ConfigError
@@ -39,6 +42,8 @@ MAX_UNCACHED_TOKENS = 128
 """Without a cache, a row costs as many forward passes as half its tokens."""
 MAX_LOSS_RATIO = 0.9
 """A model knows a text if its loss is less than this share of the loss of guessing."""
+NUM_TRIED_UPDATES = 2
+"""A launch's first updates have written text even if nobody teaches. In the second, the optimizer has its memory."""
 _ADVICE = "pass join a function write=, or remove codistillation.written_text_weight"
 
 
@@ -63,6 +68,8 @@ class WrittenText(Teaching):
         self._config = context.config.model_copy(update={"weight": context.config.written_text_weight})
         self._is_sharded = has_shards(context.model)
         self._has_dry_run = False
+        self._num_updates = 0
+        self._is_trial_due = bool(self._bank.teachers)
         self._texts: dict[str, list[Tensor]] = {}
         self._known_texts: dict[str, Tensor] = {}
         self._verdicts: dict[str, _Verdict] = {}
@@ -74,13 +81,42 @@ class WrittenText(Teaching):
         names = [name for name in teachers_due(self._config, self._context.schedule, step) if name in usable]
         return [names[step % len(names)]] if names and distillation_weight(self._config, step) else []
 
+    # A script may compile its whole step. Unlike `compiler.disable`, this does not import the compiler yet.
+    @torch._disable_dynamo  # type: ignore[attr-defined]
     def loss(self, batch: Batch, step: int) -> Tensor | None:
         """The weighted psi on a batch of written text, which has about as many tokens as `batch`."""
         if self._bank.teachers and not self._has_dry_run:
             self._dry_run(batch)
-        context = self._context
-        if (name := next(iter(self.running(step)), None)) is None:
+        name = next(iter(self.running(step)), None)
+        if self._is_trial_due:
+            self._is_trial_due = False
+            with _refusing(
+                "a step on written text fails", "remove the key, or let the model run on token ids alone"
+            ):
+                loss = self._try_teachers(batch) if name is None else self._distil(name, batch, step)
+            if loss is not None:
+                _refuse_reentrant_ddp(loss, self._context.model)
+        elif name is not None:
+            loss = self._distil(name, batch, step)
+        else:
             return None
+        return None if loss is None else with_own_backward(loss, self._context.model)
+
+    def after_update(self, step: int) -> None:
+        self._num_updates += self._has_dry_run
+        self._is_trial_due = bool(self._bank.teachers) and self._num_updates < NUM_TRIED_UPDATES
+
+    def _try_teachers(self, batch: Batch) -> Tensor:
+        """A loss of 0 that takes all the passes and memory of a real one, so that nothing fails only after burn-in."""
+        tokens_BT = self._own_rows(batch)
+        for name in self._bank.kinds:
+            teacher = self._bank.teachers[name].module
+            with torch.no_grad():
+                if self._can_write(teacher, tokens_BT):
+                    tokens_BT = self._written_batches(teacher, tokens_BT, 0).pop()
+        return 0.0 * self._psi(teacher, tokens_BT)
+
+    def _distil(self, name: str, batch: Batch, step: int) -> Tensor | None:
         teacher = self._bank.teachers[name].module
         with torch.no_grad():
             if not self._texts.get(name):
@@ -88,12 +124,8 @@ class WrittenText(Teaching):
                 if not self._can_write(teacher, own_BT):
                     return None
                 if name not in self._texts:
-                    context.report(TeacherWrites(step, name))
-                num_batches = self._agreed(
-                    min(max(MIN_BATCHES, WANTED_TOKENS // own_BT.numel()), MAX_BATCHES)
-                )
-                text_BT = self._written(teacher, own_BT, num_batches * len(own_BT), step)
-                self._texts[name] = [*text_BT.chunk(num_batches)]
+                    self._context.report(TeacherWrites(step, name))
+                self._texts[name] = self._written_batches(teacher, own_BT, step)
             tokens_BT = self._texts[name].pop()
             if name not in self._verdicts:
                 knows_text = self._knows(teacher, tokens_BT)
@@ -101,13 +133,19 @@ class WrittenText(Teaching):
                 if (known_BT := self._known_texts.get(name)) is not None:
                     is_sound = self._knows(teacher, known_BT) | self._knows(teacher, self._own_rows(batch))
                 self._verdicts[name] = _Verdict(is_sound, tokens_BT, knows_text)
+        weight = distillation_weight(self._config, step)
+        return weight * self._psi(teacher, tokens_BT) * self._verdicts[name].is_sound
+
+    def _psi(self, teacher: nn.Module, tokens_BT: Tensor) -> Tensor:
+        context = self._context
+        with torch.no_grad():
             theirs, _ = self._runner.run(teacher, tokens_BT)
-        logits = context.gate.comparable(self._runner.run(context.model, tokens_BT)[0])
+        logits = context.gate.comparable(self._runner.run(sharded_root(context.model), tokens_BT)[0])
         theirs = gather_like(theirs, logits)
         outputs = context.gate.outputs
         is_finite = outputs.are_finite(theirs, logits, self._config.loss)
         psi = outputs.distillation_loss(logits, [theirs.where(is_finite, 0.0)], [1.0], self._config)
-        return distillation_weight(self._config, step) * psi * is_finite * self._verdicts[name].is_sound
+        return psi * is_finite
 
     def after_load(self, teacher: str, step: int) -> None:
         if (last := self._verdicts.pop(teacher, None)) is None:
@@ -124,11 +162,11 @@ class WrittenText(Teaching):
     def _knows(self, teacher: nn.Module, tokens_BT: Tensor) -> Tensor:
         """Whether it predicts the first few rows clearly better than guessing does."""
         tokens_BT = tokens_BT[: math.ceil(MAX_ROW_TOKENS / tokens_BT.shape[1])]
-        logits_BVT = self._logits(teacher, tokens_BT)[:, :-1].float().mT
-        labels_BT = tokens_BT[:, 1:].to(logits_BVT.device, torch.int64).clamp_max(logits_BVT.shape[1] - 1)
-        return functional.cross_entropy(logits_BVT, labels_BT) < MAX_LOSS_RATIO * math.log(
-            logits_BVT.shape[1]
-        )
+        # In deterministic mode, CUDA only has this loss for flat logits.
+        logits_PV = self._logits(teacher, tokens_BT)[:, :-1].flatten(0, 1).float()
+        num_classes = logits_PV.shape[1]
+        labels_P = tokens_BT[:, 1:].flatten().to(logits_PV.device, torch.int64).clamp_max(num_classes - 1)
+        return functional.cross_entropy(logits_PV, labels_P) < MAX_LOSS_RATIO * math.log(num_classes)
 
     def _agreed(self, number: int) -> int:
         """The lowest of the ranks' numbers if they share each model, and so have to make the same forward passes."""
@@ -150,14 +188,21 @@ class WrittenText(Teaching):
         return tokens_BT.flatten()[: num_rows * num_tokens].view(num_rows, num_tokens)
 
     def _logits(self, teacher: nn.Module, tokens_BT: Tensor) -> Tensor:
-        logits_BTV: Tensor = gather_logits(self._runner.run(teacher, tokens_BT)[0], keeps_head=False)
+        with _uncompiled():
+            logits, _ = self._runner.run(teacher, tokens_BT)
+        logits_BTV: Tensor = gather_logits(logits, keeps_head=False)
         return logits_BTV
+
+    def _written_batches(self, teacher: nn.Module, own_BT: Tensor, step: int) -> list[Tensor]:
+        num_batches = self._agreed(min(max(MIN_BATCHES, WANTED_TOKENS // own_BT.numel()), MAX_BATCHES))
+        return [*self._written(teacher, own_BT, num_batches * len(own_BT), step).chunk(num_batches)]
 
     def _written(self, teacher: nn.Module, own_BT: Tensor, num_rows: int, step: int) -> Tensor:
         """Rows as long as those of `own_BT`."""
         num_tokens = own_BT.shape[1]
         if self._write is None:
-            return self._runner.sample(teacher, own_BT, num_rows, step)
+            with _uncompiled():
+                return self._runner.sample(teacher, own_BT, num_rows, step)
         text_BT = self._write(teacher, num_rows, num_tokens)
         if (
             not isinstance(text_BT, Tensor)
@@ -174,24 +219,16 @@ class WrittenText(Teaching):
         """Raise ConfigError at the first batch, instead of after burn-in, unless teachers of each kind can write."""
         self._runner = TextRunner(self._context.forward, batch.inputs)
         teachers = [self._bank.teachers[name].module for name in self._bank.kinds]
-        advice = "it is for causal language models, so remove the key"
-        try:
+        with _refusing("no text can be written", "it is for causal language models, so remove the key"):
             own_BT = self._own_rows(batch)
             for teacher in teachers:
                 self._require_causal(teacher, own_BT[0])
-            advice = "correct write=" if self._write else _ADVICE
+        with _refusing("no text can be written", "correct write=" if self._write else _ADVICE):
             for teacher in teachers:
                 if self._can_write(teacher, own_BT):
                     self._logits(
                         teacher, self._written(teacher, own_BT if self._write else own_BT[:, :3], 2, 0)
                     )
-        except (ConfigError, torch.OutOfMemoryError):
-            raise
-        except Exception as error:  # the script's functions may raise anything
-            why = " ".join(str(error).split())[:200]
-            raise ConfigError(
-                f"codistillation.written_text_weight is set, but no text can be written ({why}): {advice}"
-            ) from error
         if self._runner.lacks_cache:
             cost = f"a teacher writes without a cache, which takes {own_BT.shape[1] // 2} forward passes a step: {_ADVICE}"
             if own_BT.shape[1] > MAX_UNCACHED_TOKENS:
@@ -209,3 +246,35 @@ class WrittenText(Teaching):
         first_TV, second_TV = logits_BTV[:, :half].softmax(-1)
         if (first_TV - second_TV).norm() > 0.05 * first_TV.norm():
             raise ValueError("the model's predictions depend on later tokens, or on other rows")
+
+
+def _uncompiled() -> contextlib.AbstractContextManager[None]:
+    """Passes of ever new shapes would use up the recompilations that a teacher's blocks share with the student's."""
+    stance: contextlib.AbstractContextManager[None] = torch.compiler.set_stance("force_eager")
+    return stance
+
+
+@contextlib.contextmanager
+def _refusing(what: str, advice: str) -> Iterator[None]:
+    """Turns whatever the script's functions raise into a ConfigError, unless the machine is at fault."""
+    try:
+        yield
+    except ConfigError:
+        raise
+    except Exception as error:
+        if may_pass(error):
+            error.add_note("This happened while codistillation.written_text_weight was tried.")
+            raise
+        why = " ".join(str(error).split())[:200]
+        raise ConfigError(
+            f"codistillation.written_text_weight is set, but {what} ({why}): {advice}"
+        ) from error
+
+
+def _refuse_reentrant_ddp(loss: Tensor, model: nn.Module) -> None:
+    is_reentrant = any(each.name() == "CheckpointFunctionBackward" for each in functions_behind(loss, []))
+    if is_reentrant and replicated_by_ddp(dict(model.named_parameters())):
+        raise ConfigError(
+            "codistillation.written_text_weight runs the model twice in a step, which DistributedDataParallel does not "
+            "allow with reentrant checkpointing: checkpoint with use_reentrant=False"
+        )

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import gc
 import inspect
 import sys
 from collections.abc import Callable, Collection, Iterator
@@ -17,6 +18,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.checkpoint.snapshot import own_state, unwrap
 from p2pcodistill.core.distributed.shards import is_sharded, to_local
@@ -37,6 +39,44 @@ def reshard(model: nn.Module) -> None:
     """Let the parameters of `model` be this rank's parts again: after a forward pass, FSDP2 keeps some of them gathered."""
     for module in _fsdp_modules(model):
         module.reshard()
+
+
+def replicated_by_ddp(weights: dict[str, Tensor]) -> set[str]:
+    """Those whose gradients DDP shares. Nothing leads from a model to its wrapper, so all objects are searched."""
+    wrappers = (each for each in gc.get_objects() if issubclass(type(each), DistributedDataParallel))
+    wrapped = {id(weight) for wrapper in wrappers for weight in wrapper.parameters()}
+    return {name for name, weight in weights.items() if id(weight) in wrapped}
+
+
+def sharded_root(model: nn.Module) -> nn.Module:
+    """What has to be called to run `model`: its wrapper, if that gathers some of its weights."""
+    return next(iter(_wrappers_of(model)), model)
+
+
+def with_own_backward(loss: Tensor, model: nn.Module) -> Tensor:
+    """The `loss` of a second forward pass of `model`, to be added to that of the first.
+
+    Autograd holds a weight's gradient back until both passes have added to it, so FSDP2 could shard none of the second
+    pass's. Under FSDP2, that pass therefore gets a backward pass of its own, within that of the script and with its scale.
+    """
+    states = [module._get_fsdp_state() for module in _fsdp_modules(model)]
+    if not states:
+        return loss
+
+    def backward(gradient: Tensor) -> None:
+        for state in states:
+            if state._is_root:  # FSDP2 must not free the outermost weights before the script's pass has ended
+                state._register_root_post_backward_final_callback()
+        phases = [state._training_state for state in states]
+        keeps_graph = torch._C._autograd._get_current_graph_task_keep_graph()
+        torch.autograd.backward(loss, gradient, retain_graph=keeps_graph)
+        # Otherwise, a block that reentrant checkpointing runs again would not share its gradients a second time.
+        for state, phase in zip(states, phases, strict=True):
+            state._training_state = phase
+
+    leaf = loss.detach().requires_grad_()
+    leaf.register_hook(backward)  # type: ignore[no-untyped-call]
+    return leaf.clone()  # the script may change it in place
 
 
 def copy_sharded(model: nn.Module, *, shared: Collection[Tensor], dtype: torch.dtype | None) -> nn.Module:

@@ -86,7 +86,9 @@ class TextRunner:
             self.lacks_cache |= cache is None
             logits_BV = gather_logits(logits_BTV, keeps_head=False)[:, -1].float()
             # Unlike `multinomial`, this cannot fail on logits that are not finite.
-            sums_BV = (logits_BV / TEMPERATURE).softmax(-1).cumsum(-1).to(draws_B1.device)
+            # It adds whole numbers, because deterministic mode may refuse a cumulative sum of others on CUDA.
+            shares_BV = (logits_BV / TEMPERATURE).softmax(-1).nan_to_num()
+            sums_BV = (shares_BV * 2.0**40).long().cumsum(-1).to(draws_B1.device)
             tokens.append((sums_BV < draws_B1 * sums_BV[:, -1:]).sum(-1, keepdim=True, dtype=like_BT.dtype))
         return torch.cat(tokens, 1)
 

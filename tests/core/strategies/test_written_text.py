@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -122,6 +123,33 @@ def test_what_cannot_write_is_refused_at_the_first_batch(
     tokens_BT = torch.arange(2 * num_tokens).view(2, -1) % 8
     with pytest.raises(ConfigError, match=told):
         codistiller.loss(forward(model, tokens_BT, None)[0], tokens_BT)
+
+
+@pytest.mark.parametrize(("error", "raised"), [(ValueError, ConfigError), (torch.OutOfMemoryError,) * 2])
+@pytest.mark.parametrize("where", ["student", "many rows"])
+def test_a_whole_step_is_tried_before_any_teacher_has_arrived(where: str, error: Any, raised: Any) -> None:
+    def forward(called: nn.Module, tokens_BT: Tensor, _: None) -> tuple[Tensor, None]:
+        if called is model if where == "student" else len(tokens_BT) > len(OWN_BT):
+            raise error("the cause")
+        return called(tokens_BT), None
+
+    codistiller = make_codistiller(
+        model := bigrams(),
+        CodistillationConfig(written_text_weight=1.0),
+        exchange=MemoryBoard().exchange("berlin", ["tokyo"]),
+        teachers=[{"tokyo": 1.0}],
+        outputs="classes",
+        forward=forward,
+    )
+    with pytest.raises(raised, match="the cause"):
+        codistiller.loss(model(OWN_BT), OWN_BT)
+
+
+def test_no_loss_has_the_spatial_form_which_cuda_refuses_in_deterministic_mode() -> None:
+    codistiller = student_of(model := bigrams())
+    with mock.patch.object(functional, "cross_entropy", wraps=functional.cross_entropy) as loss:
+        codistiller.loss(model(OWN_BT), OWN_BT, OWN_BT)
+    assert {call.args[0].ndim for call in loss.call_args_list} == {2}
 
 
 def test_tokens_are_drawn_by_their_probabilities_and_differ_with_the_batch() -> None:

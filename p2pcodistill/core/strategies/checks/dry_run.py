@@ -7,6 +7,7 @@ also looks for several mistakes that would not fail, but teach nonsense.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -23,12 +24,14 @@ from p2pcodistill.errors import ConfigError
 _logger = logging.getLogger("p2pcodistill")
 _PASSING = (torch.OutOfMemoryError, torch.AcceleratorError, MemoryError)
 _PASSING_TEXTS = (
+    "gloo",  # another rank has failed
+    "NCCL",
     "CUDA",
     "CUBLAS",
     "cuDNN",
     "CUDNN",
-    "unable to find an engine",
-)  # also without memory for a workspace
+    "unable to find an engine",  # also without memory for a workspace
+)
 _REARRANGING = ("View", "Squeeze", "Select", "Slice", "Permute", "MaskedFill", "ToCopy")
 
 
@@ -67,7 +70,7 @@ def dry_run(
     try:
         gate.measure(logits, targets)
     except Exception as error:
-        if _may_pass(error):
+        if may_pass(error):
             raise
         raise ConfigError(
             f"the gate cannot compute a loss from the logits and targets ({_in_one_line(error)}): pass the outputs= that "
@@ -98,7 +101,7 @@ def _run_teacher(
         elif theirs.shape != logits.shape:
             raise ValueError(f"it returns the shape {tuple(theirs.shape)}, the student {tuple(logits.shape)}")
     except Exception as error:  # whatever it is, the message quotes it
-        if _may_pass(error):
+        if may_pass(error):
             raise
         if not bank.is_like_student(name):
             raise ConfigError(
@@ -138,7 +141,7 @@ def _run_teacher(
         )
 
 
-def _may_pass(error: Exception) -> bool:
+def may_pass(error: Exception) -> bool:
     """Whether this may not happen again after a restart, because the script is not at fault."""
     of_device = isinstance(error, RuntimeError) and any(text in str(error) for text in _PASSING_TEXTS)
     return of_device or isinstance(error, _PASSING)
@@ -188,25 +191,29 @@ def _foreign_weights(bank: TeacherBank, name: str, inputs: Any) -> set[int]:
     try:
         with torch.enable_grad():
             logits = bank.dry_run(inputs, name)
-    except Exception:  # it did run without gradients, as teachers do
+    except Exception as error:  # it did run without gradients, as teachers do
+        if bank.student.is_sharded and may_pass(error):  # the other ranks may go on gathering the teacher
+            raise
         return set()
     return _weights_behind(logits, _tensors_in(inputs))
 
 
 def _weights_behind(logits: Tensor, given: list[Tensor]) -> set[int]:
     """The ids of the parameters into which a gradient would flow from `logits`, other than through the `given` inputs."""
-    found: set[int] = set()
-    waiting, seen = [logits.grad_fn], {tensor.grad_fn for tensor in given}
+    leaves = (getattr(function, "variable", None) for function in functions_behind(logits, given))
+    # Reentrant checkpointing also passes dummies.
+    return {id(leaf) for leaf in leaves if isinstance(leaf, nn.Parameter)} - {id(tensor) for tensor in given}
+
+
+def functions_behind(result: Tensor, given: list[Tensor]) -> Iterator[torch.autograd.graph.Node]:
+    """The autograd graph from `result` back to the `given` tensors."""
+    waiting, seen = [result.grad_fn], {tensor.grad_fn for tensor in given}
     while waiting:
         function = waiting.pop()
-        if function is None or function in seen:
-            continue
-        variable = getattr(function, "variable", None)
-        if isinstance(variable, nn.Parameter):  # reentrant checkpointing also passes dummies
-            found.add(id(variable))
-        seen.add(function)
-        waiting.extend(before for before, _ in function.next_functions)
-    return found - {id(tensor) for tensor in given}
+        if function is not None and function not in seen:
+            yield function
+            seen.add(function)
+            waiting.extend(before for before, _ in function.next_functions)
 
 
 def _in_one_line(error: Exception) -> str:

@@ -1,0 +1,122 @@
+"""Written text with the usual ways to shard, checkpoint and compile a model. Run as a script, this is two ranks."""
+
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from ranks import fork_ranks, run_ranks
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.utils.checkpoint import checkpoint
+
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.checkpoint.snapshot import take_snapshot
+from p2pcodistill.core.distributed.shards import full_tensor
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.simulation.board import MemoryBoard
+
+
+class Block(nn.Linear):
+    def forward(self, hidden):
+        return hidden + super().forward(hidden).tanh()
+
+
+class Model(nn.Module):
+    def __init__(self, is_reentrant=None, seed=0):
+        super().__init__()
+        torch.manual_seed(seed)
+        self.is_reentrant = is_reentrant
+        self.embedding = nn.Embedding(8, 8)
+        self.blocks = nn.ModuleList(Block(8, 8) for _ in range(2))
+        self.head = Block(8, 8)
+
+    def forward(self, tokens):
+        hidden = self.embedding(tokens)
+        for block in self.blocks:
+            if self.is_reentrant is None or not self.training:
+                hidden = block(hidden)
+            else:
+                hidden = checkpoint(block, hidden, use_reentrant=self.is_reentrant)
+        return self.head(hidden)
+
+
+def shard(model, **options):
+    for module in (*model.blocks, model):
+        fully_shard(module, **options)
+    return model
+
+
+def gradients(model, weight=1.0, num_steps=4):
+    """Those of the last update, with a scaled loss and two batches. Burn-in takes three."""
+    board = MemoryBoard()
+    board.exchange("tokyo", []).publish(take_snapshot(Model(seed=1), 99))
+    exchange = board.exchange("berlin", ["tokyo"])
+    exchange.inbox()
+    config = CodistillationConfig(
+        burn_in_steps=3, agreement_interval_steps=1, weight=1.0, written_text_weight=weight
+    )
+    codistiller = make_codistiller(
+        model, config, exchange=exchange, teachers=[{"tokyo": 1.0}], outputs="classes"
+    )
+    batches = torch.randint(8, (2, 3, 4), generator=torch.Generator().manual_seed(dist.get_rank()))
+    for _ in range(num_steps):
+        model.zero_grad()
+        for tokens in batches:
+            logits = model(tokens)
+            loss = codistiller.loss(logits, tokens, tokens)
+            loss += nn.functional.cross_entropy(logits.mT, tokens)
+            (4 * loss).backward()
+        codistiller.step()
+    codistiller.close()
+    return torch.cat([full_tensor(own.grad).flatten() for own in model.parameters()])
+
+
+def gradients_are_sharded_block_by_block():
+    model = shard(Model())
+    are_sharded = []
+
+    def watch(_block, _inputs, output):
+        if output.requires_grad:
+            output.register_hook(lambda _: are_sharded.append(model.blocks[-1].weight.grad is not None))
+
+    model.blocks[0].register_forward_hook(watch)
+    gradients(model)
+    assert len(are_sharded) == 12 and all(are_sharded), "eight batches, two trials and two of written text"
+
+
+def rank_main(rank: int, folder: Path) -> None:
+    dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=2)
+    replicate = nn.parallel.DistributedDataParallel
+    expected = gradients(replicate(Model()))
+    assert not torch.allclose(expected, gradients(replicate(Model()), 0.0), atol=0.01)
+    assert torch.equal(*(gradients(replicate(Model()), weight, 1) for weight in (0.0, 1.0))), (
+        "a trial adds nothing"
+    )
+
+    torch._dynamo.config.recompile_limit = 4
+    compiled = Model()
+    for index, block in enumerate(compiled.blocks):
+        compiled.blocks[index] = torch.compile(block, backend="eager", fullgraph=True, dynamic=False)
+    for model in (
+        replicate(Model(is_reentrant=False), static_graph=True),
+        shard(Model(is_reentrant=False)),
+        shard(Model(is_reentrant=True), reshard_after_forward=False),
+        shard(compiled),
+        fully_shard(torch.compile(Model(), backend="eager"), reshard_after_forward=True),
+    ):
+        torch.testing.assert_close(gradients(model), expected)
+    gradients_are_sharded_block_by_block()
+    with pytest.raises(ConfigError, match="use_reentrant=False"):
+        gradients(replicate(Model(is_reentrant=True)), num_steps=1)
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+def test_each_way_gets_the_same_gradients_or_is_refused_in_the_first_step(tmp_path: Path) -> None:
+    run_ranks(__file__, tmp_path)
+
+
+if __name__ == "__main__":
+    fork_ranks(rank_main)
