@@ -20,6 +20,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from p2pcodistill.core.distributed.devices import is_capturing
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.teachers.part import ModelPart
 
@@ -47,7 +48,7 @@ class LateWeights:
         watch = weakref.ref(self)  # the weights must not keep the copies alive
 
         def on_gradient(_: Tensor) -> None:
-            if not torch.compiler.is_compiling() and (late := watch()) and not late._has_looked:
+            if not is_capturing() and (late := watch()) and not late._has_looked:
                 late._look(late._weights)
 
         self._hooks = [
@@ -154,7 +155,7 @@ def _watching() -> weakref.WeakSet[LateWeights]:
     watching: weakref.WeakSet[LateWeights] = weakref.WeakSet()
 
     def tell(optimizer: Optimizer, *_: object, is_done: bool) -> None:
-        if not torch.compiler.is_compiling():
+        if not is_capturing():
             with _lock:
                 for each in watching:
                     each.on_step(optimizer, is_done=is_done)

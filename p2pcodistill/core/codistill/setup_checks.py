@@ -8,22 +8,22 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import gc
 import hashlib
 import logging
 from collections.abc import Callable, Iterator
 
 import torch
 from torch import Tensor
-from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.checkpoint.codec.rate import sample_places
 from p2pcodistill.core.codistill.erased_writes import ErasedWrites
 from p2pcodistill.core.codistill.master_weights import MasterWeights
+from p2pcodistill.core.distributed.devices import is_capturing
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.teachers.sharding import replicated_by_ddp
 from p2pcodistill.errors import ConfigError
 
 MAX_WATCHED_UPDATES = 8
@@ -140,7 +140,7 @@ class SetupChecks:
         # Under a `GradScaler`, the first gradients often overflow, at all ranks alike.
         if not self._differing(own.nan_to_num(nan=rank, posinf=rank, neginf=rank)):
             alike = {name for name in self._replaced if gradients.get(name, nothing).any()}
-            self._refuse_as_shards(alike - _replicated_by_ddp(weights))
+            self._refuse_as_shards(alike - replicated_by_ddp(weights))
 
     def _refuse_as_shards(self, names: set[str]) -> None:
         """Raise ConfigError if any rank has such `names`."""
@@ -230,7 +230,9 @@ class _FirstGradients:
         ]
 
     def _note(self, name: str, weight: Tensor) -> None:
-        if name not in self._samples and weight.grad is not None and not weight.grad.is_sparse:
+        if name in self._samples or is_capturing():
+            return
+        if weight.grad is not None and not weight.grad.is_sparse:
             self._samples[name] = sample_of(weight.grad)
 
     def take(self) -> dict[str, Tensor]:
@@ -246,13 +248,6 @@ def sample_of(tensor: Tensor) -> Tensor:
     places = sample_places(tensor.numel(), _NUM_SAMPLES).to(tensor.device)
     row[: len(places)] = tensor.detach().reshape(-1)[places].cpu()
     return row
-
-
-def _replicated_by_ddp(weights: dict[str, Tensor]) -> set[str]:
-    """Nothing leads from a model to its wrapper, so all objects are searched."""
-    wrappers = (each for each in gc.get_objects() if issubclass(type(each), DistributedDataParallel))
-    wrapped = {id(weight) for wrapper in wrappers for weight in wrapper.parameters()}
-    return {name for name, weight in weights.items() if id(weight) in wrapped}
 
 
 def _is_marked_as_shard(weight: Tensor) -> bool:

@@ -1,4 +1,4 @@
-"""What a thread beside training has to set before it computes anything."""
+"""The state of a thread on its device: what one beside training has to set, and when a hook must not read tensors."""
 
 from __future__ import annotations
 
@@ -21,3 +21,10 @@ def thread_initializer() -> Callable[[], None]:
             torch.cuda.set_device(gpu)
 
     return initialize
+
+
+def is_capturing() -> bool:
+    """Whether this thread's operations go into a graph, of the compiler or of CUDA. Nothing may then go to the host."""
+    if torch.compiler.is_compiling():
+        return True
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
