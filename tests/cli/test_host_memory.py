@@ -21,10 +21,10 @@ def needed(*, num_others: int = 1, is_on_cpu: bool = False, **tables: Any) -> in
 
 
 def test_the_need_is_what_the_manual_says() -> None:
-    assert [needed(global_model={}, num_others=number) for number in (1, 2)] == [18, 21]
-    assert needed(global_model={}, group={"num_ranks": 4}) == 18
-    assert needed(global_model={"outer_optimizer": "nesterov"}) == 18 + 4
-    assert needed(global_model={}, group={"num_ranks": 2}, is_on_cpu=True) == 18 + 2 * (100 + 16)
+    assert [needed(global_model={}, num_others=number) for number in (1, 2)] == [19, 23]
+    assert needed(global_model={}, group={"num_ranks": 4}) == 19
+    assert needed(global_model={"outer_optimizer": "nesterov"}) == 19 + 4
+    assert needed(global_model={}, group={"num_ranks": 2}, is_on_cpu=True) == 19 + 2 * (100 + 16)
     assert needed(num_others=0, is_on_cpu=True, training={"optimizer": "sgd"}) == 100 + 8
 
 

@@ -22,12 +22,16 @@ def teacher_bytes(part: ModelPart, precision: Precision) -> int:
 
 
 def spare_bytes(device: torch.device) -> int | None:
-    """What is left of a GPU beside the most that this process has held there so far; None for any other device."""
+    """What is left of a GPU while this process holds as much there as it has so far; None for any other device.
+
+    The driver's figure counts CUDA's context, NCCL and other processes. Training loops reset PyTorch's peaks when they log,
+    but the memory that a step has needed stays reserved.
+    """
     if device.type != "cuda" or not torch.cuda.is_available():
         return None
-    return int(
-        torch.cuda.get_device_properties(device).total_memory - torch.cuda.max_memory_allocated(device)
-    )
+    free_bytes, _ = torch.cuda.mem_get_info(device)
+    released_bytes = torch.cuda.max_memory_allocated(device) - torch.cuda.memory_reserved(device)
+    return max(0, free_bytes - max(0, released_bytes))
 
 
 def require_device_memory(part: ModelPart, precision: Precision, num_teachers: int) -> None:

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+import torch.distributed as dist
+from patience import GENEROUS_S
+from ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
+from torch.distributed.fsdp import fully_shard
 from torch.nn import functional
 
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.distributed import meeting
 from p2pcodistill.core.teachers import device_memory
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -22,6 +29,8 @@ class Site:
     def __init__(self, board: MemoryBoard, name: str, precision: str = "float32", **options: Any) -> None:
         torch.manual_seed(0)
         self.model = nn.Sequential(nn.Linear(8, 64), nn.Dropout(0.5), nn.Linear(64, 4))
+        if dist.is_initialized():
+            fully_shard(self.model)
         self.events: list[Any] = []
         self.teachers: list[nn.Module] = []
         self.codistiller = make_codistiller(
@@ -98,3 +107,36 @@ def test_so_is_one_for_which_the_device_has_no_room(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(device_memory, "spare_bytes", lambda _: 100)
     (warning,) = Site(MemoryBoard(), "berlin").train(TRIAL_UPDATE).warnings
     assert "teacher_precision" in warning
+
+
+def test_the_memory_of_the_trial_does_not_count_against_the_teacher(monkeypatch: pytest.MonkeyPatch) -> None:
+    berlin = Site(board := MemoryBoard(), "berlin").train(TRIAL_UPDATE + 1)
+    Site(board, "tokyo").train(12).codistiller.finish()
+    monkeypatch.setattr(device_memory, "spare_bytes", lambda _: 100)
+    assert berlin.train(6).warnings == [] and len(berlin.teachers) > 1
+
+
+def test_a_sharded_teacher_is_only_given_up_if_it_fails_at_all_ranks(tmp_path: Path) -> None:
+    run_ranks(__file__, tmp_path)
+
+
+def rank_main(rank: int, folder: Path) -> None:
+    def forward(model: nn.Module, inputs: Tensor, _: None) -> tuple[Tensor, None]:
+        if rank in failing:
+            raise torch.OutOfMemoryError
+        return model(inputs), None
+
+    dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=2)
+    failing = {0, 1}
+    meeting.PATIENCE_S = GENEROUS_S
+    site = Site(MemoryBoard(), "berlin", forward=forward).train(TRIAL_UPDATE + 1)
+    assert "no memory" in site.warnings[0]
+    failing = {1}
+    meeting.PATIENCE_S = 0.1
+    with pytest.raises(torch.OutOfMemoryError if rank else RuntimeError, match="distillation_weight"):
+        Site(MemoryBoard(), "berlin", forward=forward).train(TRIAL_UPDATE)
+    os._exit(0)  # which ends the other rank's gather
+
+
+if __name__ == "__main__":
+    fork_ranks(rank_main)

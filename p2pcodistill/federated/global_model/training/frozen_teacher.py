@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn.modules.batchnorm import _NormBase
 
+from p2pcodistill.core.distributed.meeting import have_all_met
 from p2pcodistill.core.strategies.base import Batch, Context, Teaching
 from p2pcodistill.core.strategies.checks.inference import Inference
 from p2pcodistill.core.strategies.distillation import distil_from
@@ -100,6 +101,14 @@ class FrozenTeacher(Teaching):
         except Exception as error:
             if self._num_updates >= TRIAL_UPDATE:
                 raise
+            # Unless all ranks have failed, this one's next gathers would meet the others' gathers of the teacher.
+            bank = self._context.teachers
+            if bank.student.is_sharded and not have_all_met(self._context.ranks, bank.device):
+                error.add_note(
+                    "This happened in a teacher: lower codistillation.teacher_precision if it lacks memory, or set "
+                    "global_model.distillation_weight = 0 at all sites."
+                )
+                raise
             self._failure = _why(error)
         return None
 
@@ -118,7 +127,8 @@ class FrozenTeacher(Teaching):
     def _make(self) -> None:
         student, precision = self._context.teachers.student, self._context.config.teacher_precision
         try:
-            require_device_memory(student, precision, 1)
+            if self._num_updates < TRIAL_UPDATE:  # later, the memory of the trial would count as taken
+                require_device_memory(student, precision, 1)
             self._part, self._packed = copy_packed(student, precision, None)
             for module in self._part.module.modules():
                 if isinstance(module, _NormBase):  # no running statistics belong to the weights that it gets
