@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import resource
+import sys
 import time
 
 MAX_WAIT_S = 600.0
@@ -14,11 +15,13 @@ process leaks files itself."""
 RETRY_S = 0.05
 
 
-def raise_limit() -> None:
-    """Raise this process's limit as far as the system allows: strangers could soon use up the usual 1024."""
+def raise_limit() -> int:
+    """Raise this process's limit as far as the system allows, and return it: strangers could soon use up the usual 1024."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(OSError, ValueError):  # macOS may allow fewer than it claims
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return sys.maxsize if limit == resource.RLIM_INFINITY else limit
 
 
 def are_used_up(error_number: int | None) -> bool:

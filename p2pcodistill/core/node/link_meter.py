@@ -12,10 +12,12 @@ from collections.abc import Callable, Collection, Mapping
 from operator import itemgetter
 
 from p2pcodistill.core.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MAX_CHUNK_BYTES
+from p2pcodistill.core.gossip.protocol import DEFAULT_WINDOW_BYTES
 from p2pcodistill.core.node.world import World
 from p2pcodistill.core.telemetry.node_events import LinkMeasured, TrafficMeasured
 from p2pcodistill.core.transport.bandwidth import LinkEstimate
 from p2pcodistill.core.transport.base import Traffic
+from p2pcodistill.core.transport.bottleneck import Bottleneck
 from p2pcodistill.core.transport.shaper import BYTES_PER_MBIT, UploadCaps
 
 MIN_TRAFFIC_BYTES = 4096
@@ -37,6 +39,7 @@ MAX_CHUNKS = 4096
 """The most chunks of a frame, as far as MAX_CHUNK_BYTES allows: a manifest of 128 KiB."""
 MIN_MOVED_BYTES = 1 << 16
 """A link is not reported again before this much traffic has moved over it."""
+_NEARLY = 0.75
 
 
 def choose_chunk_bytes(
@@ -44,7 +47,7 @@ def choose_chunk_bytes(
 ) -> int:
     """The chunk size for a frame, a power of two.
 
-    `slowest_bytes_per_s` and `round_trip_s` are those of the slowest link to a student.
+    `slowest_bytes_per_s` and `round_trip_s` are those of one stream on the slowest link to a student.
     """
     chunk_bytes = DEFAULT_CHUNK_BYTES
     if slowest_bytes_per_s is not None:
@@ -114,22 +117,41 @@ class LinkMeter:
                     round_trip_ms=None if round_trip_s is None else round(1000 * round_trip_s, 3),
                     num_connection_losses=num_losses,
                     queued_bytes=traffic.num_bytes_under_way + self._num_waiting_bytes(peer),
+                    num_streams=traffic.num_streams,
+                    bottleneck=self._bottleneck(peer, traffic, round_trip_s or 0.0),
                 )
             )
         return measured
+
+    def _bottleneck(self, peer: str, traffic: Traffic, round_trip_s: float) -> Bottleneck | None:
+        """What TCP shows, unless the node itself holds back what it gives to TCP."""
+        rate_bytes_per_s = self._upload_bytes_per_s(peer, traffic)
+        if rate_bytes_per_s is None:
+            return None
+        caps = self._caps_for(peer)
+        if caps and rate_bytes_per_s >= _NEARLY * min(caps):
+            return Bottleneck.CAP
+        if peer in self._through:
+            return Bottleneck.RELAY
+        if traffic.bottleneck is not Bottleneck.HOSTS:
+            return traffic.bottleneck
+        if (traffic.rate_bytes_per_s or 0.0) * round_trip_s >= _NEARLY * DEFAULT_WINDOW_BYTES:
+            return Bottleneck.WINDOW
+        if caps and rate_bytes_per_s * len(self._students) >= _NEARLY * min(caps):  # they share it
+            return Bottleneck.CAP
+        return Bottleneck.HOSTS
+
+    def _caps_for(self, peer: str) -> list[float]:
+        of_links = self._caps.link_bytes_per_s
+        caps = (self._caps.site_bytes_per_s, of_links.get(peer), of_links.get(self._through.get(peer, "")))
+        return [cap for cap in caps if cap is not None]
 
     def _upload_bytes_per_s(self, peer: str, traffic: Traffic) -> float | None:
         """What uploads achieve: either the link holds them up, or the wait for their turn. A cap lets a short burst pass
         at once, which does not count as a higher rate."""
         if traffic.goodput_bytes_per_s is None:
             return None
-        limits = (
-            traffic.goodput_bytes_per_s,
-            self._served_bytes_per_s(peer),
-            self._caps.site_bytes_per_s,
-            self._caps.link_bytes_per_s.get(peer),
-            self._caps.link_bytes_per_s.get(self._through.get(peer, "")),
-        )
+        limits = (traffic.goodput_bytes_per_s, self._served_bytes_per_s(peer), *self._caps_for(peer))
         return min(limit for limit in limits if limit is not None)
 
     def student_rates_bytes_per_s(self) -> dict[str, float]:
@@ -172,8 +194,9 @@ class LinkMeter:
         if slowest is None:
             return choose_chunk_bytes(num_frame_bytes, None)
         student, rate_bytes_per_s = slowest
-        round_trip_s = _round_trip_s(self._traffic().get(student), self._downloads().get(student))
-        return choose_chunk_bytes(num_frame_bytes, rate_bytes_per_s, round_trip_s)
+        traffic = self._traffic().get(student, Traffic(0, 0))
+        round_trip_s = _round_trip_s(traffic, self._downloads().get(student))
+        return choose_chunk_bytes(num_frame_bytes, rate_bytes_per_s / traffic.num_streams, round_trip_s)
 
 
 def _round_trip_s(*seen: Traffic | LinkEstimate | None) -> float | None:

@@ -27,7 +27,6 @@ from p2pcodistill.core.checkpoint.store import room
 from p2pcodistill.core.checkpoint.store.store import FrameStore
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.config.site import ConfigT
-from p2pcodistill.core.files import limits as open_files
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.group.link_messages import (
     ChainBroken,
@@ -238,7 +237,6 @@ class Node(Generic[ConfigT, StateT]):
         Raises UserError, for example if the port is in use, the disk is full or the workers keep crashing, and MachineError
         for other failures of the system.
         """
-        open_files.raise_limit()
         keep_freed_buffers()
         outcome = Outcome("failed", 1)
         with self._stop.on_signals(self.trust.reload_requested.set if self.trust.reload else None):

@@ -4,7 +4,7 @@ A *session* with a peer lasts from one `Opened` to the next `Closed`. The node r
 
 - `peer` is the member whose key was authenticated, never a name that somebody claimed.
 - Both sides see the same sessions. Within one, the control payloads of each side all arrive, in order, or the session ends;
-  bulk payloads arrive in order, but may be lost. Whatever has not been received by `Closed` is lost.
+  bulk payloads may overtake each other, or be lost. Whatever has not been received by `Closed` is lost.
 - Bulk never delays control: each has its own lane, and `receive` returns control first.
 - Whatever is sent belongs to the session whose `Opened` was received last; if that session is over, it goes nowhere.
 - A peer's fault (an oversized payload, a message that does not parse, an unknown key) becomes a `Rejected` event, and
@@ -22,6 +22,7 @@ from typing import Protocol, TypeAlias
 
 from p2pcodistill.core.identity import excerpt_with
 from p2pcodistill.core.transport.bandwidth import Lane
+from p2pcodistill.core.transport.bottleneck import Bottleneck
 from p2pcodistill.errors import AddressError, MalformedError, OversizedError, RefusedError
 
 MAX_PAYLOAD_PARTS = 4
@@ -102,9 +103,9 @@ TransportEvent: TypeAlias = Opened | Closed | Received | Rejected
 class Traffic:
     """Bytes handed to and received from one peer's connections since the transport was made, envelopes included.
 
-    `num_bytes_under_way` of bulk payloads were sent in this session and have not been received yet. The other fields are
-    what that shows of the link, where it is measured: the best recent rate at which the peer takes bulk, the round trip, and
-    the mean rate while any bulk was under way.
+    `num_bytes_under_way` of bulk payloads were sent in this session, from the oldest one on that has not been received yet.
+    The other fields are what that shows of the link, where it is measured: the best recent rate at which the peer takes
+    bulk, the round trip, the mean rate while any bulk was under way, the connections that carry it, and what holds it up.
     """
 
     num_bytes_sent: int
@@ -113,6 +114,8 @@ class Traffic:
     rate_bytes_per_s: float | None = None
     round_trip_s: float | None = None
     goodput_bytes_per_s: float | None = None
+    num_streams: int = 1
+    bottleneck: Bottleneck | None = None
 
 
 class Transport(Protocol):

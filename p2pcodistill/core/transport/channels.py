@@ -1,6 +1,6 @@
 """Which connections there are with one peer, and which of them carries the session: decisions only, no sockets.
 
-A *channel* is one dial: two connections, one for each lane, under an id that is never used again. Both sides may dial at the
+A *channel* is one dial: the connections of both lanes, under an id that is never used again. Both sides may dial at the
 same time, so there may be two channels; one carries payloads, the other stands by. If each side chose for itself, payloads
 would overtake each other, and one side could lose what the other believes delivered. So the side with the lower key *picks*:
 it picks one of the complete channels, says so on both lanes ahead of any payload, and keeps it until it is lost. The other
@@ -21,7 +21,7 @@ from typing import Any, TypeAlias
 
 from p2pcodistill.core.transport.bandwidth import Lane, LinkEstimate
 from p2pcodistill.core.transport.base import Closed, Opened, Rejected
-from p2pcodistill.core.transport.receipts import Deliveries, Receipts
+from p2pcodistill.core.transport.streams import Streams
 from p2pcodistill.errors import MalformedError, ReplayedError
 
 _MAX_RETIRED_SESSIONS = 64
@@ -33,12 +33,12 @@ RETURN_AFTER_S = 300.0
 class Channel:
     """One dial, by either side.
 
-    `routes` is how the caller reaches each lane, `greeted` are the lanes on which the peer has greeted. `heard_s` is when
-    the peer was last heard on either lane: a large payload may keep one busy for longer than a peer may be silent. `broken`
-    says why nothing can be sent any more; what is still on its way in, perhaps a peer's last words, has until the next
-    `expire` but one to arrive. `deliveries` and `receipts` count bulk, out and in. While `receipt_is_due`, a timer runs for
-    the next receipt. `has_heard_goodbye` tells that the peer said goodbye, and `was_turned_away` that it did so before it
-    greeted.
+    `routes` is how the caller reaches each connection, by its number. `greeted` are the lanes on which the peer has greeted,
+    and `greeted_s` is when this side did on the control lane. `heard_s` is when the peer was last heard on either lane: a
+    large payload may keep one busy for longer than a peer may be silent. `broken` says why nothing can be sent any more;
+    what is still on its way in, perhaps a peer's last words, has until the next `expire` but one to arrive. `streams` count
+    bulk, out and in, and `queued` tracks the bulk that libzmq may still hold. `has_heard_goodbye` tells that the peer said
+    goodbye, and `was_turned_away` that it did so before it greeted.
     """
 
     peer: str
@@ -46,13 +46,13 @@ class Channel:
     dialled: bool
     heard_s: float
     session: bytes | None = None
-    routes: dict[Lane, Any] = field(default_factory=dict)
+    routes: dict[int, Any] = field(default_factory=dict)
     greeted: set[Lane] = field(default_factory=set)
+    greeted_s: float = 0.0
     broken: str | None = None
     was_broken: bool = False
-    deliveries: Deliveries = field(default_factory=lambda: Deliveries(LinkEstimate()))
-    receipts: Receipts = field(default_factory=Receipts)
-    receipt_is_due: bool = False
+    streams: Streams = field(default_factory=lambda: Streams(LinkEstimate()))
+    queued: list[Any] = field(default_factory=list)
     has_heard_goodbye: bool = False
     was_turned_away: bool = False
 

@@ -1,8 +1,9 @@
 """Dialling: keeps a channel to every peer whose address is known, one dial after the other.
 
-A dial is two DEALER sockets, one for each lane, so that bulk has a TCP connection of its own. CURVE proves that we have
-reached the key that we expect, and libzmq's monitors tell what becomes of the connections. Behind a proxy, each lane has a
-tunnel of its own. A neighbour that cannot be reached directly is dialled through a relay, in a circuit (`circuits`).
+A dial is two DEALER sockets, one for each lane, so that bulk has a TCP connection of its own, and later one for each further
+stream (`streams`). CURVE proves that we have reached the key that we expect, and libzmq's monitors tell what becomes of the
+connections. Behind a proxy, each has a tunnel of its own. A neighbour that cannot be reached directly is dialled through a
+relay, in a circuit (`circuits`), which has no further streams.
 """
 
 from __future__ import annotations
@@ -23,10 +24,12 @@ from zmq.utils.monitor import parse_monitor_message
 
 from p2pcodistill.core.files import limits as open_files
 from p2pcodistill.core.identity import Identity, PublicIdentity
+from p2pcodistill.core.transport import wire
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Cause, Rejected, split_address
 from p2pcodistill.core.transport.channels import Channel
 from p2pcodistill.core.transport.lanes import Lanes
+from p2pcodistill.core.transport.rate_limit import TokenBucket
 from p2pcodistill.core.transport.sockets import (
     Route,
     Timing,
@@ -34,6 +37,7 @@ from p2pcodistill.core.transport.sockets import (
     make_socket,
     monitor_socket,
     resolve_address,
+    send_now,
 )
 from p2pcodistill.core.transport.splicing.circuits import Circuits
 from p2pcodistill.core.transport.tunnels import Tunnels
@@ -42,7 +46,15 @@ from p2pcodistill.errors import OversizedError, ProxyError, UnansweredError, Unk
 LAST_WORDS_S = 0.05
 """How long to read what arrived before both connections broke; extended while there is more."""
 _NEVER_MS = 3_600_000
-"""No reconnecting: a channel ends with its two connections. (-1, or `immediate`, would discard what is still unread.)"""
+"""No reconnecting: a channel ends with its connections. (-1, or `immediate`, would discard what is still unread.)"""
+_MAX_STREAMS_PER_S = 0.2
+_MAX_BURST_STREAMS = 100.0
+"""Further streams to one peer, which takes too many connections for an attack."""
+_MAX_STREAM_REDIAL_S = 600.0
+_MAX_UNREAD: dict[int, int] = {Lane.CONTROL: 4, Lane.BULK: 6}
+"""Messages that libzmq queues, and one for each further stream. Together with those that are being read, a whole dial
+holds as many as two connections with `sockets.MAX_QUEUED_RECEIVES`."""
+_ENDS = zmq.EVENT_CLOSED | zmq.EVENT_CONNECT_RETRIED | zmq.EVENT_DISCONNECTED
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +147,7 @@ class Dialler:
         self._lanes = lanes
         self._timing, self._rng = timing, rng
         self._change = {name: asyncio.Event() for name in endpoints}
+        self._new_streams = {name: TokenBucket(_MAX_STREAMS_PER_S, _MAX_BURST_STREAMS) for name in endpoints}
 
     def note_change(self, peer: str) -> None:
         """The address of `peer` has changed, or whether `peer` is denied."""
@@ -248,15 +261,14 @@ class Dialler:
                     workers = [tasks.create_task(self._outlive(dial))]
                     if dial.is_spliced:
                         workers.append(tasks.create_task(self._give_way(dial.channel)))
-                    for lane, target in targets.items():
-                        dealer = make_socket(
-                            resources, context, zmq.DEALER, self._identity, self._timing, target
+                    else:
+                        workers.append(
+                            tasks.create_task(self._add_streams(context, dial, targets[Lane.BULK]))
                         )
-                        if lane is Lane.BULK:
-                            dealer.linger = 0
-                        dealer.curve_serverkey = z85.encode(self._endpoints[peer].public.curve_key)
-                        dealer.reconnect_ivl = _NEVER_MS
-                        dial.dealers[lane] = dealer
+                    for lane, target in targets.items():
+                        dealer = dial.dealers[lane] = self._make_dealer(
+                            resources, context, peer, lane, target
+                        )
                         monitor = monitor_socket(resources, dealer, zmq.EVENT_ALL)
                         workers.append(tasks.create_task(self._watch(dial, lane, monitor)))
                         workers.append(
@@ -279,6 +291,65 @@ class Dialler:
                 "another release? Its log says more"
             )
         return dial.channel.complete, dial.refusal
+
+    def _make_dealer(
+        self, resources: ExitStack, context: zmq.asyncio.Context, peer: str, number: int, target: str
+    ) -> zmq.asyncio.Socket:
+        dealer = make_socket(resources, context, zmq.DEALER, self._identity, self._timing, target)
+        dealer.curve_serverkey = z85.encode(self._endpoints[peer].public.curve_key)
+        dealer.reconnect_ivl = _NEVER_MS
+        dealer.rcvhwm = _MAX_UNREAD.get(number, 1)
+        if number != Lane.CONTROL:
+            dealer.linger = 0
+        return dealer
+
+    async def _add_streams(self, context: zmq.asyncio.Context, dial: _Dial, target: str) -> None:
+        """Connect as many streams as either side wants, until cancelled."""
+        wants_streams = self._lanes.wants_streams[dial.channel.peer]
+        async with asyncio.TaskGroup() as tasks:
+            for number in itertools.count(Lane.BULK + 1):
+                while dial.channel.streams.num_wanted < number:
+                    wants_streams.clear()
+                    await wants_streams.wait()
+                tasks.create_task(self._keep_stream(context, dial, number, target))
+
+    async def _keep_stream(self, context: zmq.asyncio.Context, dial: _Dial, number: int, target: str) -> None:
+        """Dial a further stream until it has joined. The channel does without it meanwhile: a proxy or a firewall may
+        allow only a few connections."""
+        peer = dial.channel.peer
+        backoff = Backoff(self._timing.max_redial_s, _MAX_STREAM_REDIAL_S, self._rng)
+        while not dial.channel.broken:
+            if self._new_streams[peer].take(time.monotonic()):
+                try:
+                    async with AsyncExitStack() as opened:
+                        if (tunnels := self._tunnels_to(dial.address)) is not None:
+                            target = await opened.enter_async_context(tunnels.open(peer, dial.address))
+                        await self._serve_stream(context, dial.channel, number, target)
+                except (ProxyError, UnansweredError):
+                    pass
+                except zmq.ZMQError as error:
+                    if not open_files.are_used_up(error.errno):
+                        raise
+            await asyncio.sleep(backoff.next_s())
+
+    async def _serve_stream(
+        self, context: zmq.asyncio.Context, channel: Channel, number: int, target: str
+    ) -> None:
+        """Read a further stream until its connection ends. If it had joined, the channel ends with it, so that both sides
+        know that payloads may be lost."""
+        with ExitStack() as resources:
+            dealer = self._make_dealer(resources, context, channel.peer, number, target)
+            monitor = monitor_socket(resources, dealer, _ENDS)
+            dealer.connect(target)
+            send_now(Route(dealer), [wire.encode_join(wire.Join(number, channel.id))])
+            try:
+                async with asyncio.TaskGroup() as tasks:
+                    reading = tasks.create_task(self._lanes.read_dialled(channel, number, dealer))
+                    await monitor.recv_multipart()
+                    reading.cancel()
+            finally:
+                if number in channel.routes:
+                    channel.broken = channel.broken or f"the connection with {channel.peer} broke"
 
     async def _watch(self, dial: _Dial, lane: Lane, monitor: zmq.asyncio.Socket) -> None:
         channel, peer = dial.channel, dial.channel.peer

@@ -10,7 +10,6 @@ import asyncio
 import errno
 import functools
 import hashlib
-import itertools
 import os
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -21,7 +20,7 @@ import zmq.asyncio
 from zmq.utils import z85
 
 from p2pcodistill.core.identity import Identity, PublicIdentity
-from p2pcodistill.core.transport import wire
+from p2pcodistill.core.transport import tcp, wire
 from p2pcodistill.core.transport.bandwidth import Lane, LinkEstimate
 from p2pcodistill.core.transport.base import (
     Cause,
@@ -33,13 +32,21 @@ from p2pcodistill.core.transport.base import (
     Traffic,
     check_payload,
 )
+from p2pcodistill.core.transport.bottleneck import LONG_ROUND_TRIP_S
 from p2pcodistill.core.transport.channels import Channel, Drop, PeerChannels, Pick, Step
 from p2pcodistill.core.transport.inbox import Inbox
 from p2pcodistill.core.transport.rate_limit import TokenBucket
-from p2pcodistill.core.transport.receipts import RECEIPT_INTERVAL_S, Deliveries
+from p2pcodistill.core.transport.receipts import RECEIPT_INTERVAL_S
 from p2pcodistill.core.transport.refusals import RefusalLog
-from p2pcodistill.core.transport.sockets import Route, cut_connection, send_now
+from p2pcodistill.core.transport.sockets import (
+    MAX_QUEUED_SENDS,
+    Route,
+    cut_connection,
+    descriptor_of,
+    send_now,
+)
 from p2pcodistill.core.transport.splicing.cells import Cell, CellHandler, decode_cell, encode_cell
+from p2pcodistill.core.transport.streams import MAX_STREAMS, Streams
 from p2pcodistill.errors import FloodedError, MalformedError, RefusedError, RevokedError
 
 FRAME_ENVELOPE_BYTES = 42
@@ -85,6 +92,9 @@ class Lanes:
         """What circuits carry counts as traffic with the member at their other end, and not with the `relays`."""
         self._relays = relays
         self.cell_handler: CellHandler | None = None
+        self.max_streams = MAX_STREAMS
+        self.wants_streams = {name: asyncio.Event() for name in peers}
+        """Set when a channel that this side has dialled may lack streams."""
         self._own_key = identity.public.curve_key
         tag, self._check_tag = _tag_of(run), _tag_of(CHECK_RUN)
         self.peers = {
@@ -96,7 +106,7 @@ class Lanes:
         self._inbox, self._refusals = inbox, refusals
         self._links = {name: LinkEstimate() for name in peers}
         self._session = tag + os.urandom(wire.ID_BYTES - len(tag))
-        self._accepted: dict[bytes, tuple[Channel, Lane]] = {}
+        self._accepted: dict[bytes, tuple[Channel, int]] = {}
         self._former_routes: deque[bytes] = deque(maxlen=_MAX_FORMER_ROUTES)
         self._turned_away_s: dict[str, float] = {}  # when a key was first heard after it was denied
         self._dialled: dict[Channel, asyncio.Event] = {}
@@ -117,14 +127,16 @@ class Lanes:
     def traffic_of(self, peer: str) -> Traffic:
         """The bytes moved between this site and `peer` so far, without those of its checks of the link."""
         channel, link = self.peers[peer].in_use, self._links[peer]
-        num_under_way = channel.deliveries.num_under_way_bytes if channel else 0
+        streams = channel.streams if channel else Streams(link)
         return Traffic(
             self._num_sent[peer],
             self._num_received[peer],
-            num_under_way,
+            streams.num_unconfirmed_bytes,
             link.rate_bytes_per_s,
             link.round_trip_s,
             link.goodput.bytes_per_s,
+            len(streams.by_number),
+            streams.bottleneck,
         )
 
     def _is_check(self, session: bytes | None) -> bool:
@@ -143,9 +155,11 @@ class Lanes:
         self.peers[peer].add(channel)
         return channel, over
 
-    async def read_dialled(self, channel: Channel, lane: Lane, dealer: zmq.asyncio.Socket) -> None:
+    async def read_dialled(self, channel: Channel, number: int, dealer: zmq.asyncio.Socket) -> None:
         """Take what arrives on a connection that this side has made, until cancelled."""
-        await _keep_reading(dealer, self._inbox, functools.partial(self._hear_dialled, channel, lane))
+        await _keep_reading(
+            dealer, self._inbox, functools.partial(self._hear_dialled, channel, number, Route(dealer))
+        )
 
     async def read_accepted(self, router: zmq.asyncio.Socket) -> None:
         """Take what arrives at the address that is listened on, until cancelled."""
@@ -155,10 +169,15 @@ class Lanes:
             lambda frames: self._hear_accepted(Route(router, (frames[0].bytes,)), frames[1:]),
         )
 
-    def _hear_dialled(self, channel: Channel, lane: Lane, frames: list[zmq.Frame]) -> None:
+    def _hear_dialled(self, channel: Channel, number: int, route: Route, frames: list[zmq.Frame]) -> None:
         if not self._is_check(channel.session):
             self._num_received[channel.peer] += _size_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
-        self._on_message(channel, lane, frames)
+        if number <= Lane.BULK or number in channel.routes:
+            self._on_message(channel, number, frames)
+        elif self._decode_header(channel.peer, frames) == wire.Join(number, channel.id):
+            self._add_stream(channel, number, route, frames[0])
+        else:
+            self._count_header(channel.peer)
 
     def _hear_accepted(self, route: Route, frames: list[zmq.Frame]) -> None:
         # The key that was admitted identifies the peer, whatever the routing id and the message say.
@@ -186,7 +205,9 @@ class Lanes:
         header = self._decode_header(peer, frames)
         if isinstance(header, wire.Greeting):
             self._turned_away_s.pop(user_id, None)
-            self._on_new_lane(peer, route, header)
+            self._on_new_lane(peer, route, header, frames[0])
+        elif isinstance(header, wire.Join):
+            self._on_join(peer, route, header, frames[0])
         elif routing_id in self._former_routes:
             send_now(route, [wire.BYE])
         elif header is not None:
@@ -204,7 +225,7 @@ class Lanes:
         else:
             cut_connection(frame)
 
-    def _on_new_lane(self, peer: str, route: Route, greeting: wire.Greeting) -> None:
+    def _on_new_lane(self, peer: str, route: Route, greeting: wire.Greeting, frame: zmq.Frame) -> None:
         """A connection's greeting: it becomes a lane of a new channel, or of the channel that its other lane has begun."""
         channels = self.peers[peer]
         same_dial = (c for c in channels.channels if not c.dialled and c.id == greeting.channel_id)
@@ -217,12 +238,31 @@ class Lanes:
             return
         channel.routes[greeting.lane] = route
         self._accepted[route.prefix[0]] = (channel, greeting.lane)
+        _note_connection(channel, greeting.lane, frame)
         steps = channels.greet(channel, greeting.lane, greeting.session)
         if channel in channels.channels:
             self.greet(channel, greeting.lane)  # before the steps: they may pick this channel
         self.take(steps)
 
-    def _on_message(self, channel: Channel, lane: Lane, frames: list[zmq.Frame]) -> None:
+    def _on_join(self, peer: str, route: Route, join: wire.Join, frame: zmq.Frame) -> None:
+        """A connection's first message: it is a further stream of the channel in use."""
+        channel = self.peers[peer].in_use
+        if channel is None or channel.dialled or channel.id != join.channel_id:
+            self._count_header(peer)  # its channel has ended meanwhile
+        elif join.stream in channel.routes or join.stream > (channel.streams.max_streams or 1):
+            self.refuse(peer, MalformedError.reason, f"{peer} opened stream {join.stream} out of place")
+        else:
+            self._accepted[route.prefix[0]] = (channel, join.stream)
+            self._add_stream(channel, join.stream, route, frame)
+            self.put(channel, join.stream, [wire.encode_join(join)])
+
+    def _add_stream(self, channel: Channel, number: int, route: Route, frame: zmq.Frame) -> None:
+        channel.routes[number] = route
+        channel.streams.add(number)
+        _note_connection(channel, number, frame)
+
+    def _on_message(self, channel: Channel, number: int, frames: list[zmq.Frame]) -> None:
+        lane = Lane(min(number, Lane.BULK))
         channels = self.peers[channel.peer]
         channel.heard_s = self._now_s()
         header = self._decode_header(channel.peer, frames)
@@ -233,27 +273,35 @@ class Lanes:
         match header:
             case wire.Kind.DATA:
                 if lane is Lane.BULK:
-                    channel.receipts.receive(_size_bytes(frames[1:]))
-                    self._send_receipt(channel)
+                    channel.streams.by_number[number].receipts.receive(_size_bytes(frames[1:]))
+                    self._send_receipt(channel, number)
                 self._on_payload(channel, lane, frames[1:])
             case wire.Kind.CELL:
                 self._on_cell(channel, lane, frames[1:])
             case wire.Kind.KEEP if len(frames) == len(wire.OFFER) and frames[1].buffer == wire.OFFER[1]:
                 if self.cell_handler is not None and channel is channels.in_use:
                     self.cell_handler.hear_offer(channel.peer)
-            case wire.Receipt(num_bytes):
-                self._on_receipt(channel, num_bytes)
+            case wire.Kind.KEEP if len(frames) == 2 and (counts := wire.decode_streams(frames[1].buffer)):
+                self._on_streams(channel, *counts)
+            case wire.Receipt():
+                self._on_receipt(channel, header)
             case wire.Kind.PICK:
                 self.take(channels.follow(channel))
             case wire.Kind.BYE if lane is Lane.CONTROL:
                 self.lose(channel, f"{channel.peer} closed the connection")
             case wire.Kind.BYE:  # it may have overtaken last words on the control lane
                 channel.broken = channel.broken or f"{channel.peer} closed the connection"
-            case wire.Greeting(its_lane, session, channel_id):
-                if channel.dialled and (its_lane, channel_id) == (lane, channel.id):
-                    self.take(channels.greet(channel, lane, session))
-                else:
-                    self.refuse(channel.peer, MalformedError.reason, f"{channel.peer} greeted out of place")
+            case wire.Greeting() if channel.dialled and (header.lane, header.channel_id) == (
+                number,
+                channel.id,
+            ):
+                _note_connection(channel, lane, frames[0])
+                if lane is Lane.CONTROL:
+                    channel.streams.greeting_round_trip_s = channel.heard_s - channel.greeted_s
+                    self._tell_streams(channel)
+                self.take(channels.greet(channel, lane, header.session))
+            case wire.Greeting() | wire.Join():
+                self.refuse(channel.peer, MalformedError.reason, f"{channel.peer} greeted out of place")
             case _:
                 pass  # a sign of life, or refused already
 
@@ -284,12 +332,34 @@ class Lanes:
         if channel.peer in self._relays and not self._is_check(channel.session):
             counts[channel.peer] -= len(cell.data)
 
-    def _on_receipt(self, channel: Channel, num_bytes: int) -> None:
+    def _on_streams(self, channel: Channel, max_streams: int, num_wanted: int) -> None:
+        streams = channel.streams
+        if streams.max_streams is None and not channel.dialled:  # this answers our greeting
+            streams.greeting_round_trip_s = channel.heard_s - channel.greeted_s
+            self._tell_streams(channel)
+        streams.max_streams = min(max_streams, self.max_streams)
+        streams.want(num_wanted)
+        self.wants_streams[channel.peer].set()
+
+    def _on_receipt(self, channel: Channel, receipt: wire.Receipt) -> None:
         try:
-            if not channel.deliveries.acknowledge(num_bytes, self._now_s()):
+            if channel.streams.acknowledge(receipt.stream, receipt.num_bytes, self._now_s()):
+                self._observe_streams(channel)
+            else:
                 self._count_header(channel.peer)
         except MalformedError as error:
             self.refuse(channel.peer, error.reason, f"{channel.peer} sent {error}")
+
+    def _observe_streams(self, channel: Channel) -> None:
+        streams = channel.streams
+        if self._now_s() - streams.observed_s < RECEIPT_INTERVAL_S:
+            return
+        num_wanted = streams.num_wanted
+        states = [tcp.read_state(each.descriptor) for each in streams.by_number.values() if each.descriptor]
+        streams.observe([state for state in states if state is not None], self._now_s())
+        if streams.num_wanted > num_wanted:
+            self._tell_streams(channel)
+            self.wants_streams[channel.peer].set()
 
     def _count_header(self, peer: str) -> None:
         """`peer` sent a message that carries nothing. Too many are only reported, which leads to the peer's quarantine, as
@@ -298,9 +368,7 @@ class Lanes:
             why = f"{peer} sends more than {MAX_HEADERS_PER_S:.0f} messages a second that carry nothing"
             self.refuse(peer, FloodedError.reason, why)
 
-    def _decode_header(
-        self, peer: str, frames: list[zmq.Frame]
-    ) -> wire.Kind | wire.Greeting | wire.Receipt | None:
+    def _decode_header(self, peer: str, frames: list[zmq.Frame]) -> wire.Header | None:
         """The header, or None if it was refused."""
         try:
             return wire.decode_header(bytes(frames[0].buffer[: wire.MAX_HEADER_BYTES + 1]))
@@ -310,11 +378,11 @@ class Lanes:
 
     # --- what leaves -------------------------------------------------------------------------------------------------
 
-    def put(self, channel: Channel, lane: Lane, frames: Sequence[bytes]) -> bool:
-        """Queue a message on a lane of `channel`; False if the lane is not there or its queue is full."""
-        if lane not in channel.routes or channel.broken:
+    def put(self, channel: Channel, number: int, frames: Sequence[bytes | zmq.Frame]) -> bool:
+        """Queue a message on a lane or further stream of `channel`; False if that is not there or its queue is full."""
+        if number not in channel.routes or channel.broken:
             return False
-        failure = send_now(channel.routes[lane], frames)
+        failure = send_now(channel.routes[number], frames)
         if failure is None and not self._is_check(channel.session):
             self._num_sent[channel.peer] += sum(map(len, frames)) + FRAME_ENVELOPE_BYTES * len(frames)
         elif failure == errno.EHOSTUNREACH:
@@ -323,15 +391,29 @@ class Lanes:
 
     def put_payload(self, channel: Channel, lane: Lane, payload: Sequence[bytes]) -> bool:
         """Queue a payload. False if there is no room for it; for a control payload that ends the channel."""
-        num_bytes = sum(map(len, payload))
-        if lane is Lane.BULK and not channel.deliveries.has_room(num_bytes):
-            return False
+        if lane is Lane.BULK:
+            return self._put_bulk(channel, payload)
         is_sent = self.put(channel, lane, [wire.DATA, *payload])
-        if is_sent and lane is Lane.BULK:
-            channel.deliveries.send(num_bytes, self._now_s())
-        if not is_sent and lane is Lane.CONTROL:
+        if not is_sent:
             channel.broken = channel.broken or f"{channel.peer} does not read what it is sent"
         return is_sent
+
+    def _put_bulk(self, channel: Channel, payload: Sequence[bytes]) -> bool:
+        num_bytes = sum(map(len, payload))
+        number = channel.streams.choose(num_bytes)
+        if len(channel.queued) >= MAX_QUEUED_SENDS:  # libzmq's own limit is for each stream
+            channel.queued = [tracker for tracker in channel.queued if not tracker.done]
+        if number is None or len(channel.queued) >= MAX_QUEUED_SENDS:
+            return False
+        data = zmq.Frame(payload[-1], track=True)
+        is_sent = self.put(channel, number, [wire.DATA, *payload[:-1], data])
+        if is_sent:
+            channel.queued.append(data.tracker)
+            channel.streams.send(number, num_bytes, self._now_s())
+        return is_sent
+
+    def _tell_streams(self, channel: Channel) -> None:
+        self.put(channel, Lane.CONTROL, wire.encode_streams(self.max_streams, channel.streams.num_wanted))
 
     def offer_cells(self, peer: str) -> None:
         """Tell `peer` that this side knows of cells."""
@@ -351,13 +433,16 @@ class Lanes:
 
     def greet(self, channel: Channel, lane: Lane) -> None:
         """Send the first message on a lane."""
+        if lane is Lane.CONTROL:
+            channel.greeted_s = self._now_s()
         self.put(channel, lane, [wire.encode_greeting(wire.Greeting(lane, self._session, channel.id))])
 
     def keep_alive(self) -> None:
-        """Send a sign of life on every lane."""
+        """Send a sign of life on every connection."""
         for channels in self.peers.values():
-            for channel, lane in itertools.product(list(channels.channels), Lane):
-                self.put(channel, lane, [wire.KEEP])
+            for channel in channels.channels:
+                for number in channel.routes:
+                    self.put(channel, number, [wire.KEEP])
 
     def lose(self, channel: Channel, why: str) -> None:
         """`channel` is gone or given up."""
@@ -391,28 +476,28 @@ class Lanes:
             assert handler is not None
             handler.begin(peer)
 
-    def _send_receipt(self, channel: Channel) -> None:
-        """Tell the peer what has arrived, now or soon."""
-        if channel.receipt_is_due or channel not in self.peers[channel.peer].channels:
+    def _send_receipt(self, channel: Channel, number: int) -> None:
+        """Tell the peer what has arrived on a stream, now or soon."""
+        stream = channel.streams.by_number[number]
+        if stream.receipt_is_due or channel not in self.peers[channel.peer].channels:
             return
-        wait_s = channel.receipts.wait_s(self._now_s())
+        wait_s = stream.receipts.wait_s(self._now_s())
         if wait_s == 0.0:
-            receipt = wire.encode_receipt(wire.Receipt(channel.receipts.num_bytes))
+            receipt = wire.encode_receipt(wire.Receipt(stream.receipts.num_bytes, number))
             if self.put(channel, Lane.CONTROL, [receipt]):
-                channel.receipts.tell(self._now_s())
+                stream.receipts.tell(self._now_s())
                 return
             wait_s = RECEIPT_INTERVAL_S  # there was no room for it
         if wait_s is not None:
-            channel.receipt_is_due = True
-            asyncio.get_running_loop().call_later(wait_s, self._send_due_receipt, channel)
+            stream.receipt_is_due = True
+            asyncio.get_running_loop().call_later(wait_s, self._send_due_receipt, channel, number)
 
-    def _send_due_receipt(self, channel: Channel) -> None:
-        channel.receipt_is_due = False
-        self._send_receipt(channel)
+    def _send_due_receipt(self, channel: Channel, number: int) -> None:
+        channel.streams.by_number[number].receipt_is_due = False
+        self._send_receipt(channel, number)
 
     def _make_channel(self, peer: str, channel_id: bytes, *, dialled: bool) -> Channel:
-        deliveries = Deliveries(self._links[peer])
-        return Channel(peer, channel_id, dialled, heard_s=self._now_s(), deliveries=deliveries)
+        return Channel(peer, channel_id, dialled, heard_s=self._now_s(), streams=Streams(self._links[peer]))
 
     def _say_bye(self, channel: Channel) -> None:
         # Behind the last control payload: on the bulk lane it would overtake that.
@@ -426,6 +511,17 @@ class Lanes:
 def revoked(peer: str) -> str:
     """Why a peer is not listened to: its key was taken off the list, or is not on it yet."""
     return f"the key of {peer} is revoked here"
+
+
+def _note_connection(channel: Channel, number: int, frame: zmq.Frame) -> None:
+    """The first `frame` on a connection tells its descriptor. Bulk on a long link gets BBR."""
+    if number == Lane.CONTROL:
+        return
+    descriptor = channel.streams.by_number[number].descriptor = descriptor_of(frame)
+    state = tcp.read_state(descriptor)
+    # Any algorithm but the usual, loss-based ones is an administrator's choice.
+    if state is not None and state.is_loss_based and state.min_round_trip_us >= 1e6 * LONG_ROUND_TRIP_S:
+        tcp.prefer_bbr(descriptor)
 
 
 async def _keep_reading(

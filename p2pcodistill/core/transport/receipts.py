@@ -1,6 +1,6 @@
 """How much bulk is on its way to a peer, and what its receipts show of the link.
 
-From time to time, a receiver says how many bytes of bulk payloads it has taken from a channel so far. So the sender knows
+From time to time, a receiver says how many bytes of bulk payloads it has taken from a stream so far. So the sender knows
 how much is still queued somewhere, in this process, on the link or at the receiver. It limits that, and measures what the
 link carries.
 """
@@ -35,44 +35,52 @@ class _Sent:
 
 
 class Deliveries:
-    """Bulk payloads sent on one channel. `link` is what this site knows of the link with that peer, across channels."""
+    """Bulk payloads sent on one stream, or on all of a channel. What their receipts show goes into `link`."""
 
     def __init__(self, link: LinkEstimate) -> None:
-        self._link = link
-        self._num_sent_bytes = 0
+        self.link = link
+        self.num_sent_bytes = 0
         self._num_received_bytes = 0
         self._received_s = 0.0
         self._forgot_s = float("-inf")
         self._sent: deque[_Sent] = deque()
+        self.last_rate_bytes_per_s: float | None = None
+        """The rate while the last acknowledged payload was under way."""
+
+    @property
+    def num_under_way(self) -> int:
+        """The payloads that have not been acknowledged."""
+        return len(self._sent)
 
     @property
     def num_under_way_bytes(self) -> int:
         """What was sent and has not been acknowledged."""
-        return self._num_sent_bytes - self._num_received_bytes
+        return self.num_sent_bytes - self._num_received_bytes
 
-    def has_room(self, num_bytes: int) -> bool:
-        """Whether this much more may be sent; a single payload always may."""
-        most_bytes = min(max(MIN_UNDER_WAY_BYTES, _PRODUCTS * self._link.product_bytes), MAX_UNDER_WAY_BYTES)
+    def has_room(self, num_bytes: int, num_streams: int = 1) -> bool:
+        """Whether this much more may be sent; a single payload always may. Each further stream adds room for two."""
+        most_bytes = max(MIN_UNDER_WAY_BYTES, _PRODUCTS * self.link.product_bytes)
+        most_bytes = min(most_bytes + 2 * (num_streams - 1) * num_bytes, MAX_UNDER_WAY_BYTES)
         return self.num_under_way_bytes == 0 or self.num_under_way_bytes + num_bytes <= most_bytes
 
     def send(self, num_bytes: int, now_s: float) -> None:
         """A payload was sent."""
         if not self.num_under_way_bytes:
             self._received_s = now_s
-        self._num_sent_bytes += num_bytes
-        self._sent.append(_Sent(self._num_sent_bytes, now_s, self._num_received_bytes, self._received_s))
+        self.num_sent_bytes += num_bytes
+        self._sent.append(_Sent(self.num_sent_bytes, now_s, self._num_received_bytes, self._received_s))
 
     def acknowledge(self, num_received_bytes: int, now_s: float) -> bool:
         """The peer has received this much in all. Returns whether that is at least one payload more than before.
 
         Raises MalformedError if it cannot be true.
         """
-        if not self._num_received_bytes <= num_received_bytes <= self._num_sent_bytes:
+        if not self._num_received_bytes <= num_received_bytes <= self.num_sent_bytes:
             raise MalformedError(
-                f"a receipt for {num_received_bytes} bytes, of {self._num_sent_bytes} that were sent"
+                f"a receipt for {num_received_bytes} bytes, of {self.num_sent_bytes} that were sent"
             )
         if num_new_bytes := num_received_bytes - self._num_received_bytes:
-            self._link.goodput.add(num_new_bytes, now_s - self._received_s, now_s)
+            self.link.goodput.add(num_new_bytes, now_s - self._received_s, now_s)
         self._num_received_bytes = num_received_bytes
         last = None
         while self._sent and self._sent[0].num_sent_bytes <= num_received_bytes:
@@ -80,15 +88,16 @@ class Deliveries:
         if last is not None:
             if now_s - self._forgot_s >= _ROUND_TRIP_MEMORY_S:
                 self._forgot_s = now_s
-                self._link.forget_rtt()
+                self.link.forget_rtt()
             num_bytes = num_received_bytes - last.num_received_bytes
-            self._link.observe(now_s - last.sent_s, num_bytes, now_s - last.received_s, now_s)
+            self.link.observe(now_s - last.sent_s, num_bytes, now_s - last.received_s, now_s)
+            self.last_rate_bytes_per_s = num_bytes / max(now_s - last.received_s, RECEIPT_INTERVAL_S)
         self._received_s = now_s
         return last is not None
 
 
 class Receipts:
-    """Bulk payloads received on one channel, and when to acknowledge them."""
+    """Bulk payloads received on one stream, and when to acknowledge them."""
 
     def __init__(self) -> None:
         self._num_bytes = 0

@@ -19,11 +19,12 @@ from zmq.utils import z85
 
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.transport.base import MAX_PART_BYTES, is_ip_literal, split_address
+from p2pcodistill.core.transport.tcp import borrowed
 from p2pcodistill.errors import AddressError
 
 MAX_QUEUED_SENDS = 256
-"""Messages that libzmq holds for a connection that does not take them. Bulk without a receipt is limited to far fewer bytes;
-but a member that sends receipts for what it has not taken can fill this with the largest chunks, 1 GiB."""
+"""Messages that libzmq holds for all streams of a lane that does not take them. Bulk without a receipt is limited to far
+fewer bytes; but a member that sends receipts for what it has not taken can fill this with the largest chunks, 1 GiB."""
 MAX_QUEUED_RECEIVES = 16
 _CURVE_OVERHEAD_BYTES = 64
 
@@ -121,7 +122,7 @@ async def answer_zap(zap: zmq.asyncio.Socket, request_id: bytes, user_id: bytes 
     await zap.send_multipart([b"1.0", request_id, *verdict, b""])
 
 
-def send_now(route: Route, frames: Sequence[bytes]) -> int | None:
+def send_now(route: Route, frames: Sequence[bytes | zmq.Frame]) -> int | None:
     """Queue one message without waiting. Returns None, or EAGAIN (queue full) or EHOSTUNREACH (connection gone)."""
     try:
         # With DONTWAIT, pyzmq returns a future that is already done.
@@ -137,14 +138,15 @@ def send_now(route: Route, frames: Sequence[bytes]) -> int | None:
 
 def cut_connection(frame: zmq.Frame) -> None:
     """Break the TCP connection that `frame` came on: libzmq cannot be asked to, but tells which one it is."""
-    with suppress(OSError):  # it is already broken
-        connection = socket.socket(fileno=frame.get(zmq.SRCFD))
-        try:
-            host = cast(str, frame.get("Peer-Address")).partition("%")[0]
-            if connection.getpeername()[:1] == (host,):  # otherwise the descriptor is somebody else's by now
-                connection.shutdown(socket.SHUT_RDWR)
-        finally:
-            connection.detach()  # closing it is up to libzmq
+    with suppress(OSError), borrowed(descriptor_of(frame)) as connection:  # it may be broken already
+        host = cast(str, frame.get("Peer-Address")).partition("%")[0]
+        if connection.getpeername()[:1] == (host,):  # otherwise the descriptor is somebody else's by now
+            connection.shutdown(socket.SHUT_RDWR)
+
+
+def descriptor_of(frame: zmq.Frame) -> int:
+    """The descriptor of the TCP connection that `frame` came on."""
+    return frame.get(zmq.SRCFD)
 
 
 def has_arrivals(source: zmq.asyncio.Socket) -> bool:

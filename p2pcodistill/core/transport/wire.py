@@ -5,10 +5,14 @@ PICK    0x02                 from the side that picks: the session runs on this 
 KEEP    0x03                 both sides, on every lane, every `keep_alive_s`
 BYE     0x04                 this channel is out of use; also the answer to whatever comes on such a channel
 DATA    0x05, then 1 to 4 parts: a payload
-RECEIPT 0x06, bytes of bulk payloads received on this channel so far (8 bytes)       on the control lane
+RECEIPT 0x06, bytes of bulk payloads received on a stream so far (8 bytes), its number unless 1       on the control lane
 CELL    0x07, then 1 or 2 parts: see `cells`       between a member and a relay, once each has sent the other OFFER
+JOIN    0x08, number of the stream, channel id (8 bytes)      first on every further stream of bulk, answered in kind
 
-OFFER is a KEEP with a second part, which releases without cells disregard.
+The connections of a channel have numbers: 0 is the control lane, and the streams of the bulk lane count from 1.
+
+Two messages are a KEEP with a second part, which releases that do not know them disregard. One is OFFER. The other has
+`streams`, the most streams that its sender allows, and how many it wants. The side that has dialled says that first.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ from __future__ import annotations
 import struct
 from dataclasses import dataclass
 from enum import IntEnum
+from typing import TypeAlias
 
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.errors import HelloMismatchError, MalformedError
@@ -23,6 +28,8 @@ from p2pcodistill.errors import HelloMismatchError, MalformedError
 WIRE_VERSION = 2
 ID_BYTES = 8
 _RECEIPT = struct.Struct(">BQ")
+_JOIN = struct.Struct(f">BB{ID_BYTES}s")
+_STREAMS = b"streams"
 _GREETING = struct.Struct(f">BBB{ID_BYTES}s{ID_BYTES}s")
 
 
@@ -36,6 +43,7 @@ class Kind(IntEnum):
     DATA = 5
     RECEIPT = 6
     CELL = 7
+    JOIN = 8
 
 
 _BARE_KINDS = (Kind.PICK, Kind.KEEP, Kind.BYE, Kind.DATA, Kind.CELL)
@@ -55,14 +63,46 @@ class Greeting:
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """The sender has received this many bytes of bulk payloads on this channel."""
+    """The sender has received this many bytes of bulk payloads on this `stream` of the channel."""
 
     num_bytes: int
+    stream: int = Lane.BULK
+
+
+@dataclass(frozen=True, slots=True)
+class Join:
+    """This connection is a further `stream` of the channel `channel_id`."""
+
+    stream: int
+    channel_id: bytes
+
+
+Header: TypeAlias = Kind | Greeting | Receipt | Join
 
 
 def encode_receipt(receipt: Receipt) -> bytes:
     """The header of a receipt. Raises struct.error if the number does not fit into 8 bytes."""
-    return _RECEIPT.pack(Kind.RECEIPT, receipt.num_bytes)
+    header = _RECEIPT.pack(Kind.RECEIPT, receipt.num_bytes)
+    if receipt.stream == Lane.BULK:
+        return header
+    return header + bytes([receipt.stream])
+
+
+def encode_join(join: Join) -> bytes:
+    """The header with which a further stream begins."""
+    return _JOIN.pack(Kind.JOIN, join.stream, join.channel_id)
+
+
+def encode_streams(max_streams: int, num_wanted: int) -> list[bytes]:
+    """The message that tells how many streams this side allows, and wants."""
+    return [KEEP, _STREAMS + bytes([max_streams, num_wanted])]
+
+
+def decode_streams(part: bytes | memoryview) -> tuple[int, int] | None:
+    """These two numbers from the second part of a KEEP; None if it says something else."""
+    if part[:-2] != _STREAMS:
+        return None
+    return part[-2], part[-1]
 
 
 def encode_greeting(greeting: Greeting) -> bytes:
@@ -70,13 +110,17 @@ def encode_greeting(greeting: Greeting) -> bytes:
     return _GREETING.pack(Kind.GREET, WIRE_VERSION, greeting.lane, greeting.session, greeting.channel_id)
 
 
-def decode_header(header: bytes) -> Kind | Greeting | Receipt:
+def decode_header(header: bytes) -> Header:
     """Decode a header, which anyone may have written.
 
     Raises MalformedError, and HelloMismatchError for a greeting of another version.
     """
     if header[:1] == bytes([Kind.RECEIPT]) and len(header) == _RECEIPT.size:
         return Receipt(_RECEIPT.unpack(header)[1])
+    if header[:1] == bytes([Kind.RECEIPT]) and len(header) == _RECEIPT.size + 1 and header[-1] > Lane.BULK:
+        return Receipt(_RECEIPT.unpack_from(header)[1], header[-1])
+    if header[:1] == bytes([Kind.JOIN]) and len(header) == _JOIN.size:
+        return Join(*_JOIN.unpack(header)[1:])
     if header[:1] != bytes([Kind.GREET]):
         if len(header) != 1 or header[0] not in _BARE_KINDS:
             raise MalformedError("a message of no known kind")

@@ -25,7 +25,9 @@ import zmq.asyncio
 from zmq.utils import z85
 from zmq.utils.monitor import parse_monitor_message
 
+from p2pcodistill.core.checkpoint.cores import usable_cores
 from p2pcodistill.core.config.proxy import Proxy
+from p2pcodistill.core.files import limits as open_files
 from p2pcodistill.core.identity import Identity, PublicIdentity
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Stranger, Traffic, TransportEvent, check_address, check_sendable
@@ -46,15 +48,31 @@ from p2pcodistill.core.transport.sockets import (
 )
 from p2pcodistill.core.transport.splicing.circuits import Circuits
 from p2pcodistill.core.transport.splicing.splicer import Splicer
+from p2pcodistill.core.transport.streams import MAX_STREAMS
 from p2pcodistill.core.transport.tunnels import Tunnels
-from p2pcodistill.errors import AddressError, MalformedError, QuarantinedError, RevokedError, UnknownPeerError
+from p2pcodistill.errors import (
+    AddressError,
+    MalformedError,
+    OversizedError,
+    QuarantinedError,
+    RevokedError,
+    UnknownPeerError,
+)
 
 __all__ = ["MAX_INBOX_BYTES", "Detours", "PeerEndpoint", "ZeroMQTransport"]
 
 MAX_INBOX_BYTES = 8 << 20
-_SOCKETS_PER_PEER = 16
-"""Two for each dial, direct or through a relay, each with two for its monitor, while those of the last dial may still
-be closing."""
+_SOCKETS_PER_PEER = 6 * (MAX_STREAMS + 3)
+"""One for each connection of a direct dial and of one through a relay, each with two for its monitor, while those of the
+last dial may still be closing."""
+_SPARE_FILES = 128
+_FILES_PER_PEER = 4
+"""The two lanes that it dials, and two frames."""
+_FILES_PER_DIAL = 4
+"""A dialled connection, its socket's mailbox, and those of its monitor."""
+_FILES_PER_TUNNEL = 2
+_MAX_IO_THREADS = 4
+"""They encrypt, each for its share of the connections. More would outrun the one thread that hashes and stores."""
 MAX_CONNECTIONS_PER_S = 2.0
 MAX_BURST_CONNECTIONS = 1000.0
 """From each peer: more than an honest one makes if its link keeps breaking. Each connection takes an open file, and libzmq
@@ -136,12 +154,33 @@ class ZeroMQTransport:
         """
         self._lanes.cell_handler = Splicer(self._lanes, caps, is_serving)
 
+    def _fit_streams(self, max_files: int) -> int:
+        """How many streams all neighbours can have at once with so many open files. Warns if not even one may fit."""
+        dialled = {name for name, peer in self._endpoints.items() if peer.address is not None}
+        linked = dialled.union(self._detours.neighbours)
+        if self._circuits is not None:
+            dialled = linked
+        num_dial_files = _FILES_PER_DIAL * len(dialled)
+        if self.tunnels is not None or self._circuits is not None:
+            num_dial_files += _FILES_PER_TUNNEL * len(dialled)
+        num_files = _SPARE_FILES + _FILES_PER_PEER * len(linked) + len(Lane) * num_dial_files
+        if num_files > max_files:
+            why = (
+                f"the links of this node need about {num_files} open files, but it may only have {max_files}: raise "
+                "`ulimit -Hn`, or LimitNOFILE for a service, or take a topology with fewer neighbours"
+            )
+            self._lanes.refuse(None, OversizedError.reason, why)
+            return 1
+        num_stream_files = num_dial_files + len(linked - dialled)
+        return min(1 + (max_files - num_files) // max(1, num_stream_files), MAX_STREAMS)
+
     # --- the Protocol ----------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
         """Listen and begin to dial. Raises AddressError if the address cannot be listened on."""
+        self._lanes.max_streams = self._fit_streams(open_files.raise_limit())
         with ExitStack() as resources:
-            context = zmq.asyncio.Context()
+            context = zmq.asyncio.Context(io_threads=min(max(1, usable_cores() // 2), _MAX_IO_THREADS))
             resources.callback(context.term)
             num_sockets = context.get(zmq.MAX_SOCKETS) + _SOCKETS_PER_PEER * len(self._endpoints)
             context.set(zmq.MAX_SOCKETS, min(num_sockets, context.get(zmq.SOCKET_LIMIT)))

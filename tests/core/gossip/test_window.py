@@ -191,3 +191,13 @@ def test_a_first_chunk_that_a_cap_lets_pass_at_once_is_not_shown_as_the_rate() -
     assert window.link.goodput.bytes_per_s is None
     window.receive("frame", 1, 2.0)
     assert window.link.goodput.bytes_per_s == pytest.approx(200_000 / 2.0, rel=0.15)
+
+
+@pytest.mark.parametrize(("arrivals", "is_wide"), [((0, 1, 2), False), ((1, 0, 2), True)])
+def test_chunks_that_overtake_each_other_widen_the_window_for_parallel_streams(arrivals, is_wide) -> None:
+    window = Window(window_bytes=32 << 20, stall_timeout_s=STALL_S)
+    for index in range(3):
+        window.ask("frame", index, 128 << 10, 0.0)
+    for index in arrivals:
+        window.receive("frame", index, 0.1)
+    assert (window.window_bytes > 24 * (128 << 10)) == is_wide

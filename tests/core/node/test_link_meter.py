@@ -1,5 +1,7 @@
 """Measuring links: what is reported and when, and how frames are cut into chunks for the slowest link."""
 
+import pytest
+
 from p2pcodistill.core.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MAX_CHUNK_BYTES
 from p2pcodistill.core.node.link_meter import (
     LARGEST_WANTED_CHUNK_BYTES,
@@ -11,6 +13,7 @@ from p2pcodistill.core.node.link_meter import (
 from p2pcodistill.core.telemetry.node_events import LinkMeasured
 from p2pcodistill.core.transport.bandwidth import LinkEstimate
 from p2pcodistill.core.transport.base import Traffic
+from p2pcodistill.core.transport.bottleneck import Bottleneck
 from p2pcodistill.core.transport.shaper import UploadCaps
 
 MBIT = 125_000.0
@@ -151,3 +154,14 @@ def test_students_behind_a_relay_share_the_cap_for_it():
     caps, through = UploadCaps(None, {"hub": 10 * MBIT}), {"lima": "hub", "oslo": "hub"}
     meter = LinkMeter(["lima", "oslo", "zug"], caps, dict, dict, lambda peer: 0, lambda peer: True, through)
     assert meter.student_rates_bytes_per_s() == {"lima": 5 * MBIT, "oslo": 5 * MBIT}
+
+
+@pytest.mark.parametrize(
+    ("mbit", "cap_mbit", "told"),
+    [(100, 100, "cap"), (50, 100, "cap"), (10, 100, "hosts"), (850, 9000, "window")],
+)
+def test_the_hosts_are_not_blamed_for_what_the_node_holds_back(mbit, cap_mbit, told):
+    site = Site(caps=UploadCaps(cap_mbit * MBIT))
+    site.traffic["oslo"] = Traffic(1 << 20, 0, 0, mbit * MBIT, 0.3, mbit * MBIT, 4, Bottleneck.HOSTS)
+    (measured,) = site.meter.measure()
+    assert (measured.num_streams, measured.bottleneck) == (4, told)

@@ -50,6 +50,8 @@ def test_whatever_decodes_is_what_would_be_encoded(header: bytes) -> None:
         assert wire.encode_greeting(decoded) == header
     elif isinstance(decoded, wire.Receipt):
         assert wire.encode_receipt(decoded) == header
+    elif isinstance(decoded, wire.Join):
+        assert wire.encode_join(decoded) == header
     else:
         assert bytes([decoded]) == header
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pcodistill.core.transport.bandwidth import LinkEstimate
+from p2pcodistill.core.transport.streams import MAX_STREAMS
 
 MAX_PATIENCE_FACTOR = 32
 """Each stall in a row doubles the time until the next is declared, up to this many stall timeouts."""
@@ -18,6 +19,9 @@ FIRST_WINDOW_BYTES = 512 << 10
 """The smallest window until this much has arrived: the first chunks only show how few of them were asked for."""
 _PRODUCTS = 2.25
 """Bandwidth-delay products in a window: more is asked for while at least one of them is under way."""
+_LARGE_REQUEST_BYTES = 4 << 20
+_MAX_PARALLEL_S = 1.5
+"""A chunk for each parallel stream counts for no more than so many seconds, should the link become thin."""
 _PROBE_PRODUCTS = 0.75
 _PROBE_INTERVAL_S = 30.0
 _MIN_PROBE_INTERVAL_ROUND_TRIPS = 40
@@ -27,7 +31,7 @@ _EARLY_PROBE_S = 5.0
 @dataclass(slots=True)
 class _Asked:
     """A chunk under way. When it was asked for, `num_delivered_bytes` had arrived, the last of them at `delivered_s` (or, if
-    nothing was under way, at that same moment). `of_probe`: it was asked for while the window was small."""
+    nothing was under way, at that same moment). `of_probe`: it was asked for while the window was small or empty."""
 
     num_bytes: int
     asked_s: float
@@ -44,7 +48,8 @@ class Window:
     chunk itself, which gives the rate at which the link delivers, and how long that took, which gives its round trip. Their
     product is what the link itself holds. A little more than twice that keeps the link full while the next request travels,
     with little waiting in front of it. So the window of a long, fat link grows with every round trip until the link is
-    full, and that of a thin one stays at two chunks.
+    full, and that of a thin one stays at two chunks. Once chunks overtake each other, they come on parallel streams, each
+    of which needs its own two chunks.
 
     Whatever waits in front of the link lengthens the round trips that are seen, and each would make the next look longer.
     So now and then the window is made smaller for one round trip, which then shows what the link is like without a queue.
@@ -78,6 +83,7 @@ class Window:
         """What was given up and may still arrive, because the peer may already have sent it."""
         self.is_suspect = False
         """Whether the peer has fallen silent altogether."""
+        self._is_parallel = False
         self._is_probing = False
         self._probed_s: float | None = None
 
@@ -85,10 +91,15 @@ class Window:
     def window_bytes(self) -> int:
         """How much may be under way now."""
         product_bytes = self.link.product_bytes
+        parallel_bytes = 0
+        if self._is_parallel:
+            most_bytes = round(_MAX_PARALLEL_S * (self.link.rate_bytes_per_s or 0.0))
+            parallel_bytes = min(MAX_STREAMS * self._max_chunk_bytes, most_bytes)
         if self._is_probing:
-            window_bytes = max(self._max_chunk_bytes, round(_PROBE_PRODUCTS * product_bytes))
+            window_bytes = max(self._max_chunk_bytes, parallel_bytes, round(_PROBE_PRODUCTS * product_bytes))
         else:
             window_bytes = max(MIN_WINDOW_CHUNKS * self._max_chunk_bytes, round(_PRODUCTS * product_bytes))
+            window_bytes += MIN_WINDOW_CHUNKS * parallel_bytes
         if self._num_delivered_bytes < FIRST_WINDOW_BYTES:
             window_bytes = max(window_bytes, FIRST_WINDOW_BYTES)
         return min(window_bytes, self._max_bytes)
@@ -102,8 +113,8 @@ class Window:
 
     @property
     def is_low(self) -> bool:
-        """Whether it is time to ask for more: at least half the window is free, so that requests are few and large."""
-        return not self._asked or 2 * self.num_asked_bytes <= self.window_bytes
+        """Whether it is time to ask for more: half the window is free, or enough for a large request."""
+        return not self._asked or self.credit_bytes >= min(self.num_asked_bytes, _LARGE_REQUEST_BYTES)
 
     def ask(self, frame_id: str, index: int, num_bytes: int, now_s: float) -> None:
         """Spend credit on a chunk. There must be enough of it."""
@@ -112,16 +123,19 @@ class Window:
             self._progress_s = self._deadline_from_s = now_s
         if not self._asked:
             self._delivered_s = now_s
-        asked = _Asked(num_bytes, now_s, self._num_delivered_bytes, self._delivered_s, self._is_probing)
+        of_probe = self._is_probing or not self._asked
+        asked = _Asked(num_bytes, now_s, self._num_delivered_bytes, self._delivered_s, of_probe)
         self._asked[frame_id, index] = asked
         self.num_asked_bytes += num_bytes
         self._max_chunk_bytes = max(self._max_chunk_bytes, num_bytes)
 
     def receive(self, frame_id: str, index: int, now_s: float) -> bool:
         """A chunk arrived: its credit returns, and the deadline moves. False, with no effect, if it was not asked for."""
-        asked = self._asked.pop((frame_id, index), None)
-        if asked is None:
+        if not self.is_asked(frame_id, index):
             return False
+        oldest_id, oldest_index = next(iter(self._asked))
+        self._is_parallel |= oldest_id == frame_id and oldest_index < index
+        asked = self._asked.pop((frame_id, index))
         self._slow_until_s = float("-inf")
         if self._progress_s is not None:
             self.patience_s = max(self._stall_timeout_s, 2 * (now_s - self._progress_s))
@@ -193,11 +207,11 @@ class Window:
         """Make the window small when the interval is over, and large again once a chunk asked for since then arrives."""
         if self._probed_s is None:
             self._probed_s = now_s
-        elif self._is_probing and arrived.of_probe:
-            self._is_probing = False
-            self._probed_s = now_s
-            self.link.forget_rtt()
         elif not self._is_probing:
             least_s = _MIN_PROBE_INTERVAL_ROUND_TRIPS * (self.link.round_trip_s or 0.0)
             due_s = _EARLY_PROBE_S if self.link.is_longer else max(_PROBE_INTERVAL_S, least_s)
             self._is_probing = now_s - self._probed_s >= due_s
+        if self._is_probing and arrived.of_probe:
+            self._is_probing = False
+            self._probed_s = now_s
+            self.link.forget_rtt()
