@@ -39,12 +39,15 @@ class Job:
     """The numbers of ranks that sites have."""
     has_global_model: bool
     link_mbit: float | None
+    round_trip_ms: float | None = None
 
     def __post_init__(self) -> None:
         if self.num_frozen < 0:
             raise ConfigError("--trained is more than the model's parameters: correct one of them")
         if self.link_mbit is not None and not 0 < self.link_mbit < math.inf:
             raise ConfigError(f"--link-mbit must be greater than 0, not {self.link_mbit:g}")
+        if self.round_trip_ms is not None and not 0 <= self.round_trip_ms < math.inf:
+            raise ConfigError(f"--round-trip-ms must be 0 or more, not {self.round_trip_ms:g}")
 
     @property
     def num_trained(self) -> int:
@@ -76,14 +79,13 @@ def even_tensors(num_weights: float) -> dict[str, int]:
     return {f"{index:03}": size + (index < rest) for index in range(_NUM_ASSUMED_TENSORS)}
 
 
-def plan(job: Job, *, num_others: int, num_link_bytes: float, links_mbit: Sequence[float]) -> dict[str, Any]:
+def plan(job: Job, *, num_others: int, exchanges_s: Mapping[float, float]) -> dict[str, Any]:
     """All figures as one JSON object.
 
     Args:
         job: What is planned.
         num_others: The other members of a global model, or else the most teachers that a site has.
-        num_link_bytes: The most that a site sends or receives for an exchange.
-        links_mbit: The rates for which the shortest interval is wanted.
+        exchanges_s: How long an exchange takes on the link, by its rate in Mbit/s.
     """
     fragments = job.fragments
     is_in_one_piece = job.has_global_model and len(fragments) == 1
@@ -97,8 +99,8 @@ def plan(job: Job, *, num_others: int, num_link_bytes: float, links_mbit: Sequen
         "keyframe_bytes": job.num_trained * _KEYFRAME_BYTES,
         "memory": [_memory(job, num_ranks, num_others) for num_ranks in job.ranks],
         "shortest_intervals": [
-            {"link_mbit": mbit, "interval_s": num_link_bytes * 8 / (mbit * 1e6) / busy_share}
-            for mbit in links_mbit
+            {"link_mbit": mbit, "interval_s": exchange_s / busy_share}
+            for mbit, exchange_s in exchanges_s.items()
         ],
     }
 

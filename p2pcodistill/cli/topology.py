@@ -8,11 +8,12 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, TextIO
 
 from p2pcodistill.cli.job_plan import USUAL_LINKS_MBIT, Job, plan
+from p2pcodistill.cli.link_time import transfer_s
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.identity import check_site_name
 from p2pcodistill.core.topology.build import build_topology, default_members
@@ -190,19 +191,19 @@ def _job_figures(topology: Topology, facts: dict[str, Any], job: Job) -> dict[st
         traffic = dict.fromkeys(("least", "most", "mean"), num_others * facts["checkpoint_bytes"])
         changed = {"upload_bytes": traffic, "download_bytes": traffic, "teacher_compute_ratio": None}
     num_link_bytes = max((facts | changed)[key]["most"] for key in ("upload_bytes", "download_bytes"))
-    known = [link.bandwidth_mbit for link in topology.links.values() if link.bandwidth_mbit is not None]
-    links_mbit = [job.link_mbit] if job.link_mbit else [min(known)] if known else USUAL_LINKS_MBIT
-    return changed | {
-        "job": plan(job, num_others=num_others, num_link_bytes=num_link_bytes, links_mbit=links_mbit)
-    }
-
-
-def transfer_s(link: LinkAttributes | None, num_bytes: float) -> float:
-    """The seconds that `num_bytes` take over an idle link: the time to send them, plus its one-way delay."""
-    if link is None:
-        return 0.0
-    sending_s = 0.0 if link.bandwidth_mbit is None else num_bytes * 8 / (link.bandwidth_mbit * 1e6)
-    return sending_s + link.latency_ms / 1000
+    num_frames = len(job.fragments)
+    num_frame_bytes = facts["checkpoint_bytes"] / num_frames
+    slowest = _slowest_link(topology, num_frame_bytes)
+    link = topology.links[slowest[0]] if slowest else LinkAttributes()
+    if job.round_trip_ms is not None:
+        link = replace(link, latency_ms=job.round_trip_ms / 2)
+    known_mbit = job.link_mbit or link.bandwidth_mbit
+    exchanges_s = {}
+    for mbit in [known_mbit] if known_mbit else USUAL_LINKS_MBIT:
+        # All peers share the site's rate, and the frames of one follow each other.
+        one_peer_s = num_frames * transfer_s(replace(link, bandwidth_mbit=mbit), num_frame_bytes)
+        exchanges_s[mbit] = max(num_link_bytes * 8 / (mbit * 1e6), min(num_others, 1) * one_peer_s)
+    return changed | {"job": plan(job, num_others=num_others, exchanges_s=exchanges_s)}
 
 
 def _slowest_link(topology: Topology, num_bytes: float) -> tuple[tuple[str, str], float] | None:

@@ -34,7 +34,8 @@ what the figures mean:
   1 - |lambda_2| of the mixing matrix, which uses Metropolis weights if all edges go
   both ways, and else weights each site and its teachers equally; for a schedule, it
   is the mean per exchange. At every exchange, a site fetches from all teachers that
-  the schedule ever gives it.
+  the schedule ever gives it. Times on a link include TCP's slow start and its
+  losses, as on a host without BBR.
 
 examples:
   p2pcodistill topology torus:4x4 --draw torus.png
@@ -88,6 +89,12 @@ def add_topology(commands: Commands) -> None:
         type=float,
         help="plan a job for sites that can send and receive so many Mbit/s (default: the graph file's slowest link, or "
         "100 and 1000)",
+    )
+    topology.add_argument(
+        "--round-trip-ms",
+        metavar="MS",
+        type=float,
+        help="plan a job for sites that are this far apart (default: that of the graph file's slowest link, or 0)",
     )
     topology.add_argument(
         "--trained",
@@ -174,11 +181,12 @@ def _topology(options: argparse.Namespace) -> int:
         exchange_interval_s=options.exchange_interval_s,
     )
     job = None
-    if sizes or options.global_model or options.ranks is not None or options.link_mbit is not None:
+    of_job = (options.ranks, options.link_mbit, options.round_trip_ms)
+    if sizes or options.global_model or any(value is not None for value in of_job):
         num_trained = options.trained or assumptions.num_parameters
         trained = sizes if sizes and options.trained is None else even_tensors(num_trained)
         num_frozen = round(assumptions.num_parameters - num_trained)
-        job = Job(trained, num_frozen, ranks, options.global_model, options.link_mbit)
+        job = Job(trained, num_frozen, ranks, options.global_model, options.link_mbit, options.round_trip_ms)
     return describe(
         map_files(options.spec, _find_graph_file),
         members=None if options.members is None else options.members.split(","),

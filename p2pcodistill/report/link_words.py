@@ -6,12 +6,24 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from p2pcodistill.core.telemetry.node_events import LinkMeasured
+from p2pcodistill.core.transport.bottleneck import Bottleneck
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number
 
 if TYPE_CHECKING:
     from p2pcodistill.report.history import SiteHistory
 
 MAX_ROWS = 200
+_BOTTLENECKS: dict[str | None, str] = {
+    Bottleneck.LINK: "the link itself: exchange less often if frames are late",
+    Bottleneck.CONGESTION_CONTROL: "this host's TCP, which slows down after losses and pauses: have BBR allowed here",
+    Bottleneck.SEND_BUFFER: "this host's send buffers: have net.ipv4.tcp_wmem raised here",
+    Bottleneck.RECEIVE_BUFFER: "the peer's host: have net.ipv4.tcp_rmem raised there, unless its node is just busy",
+    Bottleneck.HOSTS: "one of the two hosts, as the link has room: give both nodes free cores and a fast disk",
+    Bottleneck.OPEN_FILES: "too few open files for more connections: raise `ulimit -Hn` at both sites",
+    Bottleneck.WINDOW: "what a node requests in one round trip: exchange less often if frames are late",
+    Bottleneck.CAP: "this site's cap: raise max_upload_mbit if frames are late",
+    Bottleneck.RELAY: "the way through the relay: a direct link can use several connections",
+}
 
 
 def link_sentence(link: LinkMeasured) -> str:
@@ -23,6 +35,8 @@ def link_sentence(link: LinkMeasured) -> str:
         parts.append(f"{mbit(link.download_mbit)} Mbit/s down")
     if link.round_trip_ms is not None:
         parts.append(f"{link.round_trip_ms:.{0 if link.round_trip_ms >= 10 else 1}f} ms round trip")
+    if link.num_streams > 1:
+        parts.append(f"{link.num_streams} connections")
     if link.queued_bytes:
         parts.append(f"{byte_count(link.queued_bytes)} waiting")
     if link.num_connection_losses:
@@ -30,6 +44,13 @@ def link_sentence(link: LinkMeasured) -> str:
             f"lost {link.num_connection_losses} times" if link.num_connection_losses > 1 else "lost once"
         )
     return ", ".join(parts) or "not measured yet"
+
+
+def bottleneck_sentence(link: LinkMeasured) -> str | None:
+    """What holds up the uploads on a link, and the remedy; None if that is not known."""
+    if link.bottleneck not in _BOTTLENECKS:
+        return None
+    return f"uploads are limited by {_BOTTLENECKS[link.bottleneck]} (docs/how-to/sizing.md#distant-sites)"
 
 
 def rate_mbit(link: LinkMeasured) -> float:

@@ -10,9 +10,11 @@ import pytest
 from wording import Naming
 
 from p2pcodistill.cli import commands as cli
+from p2pcodistill.cli.link_time import transfer_s
 from p2pcodistill.cli.topology import Assumptions, figures
 from p2pcodistill.core.topology.build import build_topology, default_members
 from p2pcodistill.core.topology.density import CODEC_BITS
+from p2pcodistill.core.topology.graph import LinkAttributes
 
 WIDE_AREA = str(Path(__file__).parents[2] / "topologies" / "three-continents.json")
 
@@ -75,12 +77,42 @@ def test_figures_of_a_wide_area_file():
     assumptions = Assumptions(num_parameters=100e6, bits=0.8, exchange_interval_s=5.0)  # 10 MB per checkpoint
     facts = figures(build_topology(WIDE_AREA, default_members(WIDE_AREA)), assumptions)
     assert facts["checkpoint_bytes"] == 10e6
-    assert facts["slowest_link"] == {"from": "mumbai", "to": "berlin", "checkpoint_s": pytest.approx(8.06)}
+    # 8 s at 10 Mbit/s, and one and a half round trips for the announcement and the request.
+    assert facts["slowest_link"] == {
+        "from": "mumbai",
+        "to": "berlin",
+        "checkpoint_s": pytest.approx(8.18),
+    }
     assert facts["upload_bytes"] == {"least": 10e6, "mean": 20e6, "most": 30e6}
     # From montreal to mumbai via virginia, oregon, tokyo and singapore: 5 s per site, and per link 80 Mbit plus its delay.
     links_s = [80 / 1000 + 0.008, 80 / 1000 + 0.033, 80 / 50 + 0.050, 80 / 500 + 0.035, 80 / 200 + 0.030]
-    assert facts["spread_s"] == pytest.approx(5 * 5 + sum(links_s))
+    assert facts["spread_s"] - (5 * 5 + sum(links_s)) == pytest.approx(1.25, abs=0.5), "slow starts"
     assert facts["spread_exchanges"] == 5
+
+
+@pytest.mark.parametrize(
+    ("link", "num_bytes", "packet_bytes", "measured_mbit"),
+    [
+        (LinkAttributes(1000, 75), 88e6, 9000, 540),
+        (LinkAttributes(1000, 75, 0.001), 88e6, 9000, 250),
+        (LinkAttributes(20, 100), 8e6, 1500, 15.3),
+    ],
+)
+def test_the_time_on_a_link_is_near_what_real_packets_took(link, num_bytes, packet_bytes, measured_mbit):
+    assert 8e-6 * num_bytes / transfer_s(link, num_bytes, packet_bytes) == pytest.approx(
+        measured_mbit, rel=0.25
+    )
+
+
+def test_distant_sites_need_a_longer_interval(show):
+    near, far = (
+        json.loads(show("pair", "--link-mbit", 1000, "--round-trip-ms", ms, "--json")[1])["job"][
+            "shortest_intervals"
+        ][0]
+        for ms in (0, 150)
+    )
+    assert far["interval_s"] > near["interval_s"] + 0.3
+    assert show("pair", "--round-trip-ms", "nan")[0] != 0
 
 
 def test_a_link_that_is_slower_than_the_interval_is_told(show):

@@ -217,3 +217,11 @@ def test_with_a_budget_the_numbers_of_frames_are_not_shown_as_steps(tmp_path: Pa
 
     assert "1650" in shown(write(tmp_path / "steps", *joined, *swapped))
     assert "1650" not in shown(write(tmp_path / "budget", *joined, BudgetSpent(0.2, 1000, 100), *swapped))
+
+
+def test_a_link_s_bottleneck_is_told_with_its_remedy(tmp_path: Path) -> None:
+    folder = write(
+        tmp_path / "berlin", *TRAINING, LinkMeasured("tokyo", 90.0, 8.0, 150.0, 0, 0, 12, "send-buffer")
+    )
+    assert "12 connections" in shown(folder) and "tcp_wmem" in shown(folder)
+    assert as_json(folder)["links"]["tokyo"]["bottleneck"] == "send-buffer"

@@ -53,7 +53,6 @@ BALLAST_BYTES = 64 << 10
 _CHECK_MARK = MAX_INCARNATION + 1
 """A check claims to know this incarnation of its peer, which no site can have and no node believes. By that, another check
 recognises its hello. Its own incarnation of 0 would not do: a node that waits for its first job has the same."""
-_MAX_UNDER_WAY_BYTES = 4 << 20
 
 
 class Stage(IntEnum):
@@ -400,7 +399,7 @@ class PeerCheck:
         while time.monotonic() < end_s and heard.is_open.is_set():
             under_way_bytes = self._transport.num_bytes_under_way(peer)
             arrived_s.setdefault(num_sent_bytes - under_way_bytes, time.monotonic())
-            room_bytes = min(max(BALLAST_BYTES, num_sent_bytes - under_way_bytes), _MAX_UNDER_WAY_BYTES)
+            room_bytes = max(BALLAST_BYTES, num_sent_bytes - under_way_bytes)
             if under_way_bytes <= room_bytes and self._transport.send(peer, Lane.BULK, payload):
                 num_sent_bytes += sum(map(len, payload))
                 await asyncio.sleep(0)

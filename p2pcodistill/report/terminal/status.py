@@ -22,7 +22,7 @@ from p2pcodistill.errors import RunFolderError
 from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.report.figure_words import byte_count, number
-from p2pcodistill.report.link_words import link_sentence
+from p2pcodistill.report.link_words import bottleneck_sentence, link_sentence
 from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.terminal import troubles
 from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mean_in_words
@@ -147,6 +147,8 @@ class SiteStatus:
                     "round_trip_ms": link.round_trip_ms if link else None,
                     "num_connection_losses": link.num_connection_losses if link else 0,
                     "queued_bytes": link.queued_bytes if link else 0,
+                    "num_streams": link.num_streams if link else None,
+                    "bottleneck": link.bottleneck if link else None,
                 }
                 for peer in state.neighbours
                 for link in (state.links.get(peer),)
@@ -220,6 +222,8 @@ class SiteStatus:
             )
         for peer in state.neighbours:
             yield "link", f"{peer}: {self._link_in_words(peer)}"
+            if peer in state.links and (notice := bottleneck_sentence(state.links[peer])):
+                yield "", notice
         for reading in state.reading_relays.values():
             yield "warning", printable(reading.in_words(state.site))
         refusals = state.refusals
