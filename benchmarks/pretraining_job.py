@@ -24,6 +24,8 @@ from p2pcodistill.errors import UserError
 
 SITES = tuple(f"site{index}" for index in range(4))
 INTERVAL_STEPS = 30
+DENSITY = 0.03
+SPARSE_INTERVAL_STEPS = 15
 BATCH_SIZE, WINDOW_BYTES, WIDTH = 8, 64, 64
 PIECE_BYTES, NUM_HELD_OUT_PIECES = 4096, 480
 _MIN_PIECES = 4 * NUM_HELD_OUT_PIECES
@@ -33,7 +35,8 @@ _WEIGHT_DECAY = 0.05
 
 @dataclass(frozen=True)
 class Job:
-    """The settings of one run. `pieces` is the file that `write_pieces` has written; `outer` is for Nesterov's arms."""
+    """The settings of one run. `pieces` is the file that `write_pieces` has written; `outer` has the outer rate and
+    momentum of the arms that search them."""
 
     pieces: str
     learning_rate: float

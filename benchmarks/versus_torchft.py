@@ -4,16 +4,17 @@
 
     python -m benchmarks versus_torchft FOLDER [ARM ...]
 
-The arms are `alone`, `adamw` and `muon` (both data-parallel), `torchft`, `nesterov` (nodes with torchft's outer optimizer)
-and `nodes` (with `orthogonal`); `pretraining_job.py` has what they train.
-Each arm searches its learning rate on validation text with the first of three seeds. The loss on test text
-counts. `torchft` and `nesterov` also search their outer settings. `nodes` keeps its defaults, and runs once more with
-2 Mbit/s at the rate that was best on loopback. Run them on an idle machine: the slower a step is, the fewer
+The arms are `alone`, `adamw` and `muon` (both data-parallel), `torchft`, `nesterov` (nodes with torchft's outer optimizer),
+`nodes` (with `orthogonal`) and `sparseloco`; `pretraining_job.py` has what they train. `sparse` and `sparse-often` are nodes
+with sparse steps, which take the rate that was best for `nodes`.
+Each other arm searches its learning rate on validation text with the first of three seeds. The loss on test text
+counts. `torchft`, `nesterov` and `sparseloco` also search their outer settings. `nodes` keeps its defaults, and runs once
+more with 2 Mbit/s at the rate that was best on loopback. Run them on an idle machine: the slower a step is, the fewer
 steps late a frame comes.
 
 Bytes are TCP payload. For the nodes, relays between them count all of it, with encryption and control messages. For torchft,
 the kernel counts what the sites receive from other processes, which leaves out what they send to the lighthouse.
-All arms take about 70 minutes of one core. With `--store`, arms that are run one by one add up in the summary.
+All arms take about 100 minutes of one core. With `--store`, arms that are run one by one add up in the summary.
 """
 
 from __future__ import annotations
@@ -40,8 +41,18 @@ import tomli_w
 from benchmarks import summary
 from benchmarks.figure import print_figure
 from benchmarks.origin import ROOT
-from benchmarks.pretraining_job import INTERVAL_STEPS, SITES, Job, Trainee, Transformer, write_pieces
+from benchmarks.pretraining_job import (
+    DENSITY,
+    INTERVAL_STEPS,
+    SITES,
+    SPARSE_INTERVAL_STEPS,
+    Job,
+    Trainee,
+    Transformer,
+    write_pieces,
+)
 from benchmarks.site_pair import running_nodes, write_node_files
+from benchmarks.sparseloco import run_sparseloco
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.errors import UserError
 from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
@@ -51,6 +62,12 @@ SEEDS = (0, 1, 2)
 FIRST_RATE = 8e-3
 OUTER_SETTINGS = ((1.0, 0.6), (0.7, 0.9), (0.7, 0.8))
 """The outer rates and momenta that `torchft` and `nesterov` try. The second pair is the DiLoCo paper's."""
+_SEARCHED = {
+    "torchft": OUTER_SETTINGS,
+    "nesterov": OUTER_SETTINGS,
+    "sparseloco": ((1.0, 0.95), (2.0, 0.95), (0.5, 0.95)),
+}
+_SPARSE_RATE = 4e-3
 WEAK_LINK_MBIT = 2
 _MAX_RATES = 6
 _TIMEOUT_S = 3600
@@ -76,7 +93,10 @@ def main(arguments: list[str]) -> None:
         for name in names:
             first = Job(str(pieces), FIRST_RATE, SEEDS[0])
             arm = cache(ARMS[name])  # the search's best run is also that of the first seed
-            job, trials = search(arm, first, OUTER_SETTINGS if name in ("torchft", "nesterov") else [()])
+            if name in ("sparse", "sparse-often"):
+                _measure(name, arm, replace(first, learning_rate=_SPARSE_RATE), text=text)
+                continue
+            job, trials = search(arm, first, _SEARCHED.get(name, [()]))
             measured[name] = _measure(name, arm, job, text=text, trials=trials)
             if name == "nodes":
                 weak = partial(run_nodes, settings={"max_upload_mbit": WEAK_LINK_MBIT})
@@ -205,6 +225,16 @@ def run_nesterov(job: Job) -> Outcome:
     return run_nodes(job, settings={"global_model": table})
 
 
+def run_sparse(job: Job, *, interval_steps: int, upload_mbit: float) -> Outcome:
+    """Four nodes with sparse steps."""
+    settings = {
+        "global_model": {"outer_optimizer": "orthogonal", "density": DENSITY},
+        "codistillation": {"exchange_interval_steps": interval_steps},
+        "max_upload_mbit": upload_mbit,
+    }
+    return run_nodes(job, settings=settings)
+
+
 async def _run_through_relays(folder: Path) -> Outcome:
     links = []
     async with AsyncExitStack() as stack:
@@ -218,16 +248,18 @@ async def _run_through_relays(folder: Path) -> Outcome:
             file.write_text(tomli_w.dumps(table))
         with running_nodes(folder, SITES) as nodes:
             outcomes = await asyncio.to_thread(_outcomes, nodes, folder)
-    return outcomes[0] | {"bytes": sum(link.num_bytes_forwarded for link in links), "bits": _bits(folder)}
+    return outcomes[0] | {"bytes": sum(link.num_bytes_forwarded for link in links)} | _frame_sizes(folder)
 
 
-def _bits(folder: Path) -> float:
-    """The bits of a site's frames for each weight and exchange."""
+def _frame_sizes(folder: Path) -> Outcome:
+    """The bytes of a site's delta frames, and their bits for each weight and exchange. Keyframes only go to latecomers."""
     events = [event for site in SITES for event in EventTail(folder / site / "events.jsonl").read()]
-    num_bytes = sum(event["num_bytes"] for event in events if event["event"] == "frame-published")
-    num_exchanges = len(SITES) * Job.read(folder).num_steps / INTERVAL_STEPS
+    frames = [event for event in events if event["event"] == "frame-published"]
+    num_bytes = sum(frame["num_bytes"] for frame in frames if frame["kind"] == "delta") // len(SITES)
+    table = tomllib.loads((folder / f"{SITES[0]}.toml").read_text())
+    num_exchanges = Job.read(folder).num_steps / table["codistillation"]["exchange_interval_steps"]
     num_weights = sum(weights.numel() for weights in Transformer().parameters())
-    return round(8 * num_bytes / num_weights / num_exchanges, 2)
+    return {"frame_bytes": num_bytes, "bits": round(8 * num_bytes / num_weights / num_exchanges, 2)}
 
 
 def _outcomes(processes: Mapping[str, subprocess.Popen[bytes]], folder: Path) -> list[Outcome]:
@@ -252,6 +284,9 @@ ARMS: dict[str, Arm] = {
     "torchft": run_torchft,
     "nesterov": run_nesterov,
     "nodes": run_nodes,
+    "sparse": partial(run_sparse, interval_steps=SPARSE_INTERVAL_STEPS, upload_mbit=0.5),
+    "sparse-often": partial(run_sparse, interval_steps=6, upload_mbit=WEAK_LINK_MBIT),
+    "sparseloco": run_sparseloco,
 }
 
 if __name__ == "__main__":

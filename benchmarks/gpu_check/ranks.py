@@ -189,11 +189,13 @@ class _Site:
         )
         return self
 
-    def join_global_model(self, board: MemoryBoard, name: str, outer_optimizer: Any = "none") -> _Site:
+    def join_global_model(
+        self, board: MemoryBoard, name: str, outer_optimizer: Any = "none", density: float | None = None
+    ) -> _Site:
         """As one of the `_SITES`, which do not wait for each other."""
         (other,) = {*_SITES} - {name}
         exchange = board.exchange(name, _SITES, on_event=self.events.append)
-        table = GlobalModelConfig(wait_s=0.0, outer_optimizer=outer_optimizer)
+        table = GlobalModelConfig(wait_s=0.0, outer_optimizer=outer_optimizer, density=density)
         return self.join(
             exchange,
             other,
@@ -318,12 +320,14 @@ def teachers_on_ranks(job: Job) -> Iterator[Finding]:
 # --- the global model ----------------------------------------------------------------------------------------------------
 
 
-def _members(job: Job, way: str, outer_optimizer: str = "none", **options: Any) -> tuple[Tensor, list[str]]:
+def _members(
+    job: Job, way: str, outer_optimizer: str = "none", density: float | None = None, **options: Any
+) -> tuple[Tensor, list[str]]:
     """Tokyo trains and leaves. Berlin trains, with a restart. Tokyo returns. Returns the model, and what went wrong."""
     board, faults = MemoryBoard(), []
 
     def member(name: str, earlier: _Site | None = None) -> _Site:
-        site = _Site(job, way, **options).join_global_model(board, name, outer_optimizer)
+        site = _Site(job, way, **options).join_global_model(board, name, outer_optimizer, density)
         if earlier is not None:
             site.codistiller.load_state_dict(torch.load(saved.pop(name), weights_only=True))
             with torch.no_grad():
@@ -385,6 +389,8 @@ def global_model_on_ranks(job: Job) -> Iterator[Finding]:
                 yield Finding(f"what {way} has learnt", error, f"at most {bound} from DDP", error <= bound)
         _, faults = _members(job, "FSDP2 with tensor parallelism", "orthogonal")
         yield Finding("faults with the orthogonal outer step", faults, "none", not faults)
+        _, faults = _members(job, "DDP", "orthogonal", density=0.03)
+        yield Finding("faults with sparse outer steps", faults, "none", not faults)
         if job.is_gpu:
             others = {*range(torch.cuda.device_count())} - {job.device.index}
             num_contexts = at_any_rank(sum(map(torch._C._cuda_hasPrimaryContext, others)), job)

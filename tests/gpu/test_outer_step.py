@@ -12,7 +12,7 @@ from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.teachers import device_memory
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
-from p2pcodistill.federated.global_model import outer
+from p2pcodistill.federated.global_model import outer, sparse
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.training.outer_memory import orthogonalising_bytes
@@ -43,6 +43,25 @@ def test_the_gpu_takes_the_step_if_it_has_room(
     torch.testing.assert_close(step_on("cuda"), expected_N)
     assert devices == (["cuda"] if has_room else ["cuda", "cpu"])
     assert ("'weight'" in caplog.text) != has_room
+
+
+@pytest.mark.usefixtures("gpu")
+def test_the_gpu_selects_a_sparse_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    largest_places, devices, steps = sparse.largest_places, [], []
+
+    def watched(values_T: Tensor, density: float) -> Tensor:
+        devices.append(values_T.device.type)
+        return largest_places(values_T, density)
+
+    monkeypatch.setattr(sparse, "largest_places", watched)
+    for device in ("cpu", "cuda"):
+        layout = Layout(ModelPart(nn.Linear(12, 20, bias=False).to(device)).read())
+        optimizer = sparse.SparseOptimizer(
+            GlobalModelConfig(outer_optimizer="nesterov", density=0.05), layout
+        )
+        steps += [piece for _, piece in optimizer.step(torch.arange(240.0), slice(0, 240), share=1, factor=1)]
+    assert devices == ["cpu", "cuda"]
+    assert torch.equal(*steps) and steps[0].count_nonzero() == 12
 
 
 @pytest.mark.parametrize("shape", [(300, 40), (40, 300), (64, 64)])

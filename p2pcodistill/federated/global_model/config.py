@@ -19,7 +19,8 @@ _OUTER_SETTINGS = {"none": (1.0, 0.0), "nesterov": (0.7, 0.5), "orthogonal": (1.
 """The default rate and momentum of each outer optimizer, for `_USUAL_MEMBERS` of equal size."""
 _SPARSE_RATES = {"nesterov": 2.2, "orthogonal": 6.0}
 _USUAL_MEMBERS = 4
-_MAX_RATE_SCALE = 2.0
+_MAX_RATE_SCALES = {"none": 1.0, "nesterov": 1.4, "orthogonal": 2.0}
+"""However many members there are, the directions in which they all agree overshoot at some rate."""
 DIGEST_PATTERN = "^[0-9a-f]{32}$"
 
 CheckpointDigest = Annotated[str, Field(pattern=DIGEST_PATTERN)]
@@ -65,7 +66,8 @@ class GlobalModelConfig(StrictModel):
     training from scratch, `nesterov` is DiLoCo, and `none` is for fine-tuning. With an outer optimizer, shares go by the
     tokens of an interval, which the site tells the others, and not by `weight` and importance."""
     outer_rate: Annotated[float, Field(gt=0, le=20)] | None = None
-    """The learning rate of the outer optimizer; none: 1.5 for `orthogonal`, and 0.7 for `nesterov`."""
+    """The learning rate of the outer optimizer. none: it follows the number of members that train. For four, it is 1.5
+    with `orthogonal` and 0.7 with `nesterov`, or 6 and 2.2 with `density`."""
     outer_momentum: Annotated[float, Field(ge=0, le=0.99)] | None = None
     """The Nesterov momentum of the outer optimizer; none: 0.6 for `orthogonal`, and 0.5 for `nesterov`."""
     density: Annotated[float, Field(ge=0.005, le=0.1)] | None = None
@@ -163,9 +165,10 @@ class GlobalModelConfig(StrictModel):
     def rate_scale(self, num_members: float) -> float:
         """What multiplies the default outer rate if so many members of equal size train. The noise in the mean of their
         steps falls with the root of their number."""
-        if self.outer_rate is not None or self.density is None:
+        if self.outer_rate is not None:
             return 1.0
-        return min(_MAX_RATE_SCALE, math.sqrt(num_members / _USUAL_MEMBERS))
+        scale = min(_MAX_RATE_SCALES[self.outer_optimizer], math.sqrt(num_members / _USUAL_MEMBERS))
+        return max(1.0, scale) if self.density is None else scale  # the dense rates also suit a lone site
 
     @property
     def outer_gain(self) -> float:

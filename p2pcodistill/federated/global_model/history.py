@@ -107,10 +107,13 @@ class History:
         default_factory=dict
     )
     """For the members from which it is `apart` now; see `latecomers`."""
+    scales_rate: bool = False
+    """Whether it has had steps under a default outer rate that follows the number of members."""
 
     def encode(self) -> bytes:
         """As JSON."""
-        return _ADAPTER.dump_json(self, exclude=None if self.tokens_apart else {"tokens_apart"})
+        unused = {key for key in ("tokens_apart", "scales_rate") if not getattr(self, key)}
+        return _ADAPTER.dump_json(self, exclude=unused)
 
     @classmethod
     def decode(cls, data: bytes) -> History:

@@ -49,7 +49,7 @@ from p2pcodistill.federated.global_model.series import (
 )
 from p2pcodistill.federated.global_model.sparse import LOOKAHEAD, SparseOptimizer
 from p2pcodistill.federated.global_model.states import TRANSITIONS, State, Trigger
-from p2pcodistill.federated.global_model.stepping import Peers, Stepper
+from p2pcodistill.federated.global_model.stepping import Peers, Stepper, has_fixed_rate
 from p2pcodistill.federated.global_model.vectors import (
     StoredVector,
     is_large,
@@ -265,6 +265,7 @@ class Member:
         self.last_number = max(self.last_number, self.number_of(max(offer.step, newest.step)))
         if isinstance(arrived, Contribution | OtherStartError):
             if arrived.metadata.history.rollback < self.config.rollback:
+                self._stepper.had_fixed_rate = has_fixed_rate(arrived.metadata)
                 return
             if why := self.vetting.other_rollback(arrived.metadata):
                 raise ConfigError(f"this site's file is out of date, since {why}")
@@ -423,6 +424,7 @@ class Member:
         """Say once if the member `name` has other settings than this site, since their shares then do not add up to 1."""
         theirs, ours = (
             f'outer_optimizer = "{work.outer_optimizer}" and num_tokens = {work.budget_tokens or "none"}'
+            + (f" with density = {work.density:g}" if work.density else "")
             for work in (told, self.origin.empty.metadata.work)
         )
         # The last word of a member whose budget was spent says nothing about the larger budget that it has now.
@@ -586,9 +588,8 @@ class Member:
             )
             self.report(WorkerWarned(warning))
         metadata = self.partitions.count(self.own, absent, level)
-        if (
-            metadata.work.budget_tokens and self.config.max_share is None
-        ):  # under a cap, no claim may undo training
+        # Under a cap, no claim may undo training.
+        if metadata.work.budget_tokens and self.config.max_share is None:
             metadata = latecomers.count_tokens(metadata, self.others, absent, interval.num_tokens)
         own = replace(self.own, metadata=metadata)
         self.own = self._stepper.step(own, gradient, judgement, Peers(counted, present, gone))

@@ -166,17 +166,19 @@ class OuterOptimizer:
         """The run has made so many intervals without this site, which makes its momentum as much older."""
         self._velocity_N.mul_(self._momentum**num_intervals)
 
-    def velocity(self) -> Tensor:
+    def velocity(self) -> Tensor | Amounts:
         """For a training checkpoint, which also needs the `share`."""
         return self._velocity_N.view(-1)
 
-    def resume(self, velocity_N: Tensor, share: float, saved: Amounts, own: Amounts, num_lost: int) -> None:
+    def resume(
+        self, velocity_N: Tensor | Amounts, share: float, saved: Amounts, own: Amounts, num_lost: int
+    ) -> None:
         """Go on from a training checkpoint, in which the site's contribution was `saved`.
 
         If its `own` contribution has grown for `num_lost` intervals since, the mean of those steps takes the place of the
         momentum that the kill has cost: at a steady pace, a step is the velocity times share and rate.
         """
-        self._velocity_N.copy_(velocity_N)
+        self._velocity_N.copy_(velocity_N[0 : len(velocity_N)])
         self.share = share
         for place in self._layout.places.values() if num_lost > 0 else ():
             if own.within(place).equals(saved.within(place)):  # its turn had not come again

@@ -38,7 +38,7 @@ class Saved:
     own: Contribution
     unpublished: Unpublished | None = None
     before: Mapping[str, Amounts | Tensor] = field(default_factory=dict)
-    outer: tuple[Tensor, float] | None = None
+    outer: tuple[Tensor | Amounts, float] | None = None
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data and spread vectors, without what is `unpublished`."""

@@ -5,7 +5,7 @@
     error        -= sent
     contribution += share * rate * sent
 
-This error feedback takes the place of the momentum, as in SparseLoCo (Sarfi et al. 2025). The direction is that of `outer`.
+This error feedback takes the place of the momentum, as in SparseLoCo (arXiv 2508.15706). The direction is that of `outer`.
 Most of what a site learns waits in the error for many intervals. So that it does not learn all that again, it trains on
 from the global model plus a multiple of its error, its *lookahead*.
 
@@ -121,10 +121,12 @@ class SparseOptimizer:
         """The error, which takes the velocity's place in a training checkpoint. No later step changes what is returned."""
         return copy.copy(self._error)
 
-    def resume(self, velocity_N: Tensor, share: float, saved: Amounts, own: Amounts, num_lost: int) -> None:
+    def resume(
+        self, velocity_N: Tensor | Amounts, share: float, saved: Amounts, own: Amounts, num_lost: int
+    ) -> None:
         """See `OuterOptimizer`. What the lost intervals have sent of the saved error is not sent again."""
         self.share = share
-        error_N = empty_halves(len(velocity_N)).copy_(velocity_N)
+        error_N = empty_halves(len(velocity_N)).copy_(velocity_N[0 : len(velocity_N)])
         for piece in pieces(len(error_N)) if num_lost > 0 else ():
             sent_P = own[piece].float().sub_(saved[piece]).div_(share * self._learning_rate)
             error_P = error_N[piece].mul_(self._decay**num_lost)

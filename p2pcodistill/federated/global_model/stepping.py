@@ -36,6 +36,11 @@ class Peers(NamedTuple):
     gone: Sequence[Contribution]
 
 
+def has_fixed_rate(metadata: Metadata) -> bool:
+    """Whether a contribution has begun before 0.5.0. Its run keeps the default outer rate of that time."""
+    return metadata.num_exchanges > 0 and not metadata.history.scales_rate
+
+
 class Stepper:
     """Within one launch of `site`. Without an `outer` optimizer, a step is the site's `Shares` of its pseudo-gradient."""
 
@@ -53,6 +58,8 @@ class Stepper:
         self.uses_importance = config.uses_importance and outer is None
         self._highest_exponents: dict[int, float] = {}  # of the turns whose importance this launch has told
         self._has_branched = False
+        self.had_fixed_rate = False
+        """Whether the site's contribution before the last rollback `has_fixed_rate`."""
 
     def step(
         self, own: Contribution, gradient: PseudoGradient, judgement: Judgement, peers: Peers
@@ -69,6 +76,10 @@ class Stepper:
             )
             metadata = metadata.with_history(rebalanced=ledger)
         share, num_members = self._share(own, peers.present)
+        rate_scale = 1.0
+        if self._scales_rate([own, *peers.counted.values()]):
+            rate_scale = self._config.rate_scale(num_members)
+            metadata = metadata.with_history(scales_rate=True)
         amounts = owners.make(
             with_step,
             owners,
@@ -77,7 +88,7 @@ class Stepper:
             gradient.values_N,
             gradient.turns,
             share=share,
-            rate_scale=self._config.rate_scale(num_members),
+            rate_scale=rate_scale,
             factor=judgement.factor,
             moves=moves,
             num_intervals=metadata.num_exchanges // owners.num_turns,
@@ -95,6 +106,12 @@ class Stepper:
         if gradient.exponents_N is not None and judgement.vetted_size:
             own = self._with_importance(own, gradient.exponents_N, gradient.turns)
         return own
+
+    def _scales_rate(self, contributions: Sequence[Contribution]) -> bool:
+        if self._config.density is not None:
+            return True
+        is_fixed = self.had_fixed_rate or any(has_fixed_rate(each.metadata) for each in contributions)
+        return self._outer is not None and not is_fixed
 
     def _share(self, own: Contribution, present: Sequence[Contribution]) -> tuple[float, float]:
         """The site's share of the tokens of an interval, and the effective number of members: one that has nearly all

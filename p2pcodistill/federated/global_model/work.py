@@ -71,6 +71,8 @@ class Work:
     """How fast its weights move in each turn, and how far against themselves; see `guards.spikes`."""
     slow: Annotated[tuple[str, ...], Field(max_length=MAX_MEMBERS)] | None = None
     """With a budget: the members whose links it finds too slow, maybe itself. None: its release never sits out."""
+    density: Annotated[float, Field(gt=0, le=1)] | None = None
+    """Of its outer steps, if these are sparse."""
 
     def after(self, interval: Interval) -> Work:
         """This work, and one more `interval`."""

@@ -35,6 +35,10 @@ LAUNCHES = {
     "one-again": ("plain", 1, "orthogonal", "one"),
     "three": ("plain", 3, "orthogonal", "sharded"),
     "unlike": ("unlike", 2, "orthogonal", None),
+    "one-sparse": ("plain", 1, "sparse", None),
+    "sharded-sparse": ("fsdp", 2, "sparse", None),
+    "one-sparse-again": ("plain", 1, "sparse", "one-sparse"),
+    "three-sparse": ("plain", 3, "sparse", "sharded-sparse"),
     "one-aged": ("plain", 1, "nesterov", None),
     "sharded-aged": ("fsdp", 2, "nesterov", None),
     "one-by-importance": ("plain", 1, "none", None),
@@ -55,6 +59,9 @@ class Loop:
         **table: Any,
     ) -> None:
         self._name, self.model, self._scale = name, make_model(), 1
+        if outer == "sparse":
+            outer = "orthogonal"
+            table["density"] = 0.1
         if kind == "fsdp":
             fully_shard(self.model)
             self._scale = 0 if dist.get_rank() else dist.get_world_size()  # so that the mean rounds nothing

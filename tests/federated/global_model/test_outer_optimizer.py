@@ -16,6 +16,7 @@ from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout, Metadata
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, MembersGivenUp
 from p2pcodistill.federated.global_model.outer import OuterOptimizer, inner_product, orthogonalised
+from p2pcodistill.federated.global_model.stepping import Stepper
 from p2pcodistill.federated.global_model.vectors import Amounts
 from p2pcodistill.federated.global_model.work import Work, interval_sizes
 
@@ -154,6 +155,34 @@ def test_shares_go_by_the_tokens_of_an_interval() -> None:
     assert [saved_outer(run, name)["share"] for name in NAMES] == pytest.approx([0.75, 0.125, 0.125])
     tokens = run.launches["a"][-1].codistiller.global_model.weights
     assert tokens == {"a": 48 * 3 * INTERVAL_STEPS, "b": 8 * 3 * INTERVAL_STEPS, "c": 8 * 3 * INTERVAL_STEPS}
+
+
+@pytest.mark.parametrize(
+    ("options", "scaled_share"),
+    [
+        ({}, 1.5**0.5 / 6),
+        ({"outer_rate": 1.5}, 1 / 6),
+        ({"batch_rows": {"a": 720}}, 0.9),
+        ({"batch_rows": {"a": 720}, "density": 0.03}, 0.9 * 0.555),
+    ],
+    ids=["equal", "chosen", "one-large", "one-large-sparse"],
+)
+def test_the_default_rate_follows_the_members_that_count(options: dict, scaled_share: float) -> None:
+    run = train(names=[*"abcdef"], num_steps=3, interval_steps=1, **options)
+
+    assert saved_outer(run, "a")["share"] == pytest.approx(scaled_share, rel=0.01)
+
+
+def test_a_run_that_an_earlier_release_has_begun_keeps_its_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    scales_rate = Stepper._scales_rate
+
+    def updated_after_one_exchange(stepper: Stepper, contributions: list) -> bool:
+        return contributions[0].metadata.num_exchanges > 0 and scales_rate(stepper, contributions)
+
+    monkeypatch.setattr(Stepper, "_scales_rate", updated_after_one_exchange)
+    run = train(names=[*"abcdef"], num_steps=3, interval_steps=1)
+
+    assert saved_outer(run, "a")["share"] == pytest.approx(1 / 6)
 
 
 def test_sizes_go_by_steps_unless_all_count_their_tokens() -> None:

@@ -41,6 +41,8 @@ def test_all_ranks_end_with_the_bits_of_a_member_that_has_one(ends: dict, name: 
         ("one", "sharded"),
         ("one", "unlike"),
         ("one-again", "three"),
+        ("one-sparse", "sharded-sparse"),
+        ("one-sparse-again", "three-sparse"),
         ("one-by-importance", "sharded-by-importance"),
     ],
 )

@@ -137,6 +137,19 @@ def test_all_go_back_although_one_is_offline_and_one_is_killed(
     assert run.stores["a"].has(abandoned.digest)
 
 
+def test_a_rollback_clears_the_error_of_sparse_steps(tmp_path: Path) -> None:
+    run = Labs(tmp_path, density=0.03)
+    run.start("abc", 5.0)
+    good = run.newest()
+    run.start("abc", 12.0, rollback=1, checkpoint=good.digest, rate_factor=1e-6)
+
+    assert run.of(GlobalModelFinished, "a")[-1].confirmed == ["b", "c"]
+    ended = run.launches["a"][-1].model.state_dict()
+    torch.testing.assert_close(
+        dict(ended), dict(read_tensors(run.stores["a"], good.digest)), atol=1e-4, rtol=0
+    )
+
+
 def test_steps_go_back_with_a_lower_rate_and_that_can_be_undone(tmp_path: Path) -> None:
     run = Labs(tmp_path, outer_optimizer="none", num_tokens=None)
     run.start("abc", 8.0)

@@ -105,12 +105,14 @@ def test_the_error_survives_a_kill(calm: Run) -> None:
 
 
 def test_unequal_sites_with_fragments_and_a_budget_beat_averaging(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rebalancing, "HORIZON_INTERVALS", 3)
+    monkeypatch.setattr(rebalancing, "HORIZON_INTERVALS", 1)
     with in_fragments(4200):
-        run = sparse(num_tokens=BUDGET, late_steps=1, step_time_s={"b": 2 * STEP_S}, faults=KILL)
+        run = sparse(
+            num_tokens=BUDGET // 2, interval_steps=8, late_steps=1, step_time_s={"b": 2 * STEP_S}, faults=KILL
+        )
 
     assert run.differ() == []
-    assert run.loss() < train(outer_optimizer="none", interval_steps=20).loss()
+    assert run.loss() < train(outer_optimizer="none", interval_steps=20, num_steps=100).loss()
 
 
 @pytest.mark.parametrize("table", [{"max_share": 0.4}, {"outer_momentum": 0.9}, {"outer_optimizer": "none"}])

@@ -76,9 +76,9 @@ def status_of(site: Site) -> GlobalModelStatus:
     return status
 
 
-@pytest.mark.parametrize("factor", [8, 100])
-def test_a_spike_is_dropped_and_the_others_hear_of_it(factor: int) -> None:
-    pair = Pair()
+@pytest.mark.parametrize(("factor", "density"), [(8, None), (100, None), (8, 0.1)])
+def test_a_spike_is_dropped_and_the_others_hear_of_it(factor: int, density: float | None) -> None:
+    pair = Pair(density=density)
     usual = pair.train(1)
 
     assert pair.train(3, at_a=factor) < 2 * usual
