@@ -21,6 +21,7 @@ BENCHMARKS = (
     "wan_goodput",
     "resent",
     "cap",
+    "slow_links",
     "idle",
     "exchange_overhead",
     "job_step",

@@ -59,12 +59,14 @@ def max_manifest_bytes(signed: SignedManifest) -> int:
 class Accepted:
     """Verified announcements: one frame, or a whole path, oldest first.
 
-    `is_new`: the last frame's version was not known before. `pins_schema`: its schema is not the pinned one.
+    `is_new`: the last frame's version was not known before. `pins_schema`: its schema is not the pinned one. `is_behind`: a
+    newer version is known.
     """
 
     frames: tuple[SignedManifest, ...]
     is_new: bool
     pins_schema: bool
+    is_behind: bool = False
 
 
 @dataclass(slots=True)
@@ -81,7 +83,8 @@ class Announcements:
     """The newest version known of each origin whose frames are accepted, and the paths being announced.
 
     An origin announces a version when it is published, and its newest one again in each new session; anything older than
-    that is refused. A peer that passes frames on may simply be behind. Only a path, which is the answer to a request to
+    that is refused. A peer that passes frames on may simply be behind, and on a slow link, the origin's own
+    announcement may be overtaken by a peer's. Only a path, which is the answer to a request to
     catch up, may go back to older frames on its way to the newest. Two frames of one version may be the same checkpoint: a
     delta frame, and the keyframe of the reference that it yields.
 
@@ -110,6 +113,7 @@ class Announcements:
         """The newest version known of each origin."""
         self.newest: dict[str, SignedManifest] = {}
         """The first frame of each origin's newest version, of those announced since the start."""
+        self._first_hand = dict(self.versions)  # the newest that each origin has announced itself
         self._schemas = dict(pinned_schemas)
         self._paths: dict[tuple[str, str], _Path] = {}  # by peer and origin
         self._buckets: dict[str, TokenBucket] = {}  # of new versions
@@ -130,6 +134,7 @@ class Announcements:
         self._teachers.pop(origin, None)
         if forgetting:
             self.versions.pop(origin, None)
+            self._first_hand.pop(origin, None)
             self.newest.pop(origin, None)
             self._schemas.pop(origin, None)
 
@@ -142,6 +147,7 @@ class Announcements:
         self.newest.pop(origin, None)
         if self.known_incarnation(origin) > MAX_CREDIBLE_INCARNATION:
             del self.versions[origin]
+            self._first_hand.pop(origin, None)
 
     def close(self, peer: str) -> None:
         """The session with `peer` is over, and so are the paths it was announcing."""
@@ -157,19 +163,20 @@ class Announcements:
             f"{peer} announced a checkpoint of {origin!r}, which is not a teacher of this site"
         )
 
-    def accept(self, peer: str, origin: str, announce: Announce, now_s: float) -> Accepted | None:
-        """Judge an announcement that `peer` made unasked, and record its version if that is new. None if the peer is behind.
+    def accept(self, peer: str, origin: str, announce: Announce, now_s: float) -> Accepted:
+        """Judge an announcement that `peer` made unasked, and record its version if that is new.
 
         `origin` is whose checkpoint it is according to the body. Raises RefusedError.
         """
         self._check_origin(peer, origin)
         known = self.newest.get(origin)
         if known is not None and announce.body == known.body and announce.signature == known.signature:
+            self._note_speaker(peer, known)
             return Accepted((known,), is_new=False, pins_schema=False)
         signed = self._verify(peer, origin, announce)
-        newest = self.versions.get(origin)
-        if peer != origin and newest is not None and signed.version < newest:
-            return None
+        self._note_speaker(peer, signed)
+        if self._is_behind(peer, signed):
+            return Accepted((signed,), is_new=False, pins_schema=False, is_behind=True)
         if (
             known is not None
             and known.version == signed.version
@@ -220,13 +227,25 @@ class Announcements:
             raise
         if path.num_more:
             return None
-        newest = self.versions.get(origin)
-        version = path.frames[-1].version
-        if peer != origin and newest is not None and version < newest:
-            if version.incarnation < newest.incarnation:
+        last = path.frames[-1]
+        self._note_speaker(peer, last)
+        if self._is_behind(peer, last):
+            if last.version.incarnation < self.known_incarnation(origin):
                 raise ReplayedError(f"{peer} announced a path of {origin} to an incarnation that is over")
-            return Accepted(tuple(path.frames), is_new=False, pins_schema=False)
+            return Accepted(tuple(path.frames), is_new=False, pins_schema=False, is_behind=True)
         return self._note(origin, tuple(path.frames), now_s)
+
+    def _note_speaker(self, peer: str, signed: SignedManifest) -> None:
+        if peer == signed.manifest.origin:
+            self._first_hand[peer] = max(self._first_hand.get(peer, signed.version), signed.version)
+
+    def _is_behind(self, peer: str, signed: SignedManifest) -> bool:
+        """Whether a newer version is known, through no fault of `peer`."""
+        origin = signed.manifest.origin
+        if signed.version >= self.versions.get(origin, signed.version):
+            return False
+        is_current = signed.version.incarnation == self.known_incarnation(origin)
+        return peer != origin or (is_current and signed.version == self._first_hand[origin])
 
     def verify_own(
         self, peer: str, origin: str, announce: Announce, public: PublicIdentity

@@ -23,6 +23,7 @@ packed array.
     15    Ballast   -                                                                        the bytes
     16    Statement topic, signer, serial number, signature                                 its body
     17    Subscribe topic                                                                   [[signer, serial], ...]
+    18    Route     origin, is it slow?, does the sender pass on?
     24    Outdated  member, is it?
     32    ServiceMessage  -                                                                 the service's own bytes
     33    ServicePiece    id of a body, index                                               the piece
@@ -79,6 +80,7 @@ from p2pcodistill.core.gossip.messages import (
     Ping,
     Pong,
     Refusal,
+    Route,
     ServiceMessage,
     ServicePiece,
     Statement,
@@ -120,6 +122,7 @@ class _Code(IntEnum):
     BALLAST = 15
     STATEMENT = 16
     SUBSCRIBE = 17
+    ROUTE = 18
     SERVICE_MESSAGE = 32
     SERVICE_PIECE = 33
     OUTDATED = 24
@@ -179,6 +182,8 @@ def encode_message(message: Message) -> Payload:
             return *_pack(_Code.SERVICE_MESSAGE), data
         case ServicePiece(body_id, index, data):
             return *_pack(_Code.SERVICE_PIECE, bytes.fromhex(body_id), index), data
+        case Route(origin, is_slow, passes_on):
+            return _pack(_Code.ROUTE, origin, is_slow, passes_on)
         case Outdated(member, is_outdated):
             return _pack(_Code.OUTDATED, member, is_outdated)
 
@@ -457,6 +462,12 @@ _FORMS: dict[int, _Form] = {
         ),
     ),
     _Code.UNFOLLOW: _Form(1, lambda origin: Unfollow(_origin(origin))),
+    _Code.ROUTE: _Form(
+        3,
+        lambda origin, is_slow, passes_on: Route(
+            _origin(origin), _exactly(is_slow, bool, "claim"), _exactly(passes_on, bool, "claim")
+        ),
+    ),
     _Code.OUTDATED: _Form(2, lambda member, is_it: Outdated(_origin(member), _exactly(is_it, bool, "claim"))),
     _Code.PING: _Form(1, lambda nonce: Ping(_number(nonce, "nonce"))),
     _Code.PONG: _Form(1, lambda nonce: Pong(_number(nonce, "nonce"))),

@@ -11,7 +11,7 @@ from typing import TypeAlias
 from p2pcodistill.core.checkpoint.manifest import DIGEST_BYTES, MAX_MANIFEST_BYTES, Version
 from p2pcodistill.core.transport.bandwidth import Lane as Lane
 
-PROTOCOL_VERSION = 9
+PROTOCOL_VERSION = 10
 """The newest version of the protocol that this release speaks."""
 OLDEST_PROTOCOL_VERSION = 6
 """The oldest version that this release speaks, so that sites can be updated one at a time. Each release speaks at least
@@ -22,6 +22,8 @@ RECOVERY_VERSION = 9
 """The first version in which a member may ask for its own frames."""
 SPLICING_VERSION = 9
 """The first version in which a relay need not read what it passes on, and which has `Outdated`."""
+ROUTES_VERSION = 10
+"""The first version that has `Route`."""
 HELLO_VERSION = 6
 """What every `Hello` says first. Nodes that only speak version 6 insist on it; newer ones add `Terms`."""
 MODEL_DIGEST_BYTES = 16
@@ -180,6 +182,19 @@ class Unfollow:
 
 
 @dataclass(frozen=True, slots=True)
+class Route:
+    """How the sender gets the frames of `origin`; see `fetching.detour`. It holds for the session. Since version 10.
+
+    If the origin `is_slow` for the sender, a fellow student is to tell it at once of all that arrives. The origin only
+    hears this while others help. The sender `passes_on` if it has a session with the origin, and others may wait for it.
+    """
+
+    origin: str
+    is_slow: bool
+    passes_on: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Ping:
     """Asks for a sign of life: a `Pong` with the same nonce."""
 
@@ -264,6 +279,7 @@ Message: TypeAlias = (
     | Have
     | Follow
     | Unfollow
+    | Route
     | Ping
     | Pong
     | Ballast

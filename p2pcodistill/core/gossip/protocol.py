@@ -110,7 +110,9 @@ class Gossip:
             {teacher: held[teacher] for teacher in teachers if teacher in held},
             window_bytes=window_bytes,
             stall_timeout_s=stall_timeout_s,
+            passes_on=role.is_relay,
         )
+        self._on_detour: dict[str, bool] = {}  # what ready students have said of this site's frames
         self.statements = Statements(
             site, run, members, topics or {}, stored_state.statements, sign=role.identity.sign
         )
@@ -206,6 +208,10 @@ class Gossip:
     def finished_teachers(self) -> tuple[str, ...]:
         """The teachers that have signed that their training is over, and have not been launched again since."""
         return tuple(name for name in self._teachers if self._finishing.statement_of(name) is not None)
+
+    def fetches_directly(self, peer: str) -> bool:
+        """Whether `peer` is ready, and does not get this site's frames through other students."""
+        return peer in self._ready and not self._on_detour.get(peer)
 
     def newest_of(self, origin: str) -> SignedManifest | None:
         """The newest frame that `origin` has announced."""
@@ -360,6 +366,10 @@ class Gossip:
                 if origin != self._site:
                     return self._sharing.unfollow(peer, origin, now_s)
                 self._publishing.unfollow(peer)
+            case messages.Route(origin, is_slow):
+                if origin != self._site:
+                    return self._sharing.hear_route(peer, message)
+                self._on_detour[peer] = is_slow
             case messages.Finished():
                 return self._sharing.finish(peer, message)
             case messages.Outdated():
@@ -384,9 +394,8 @@ class Gossip:
             if announce.num_more is not None:
                 return self._hear_path(peer, origin, announce, now_s)
             accepted = self._announcements.accept(peer, origin, announce, now_s)
-            if accepted is None:
-                # If the origin has no session with this site, only others can tell it what it may have forgotten.
-                return [] if origin in self._ready else self._sharing.tell_newest(peer, origin)
+            if accepted.is_behind:
+                return self._hear_older(peer, accepted.frames[-1], has_all=announce.has_all)
             self._transfers.announce(peer, accepted.frames[-1], has_all=announce.has_all)
             return self._spread(peer, accepted, has_all=announce.has_all)
         except SignatureError as error:
@@ -401,6 +410,16 @@ class Gossip:
                 return [*self._sessions.refuse(peer, error, now_s), *self._remind(peer)]
             # Not counted: the fault is the origin's, not the peer's, or it is about this site's own caps and schema.
             return [Report(node_events.Refused(peer, error.reason, str(error)))]
+
+    def _hear_older(self, peer: str, signed: SignedManifest, *, has_all: bool) -> list[Action]:
+        """`peer` has announced a frame that is not the newest, but may still have to be fetched."""
+        origin = signed.manifest.origin
+        is_planned = self._transfers.add_source(peer, signed, has_all=has_all)
+        if origin not in self._ready:  # only others can tell it what it may have forgotten
+            return self._sharing.tell_newest(peer, origin)
+        if peer == origin and not is_planned and self._serving.origin_of(signed.frame_id) is None:
+            return self._remind(origin)
+        return []
 
     def _hear_path(self, peer: str, origin: str, announce: Announce, now_s: float) -> list[Action]:
         try:
@@ -423,7 +442,7 @@ class Gossip:
         """Pass on what `peer` has announced, and report it if it is a new version of a teacher."""
         passed = self._sharing.announce(peer, accepted, has_all=has_all)
         manifest = accepted.frames[-1].manifest
-        if accepted.is_new and peer != manifest.origin:
+        if accepted.is_new and peer != manifest.origin and not self._transfers.is_slow(manifest.origin):
             # Its origin may have lost its memory, and `peer` may have no session in which to remind it.
             passed += self._remind(manifest.origin)
         if not accepted.is_new or manifest.origin in self._sharing.relayed:
@@ -451,12 +470,13 @@ class Gossip:
 
     def _enter(self, peer: str, hello: Hello, now_s: float) -> list[Action]:
         self._finishing.greet(peer, hello.incarnation)
-        self._transfers.open(peer)
+        version = common_version(self._handshake.terms, hello.terms) or 0
+        self._transfers.open(peer, knows_routes=version >= messages.ROUTES_VERSION)
         may_hold_own = (
             self._is_flooded
             and peer in self._teachers
             and hello.known_incarnation_of_you > 0
-            and (common_version(self._handshake.terms, hello.terms) or 0) >= messages.RECOVERY_VERSION
+            and version >= messages.RECOVERY_VERSION
         )
         return [
             *self._relay_filter.open(peer, hello),
@@ -467,6 +487,7 @@ class Gossip:
 
     def _leave(self, peer: str, why: str, now_s: float) -> list[Action]:
         self._announcements.close(peer)
+        self._on_detour.pop(peer, None)
         self._withholding.close(peer)
         self._relay_filter.close(peer)
         self._transfers.close(peer)

@@ -27,6 +27,7 @@ from p2pcodistill.core.gossip.messages import (
     Gone,
     Have,
     NoPath,
+    Route,
     Unfollow,
 )
 from p2pcodistill.core.gossip.publishing import MAX_ANSWERS, MAX_FOLLOWERS, announce_path
@@ -76,8 +77,9 @@ class Sharing:
 
     A frame of a single chunk is not worth sharing: most others have it from the origin by then, or soon will. They are only
     told of the newest such frame once the origin cannot be reached from here, because it may be gone. A peer that *follows*
-    an origin here, because the two cannot connect, hears of a frame as soon as this site does. A peer that is behind may ask
-    for a path. The answer is made of what is held here, to which only the origin can add.
+    an origin here, because the two cannot connect, hears of a frame as soon as this site does. One for which the origin is
+    slow hears of each frame and chunk once it is here (`fetching.detour`). A peer that is behind may ask for a path.
+    The answer is made of what is held here, to which only the origin can add.
 
     A student that has had no session with a teacher for a while asks its ready peers to let it follow the teacher there. A
     peer that has a session with the teacher agrees, and becomes a *relay*: it follows the teacher itself, fetches its
@@ -294,6 +296,16 @@ class Sharing:
             self._note_if_idle(origin, now_s)
         return actions
 
+    def hear_route(self, peer: str, route: Route) -> list[Action]:
+        """`peer` says how it gets the frames of an origin. That only matters from a fellow student."""
+        origin = route.origin
+        if origin not in self._teachers or peer not in self._listeners.get(origin, ()):
+            return []
+        self._transfers.hear_route(peer, route)
+        if peer not in self._transfers.dependants(origin) or not self._chains.get(origin):
+            return []
+        return self._tell([peer], self._chains[origin][-1], has_all=True)
+
     def finish(self, peer: str, statement: Finished) -> list[Action]:
         """`peer` says that a member has finished: tell those whom the member cannot tell itself. Raises RefusedError."""
         if not self._finishing.hear(peer, statement):
@@ -431,7 +443,7 @@ class Sharing:
         peers = self._listeners.get(origin, {})
         if peers and download.num_chunks == 1 and origin in self._ready:
             self._untold[origin] = None
-            peers = self._followers.get(origin, {}) | dict.fromkeys(self._beyond(origin))
+            peers = dict.fromkeys((*self._waiting_for(origin), *self._beyond(origin)))
         return actions + self._tell(peers, signed, has_all=True)
 
     def abandon(self, frame_id: str) -> list[Action]:
@@ -555,14 +567,18 @@ class Sharing:
         ]
 
     def _near(self, origin: str) -> Collection[str]:
-        """Who is told of chunks: the listeners 1, 2, 4, 8 and so on places after this site, and all who follow here."""
+        """Who is told of chunks: the listeners 1, 2, 4, 8 and so on places after this site, and all who wait for it."""
         listeners = self._listeners.get(origin, {})
         if len(listeners) <= MAX_NEAR:
             return listeners
         ordered = sorted(listeners)
         after = bisect(ordered, self._site) - 1
         near = [ordered[(after + (1 << step)) % len(ordered)] for step in range(len(ordered).bit_length())]
-        return dict.fromkeys((*near, *self._followers.get(origin, ())))
+        return dict.fromkeys((*near, *self._waiting_for(origin)))
+
+    def _waiting_for(self, origin: str) -> list[str]:
+        """Who counts on this site for the frames of `origin`, because its own link is cut or slow."""
+        return [*self._followers.get(origin, ()), *self._transfers.dependants(origin)]
 
     def _has_reached(self, peer: str, signed: SignedManifest) -> bool:
         reached = self._reached.get((peer, signed.manifest.origin))

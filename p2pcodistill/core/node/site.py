@@ -121,7 +121,7 @@ class Site:
             world.transport.traffic,
             lambda: self.gossip.links,
             self.uploads.num_waiting_bytes,
-            lambda peer: peer in self.gossip.peers_ready,
+            self.gossip.fetches_directly,
             self._through,
             self.uploads.served_bytes_per_s,
         )

@@ -429,7 +429,7 @@ def test_a_holder_that_sends_nothing_is_waited_for_once(sites: Any) -> None:
                 net.wait(1.0)
         waited_s.append(berlin.now_s - started_s)
 
-    assert waited_s == [STALL_S, 0.0, 0.0, 0.0, 0.0]
+    assert waited_s == [1.0, 0.0, 0.0, 0.0, 0.0]
 
 
 def test_a_slow_peer_is_asked_all_the_same_when_nobody_else_has_it(sites: Any) -> None:

@@ -117,7 +117,7 @@ class Download:
     wanted: int = 0
     """The chunks that have neither arrived nor are under way."""
     asked_of: dict[int, str] = field(default_factory=dict)
-    """The chunks that are under way, and which peer each was asked of."""
+    """The chunks that are under way, and which peer each was last asked of."""
     late_of: dict[str, None] = field(default_factory=dict)
     """Ready peers that let a request for chunks stall; the chunks may still come."""
     frame_id: str = field(init=False)
@@ -147,6 +147,20 @@ class Download:
         for index in present:
             self.held |= 1 << index
         self.wanted = self.all_chunks & ~self.held
+
+    def held_by(self, peers: Collection[str]) -> int:
+        """The chunks that any of these sources holds."""
+        chunks = 0
+        for peer in peers:
+            held = self.frame.sources[peer].held
+            if held is None:
+                return self.all_chunks
+            chunks |= held
+        return chunks
+
+    def owed_by(self, peers: Collection[str]) -> int:
+        """The chunks that are under way from any of these sources."""
+        return sum(1 << index for index, peer in self.asked_of.items() if peer in peers)
 
     def next_of(self, chunks: int) -> int:
         """The first of `chunks`, which must not be empty, in this download's order."""
@@ -262,7 +276,7 @@ class Plan:
                 self.held = signed.base  # nobody can hold a future version: the claim was false
         planned = self.find(frame_id)
         if planned is not None:
-            planned.add(peer, has_all=has_all)
+            self.add_source(peer, planned, has_all=has_all)
             return True
         last = self.frames[-1].version if self.frames else self.held
         if peer in self._unavailable.get(frame_id, ()) or (last is not None and signed.version <= last):
@@ -285,6 +299,18 @@ class Plan:
         else:
             self._needs_path = True
         return True
+
+    def add_source(self, peer: str, frame: PlannedFrame, *, has_all: bool) -> None:
+        """`peer` holds a planned frame, or a part of it. With all of it, it has also fetched the frames that it builds on,
+        and will say which it no longer holds."""
+        frame.add(peer, has_all=has_all)
+        if not has_all or frame is self.head:
+            return
+        base = frame.base
+        for earlier in reversed(self.frames):
+            if earlier.version == base and peer not in earlier.lost:
+                earlier.add(peer)
+                base = earlier.base
 
     def follow(self, peer: str, path: Sequence[SignedManifest], *, has_all: bool = True) -> None:
         """`peer` answered the request with these frames, oldest first."""

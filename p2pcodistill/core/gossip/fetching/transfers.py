@@ -7,6 +7,9 @@ every frame to each of them. While others are fetching the frame too, the origin
 nobody else holds, and it helps out when the others are busy. No peer is asked for a chunk if that would take far longer than
 getting all the rest from the origin. A peer that let a request stall, or is suspect, is only asked for what nobody else has.
 
+A source that is much slower than the others (`pace`) is only asked for what no fast one holds, and what it still owes at the
+end is also asked of a fast one. If the origin is slow, the site even waits for others to get the chunks (`detour`).
+
 After an event, only what it has changed is worked out again: most events change nothing.
 """
 
@@ -24,9 +27,11 @@ from p2pcodistill.core.gossip.events import (
     Report,
     StoreChunk,
 )
+from p2pcodistill.core.gossip.fetching.detour import Detour
+from p2pcodistill.core.gossip.fetching.pace import Pace
 from p2pcodistill.core.gossip.fetching.plan import Download, Plan
 from p2pcodistill.core.gossip.fetching.window import Window
-from p2pcodistill.core.gossip.messages import MAX_WANT_INDICES, CatchUp, Chunk, Have, Want
+from p2pcodistill.core.gossip.messages import MAX_WANT_INDICES, CatchUp, Chunk, Have, Route, Want
 from p2pcodistill.core.telemetry import node_events
 from p2pcodistill.core.transport.bandwidth import LinkEstimate
 from p2pcodistill.errors import ChecksumError, MalformedError, UnaskedError
@@ -44,9 +49,17 @@ class Transfers:
     """
 
     def __init__(
-        self, site: str, held: Mapping[str, Version], *, window_bytes: int, stall_timeout_s: float
+        self,
+        site: str,
+        held: Mapping[str, Version],
+        *,
+        window_bytes: int,
+        stall_timeout_s: float,
+        passes_on: bool = True,
     ) -> None:
-        """`held` maps each origin to the version that its chain in the store leads to."""
+        """`held` maps each origin to the version that its chain in the store leads to. Unless the site `passes_on`, no
+        fellow takes a detour through it."""
+        self._passes_on = passes_on
         self._site, self._window_bytes, self._stall_timeout_s = site, window_bytes, stall_timeout_s
         self.downloads: dict[str, Download] = {}
         """The downloads that are under way, by frame."""
@@ -55,17 +68,21 @@ class Transfers:
         self.fellows: dict[str, dict[str, None]] = {}
         """By origin: the ready peers that fetch its frames too, and with which they are shared. `Sharing` keeps this."""
         self._windows: dict[str, Window] = {}  # of the ready peers
+        self._paces: dict[str, Pace] = {}  # likewise
+        self._knows_routes: set[str] = set()  # those of them whose release has `Route`
+        self._detours: dict[str, Detour] = {}  # by origin
         self._late_bytes: dict[str, int] = {}  # what peers that are not ready may still send
         self._plans = {origin: Plan(version) for origin, version in held.items()}
-        # What has changed since the last `next_actions`: plans, downloads that may be asked for, and credit.
+        # What has changed since the last `next_actions`: plans, detours, downloads that may be asked for, and credit.
         self._moved: dict[str, None] = {}
+        self._unreviewed: dict[str, None] = {}
         self._hungry: dict[str, None] = {}
         self._eager: dict[str, None] = {}
         self._is_low: dict[str, bool] = {}  # of each window, before this round of requests
 
     # --- sessions ----------------------------------------------------------------------------------------------------
 
-    def open(self, peer: str) -> None:
+    def open(self, peer: str, *, knows_routes: bool = False) -> None:
         """`peer` became ready."""
         link = self.links.setdefault(peer, LinkEstimate())
         self._windows[peer] = Window(
@@ -74,6 +91,10 @@ class Transfers:
             link=link,
             num_late_bytes=self._late_bytes.pop(peer, 0),
         )
+        self._paces[peer] = Pace(self._windows[peer])
+        if knows_routes:
+            self._knows_routes.add(peer)
+        self._unreviewed[peer] = None
         self._eager[peer] = None
         if peer in self._plans:
             self._plans[peer].stop_waiting()  # who was asked instead may itself have to ask the origin
@@ -84,6 +105,12 @@ class Transfers:
         window = self._windows.pop(peer, None)
         if window is None:
             return
+        del self._paces[peer]
+        self._knows_routes.discard(peer)
+        for origin, detour in self._detours.items():
+            if peer == origin or peer in detour.routes:
+                self._unreviewed[origin] = None
+            detour.close(peer)
         self._want_again(peer, window.void())
         for download in self.downloads.values():
             download.late_of.pop(peer, None)
@@ -105,6 +132,41 @@ class Transfers:
         """`peer` has fallen silent, or was heard again: suspects are asked last."""
         self._windows[peer].is_suspect = is_suspect
 
+    # --- detours -----------------------------------------------------------------------------------------------------
+
+    def hear_route(self, peer: str, route: Route) -> None:
+        """A fellow says how it gets the frames of a teacher."""
+        self._detour(route.origin).routes[peer] = route
+        self._unreviewed[route.origin] = None
+
+    def dependants(self, origin: str) -> list[str]:
+        """The fellows that may be waiting for this site to get the frames of `origin`."""
+        if not self._passes_on:
+            return []
+        return [peer for peer in self._detour(origin).dependants if peer in self.fellows.get(origin, ())]
+
+    def is_slow(self, origin: str) -> bool:
+        """Whether `origin` delivers much more slowly than its other students."""
+        return origin in self._detour(origin).slow
+
+    def _detour(self, origin: str) -> Detour:
+        if origin not in self._detours:
+            self._detours[origin] = Detour(self._site, origin, self._paces)
+        return self._detours[origin]
+
+    def _review(self, origin: str, now_s: float) -> list[Action]:
+        """Decide anew on the detour around `origin`, and tell those whom that concerns."""
+        detour = self._detours.get(origin)
+        fellows = self.fellows.get(origin, {})
+        if detour is None or not (fellows or detour.routes or detour.slow):
+            return []
+        download = self.plan(origin).download
+        detour.review(download, fellows, now_s)
+        if download is not None and (detour.slow or download.wanted):
+            self._hungry[download.frame_id] = None
+        peers = [peer for peer in (origin, *fellows, *detour.routes) if peer in self._knows_routes]
+        return detour.tell(peers, passes_on=self._passes_on)
+
     # --- plans -------------------------------------------------------------------------------------------------------
 
     def announce(self, peer: str, signed: SignedManifest, *, has_all: bool = True) -> None:
@@ -117,6 +179,16 @@ class Transfers:
             is_changed = True
         if is_changed or plan.is_path_due:
             self._moved[origin] = None
+
+    def add_source(self, peer: str, signed: SignedManifest, *, has_all: bool) -> bool:
+        """`peer` holds an older frame than the newest, or a part of it. Returns whether that frame is planned."""
+        origin = signed.manifest.origin
+        plan = self.plan(origin)
+        frame = plan.find(signed.frame_id)
+        if frame is not None:
+            plan.add_source(peer, frame, has_all=has_all)
+            self._moved[origin] = None
+        return frame is not None
 
     def have(self, peer: str, have: Have) -> SignedManifest | None:
         """`peer` holds these chunks of a frame. Returns the frame's manifest if it holds all of them, else None.
@@ -132,12 +204,14 @@ class Transfers:
         if have.chunks >> manifest.num_chunks:
             raise MalformedError(f"{peer} claims to hold chunks that a frame does not have")
         has_all = have.chunks + 1 == 1 << manifest.num_chunks
-        frame.add(peer, has_all=has_all)
+        plan = self.plan(manifest.origin)
+        plan.add_source(peer, frame, has_all=has_all)
         source = frame.sources[peer]
         if source.held is not None:
             source.held |= have.chunks
-        self.plan(manifest.origin).holders[peer] = None
-        self._hungry[have.frame_id] = None
+        plan.holders[peer] = None
+        if plan.download is not None:
+            self._hungry[plan.download.frame_id] = None
         return frame.signed if has_all else None
 
     def asked(self, peer: str, origin: str) -> CatchUp | None:
@@ -230,13 +304,17 @@ class Transfers:
         download = self.downloads.get(frame_id)
         if download is not None and not download.is_begun:
             download.begin(present)
+            self._detour(download.origin).begin(download)
+            self._unreviewed[download.origin] = None
             self._moved[download.origin] = None
 
     def receive(self, peer: str, chunk: Chunk, now_s: float) -> list[Action]:
         """A ready peer sent a chunk. Raises UnaskedError if it was never asked for it."""
         window = self._windows[peer]
         was_asked = window.receive(chunk.frame_id, chunk.index, now_s)
-        if not was_asked and not window.take_late(len(chunk.data)):
+        if was_asked:
+            self._paces[peer].receive(len(chunk.data), now_s)
+        elif not window.take_late(len(chunk.data)):
             raise UnaskedError(f"{peer} sent a chunk of {len(chunk.data)} bytes that it was not asked for")
         self._eager[peer] = None
         download = self.downloads.get(chunk.frame_id)
@@ -256,7 +334,10 @@ class Transfers:
             return [Report(node_events.Refused(peer, error.reason, f"{peer} sent a wrong chunk: {error}"))]
         if is_new and peer == download.origin:
             download.num_of_origin += 1
+        if is_new:
+            self._detour(download.origin).receive(download, now_s)
         if download.is_full:
+            self._unreviewed[download.origin] = None
             self._moved[download.origin] = None
         return [StoreChunk(chunk.frame_id, chunk.index, chunk.data)] if is_new else []
 
@@ -300,6 +381,7 @@ class Transfers:
         """Time has passed: requests to silent peers are void."""
         for peer, window in self._windows.items() if self.downloads else ():
             if window.is_stalled(now_s) or (window.is_dragging(now_s) and self._can_spare(peer, now_s)):
+                self._paces[peer].stall(now_s)
                 voided = window.void()
                 stalled = [self.downloads.get(frame_id) for frame_id in dict.fromkeys(f for f, _ in voided)]
                 is_needed = any(d is not None and not self._has_other(d, peer, now_s) for d in stalled)
@@ -315,6 +397,7 @@ class Transfers:
                 self._moved[origin] = None
         for download in self.downloads.values():
             self._note_hunger(download, now_s)
+            self._unreviewed[download.origin] = None
 
     def _can_spare(self, peer: str, now_s: float) -> bool:
         """Whether nothing else is left to fetch of all that `peer` is sending, and somebody else has some of it."""
@@ -360,9 +443,12 @@ class Transfers:
 
     def next_actions(self, now_s: float) -> list[Action]:
         """What to give up, begin, complete and ask for now."""
-        if not (self._moved or self._hungry or self._eager):
+        if not (self._moved or self._unreviewed or self._hungry or self._eager):
             return []
         actions: list[Action] = []
+        for origin in self._unreviewed:
+            actions += self._review(origin, now_s)
+        self._unreviewed.clear()
         hungry, self._hungry = self._hungry, {}
         moved, self._moved = self._moved, {}
         for origin in moved:
@@ -370,17 +456,17 @@ class Transfers:
             if plan is not None:
                 actions += self._advance(origin, plan, now_s)
                 actions += self._ask_for_path(origin, plan, now_s)
-                if plan.download is not None and plan.download.wanted:
+                if plan.download is not None:
                     hungry[plan.download.frame_id] = None
         eager, self._eager = self._eager, {}
         if eager:
             for frame_id, download in self.downloads.items():
-                if download.wanted and not eager.keys().isdisjoint(download.frame.sources):
+                if not eager.keys().isdisjoint(download.frame.sources):
                     hungry[frame_id] = None
         self._is_low = {}
         for frame_id in hungry:
             hungry_download = self.downloads.get(frame_id)
-            if hungry_download is not None and hungry_download.wanted:
+            if hungry_download is not None and self._is_open(hungry_download):
                 actions += self._ask_for_chunks(hungry_download, now_s)
         for peer in (*eager, *self._is_low):
             if peer in self._windows:
@@ -429,52 +515,65 @@ class Transfers:
 
     # --- whom to ask for which chunks --------------------------------------------------------------------------------
 
+    def _is_open(self, download: Download) -> bool:
+        """Whether there may be something to ask for."""
+        if download.wanted:
+            return True
+        slow = self._detour(download.origin).slow
+        return bool(slow) and not slow.isdisjoint(download.asked_of.values())
+
     def _ask_for_chunks(self, download: Download, now_s: float) -> list[Action]:
-        """Ask for what a download wants, as far as credit allows."""
+        """Ask for what a download wants, as far as credit allows: first the fast sources, then the slow, then the late."""
         origin, sources, windows = download.origin, download.frame.sources, self._windows
         peers = [peer for peer, source in sources.items() if peer in windows and source.is_usable]
         if len(peers) == 1 and (download.num_chunks == 1 or peers[0] != origin):  # there is no choice
             return self._ask(peers[0], download, download.wanted, now_s)
         peers.sort(key=lambda peer: windows[peer].patience_s)  # whoever let a request stall comes last
         late = [peer for peer in peers if windows[peer].is_slow(now_s) or windows[peer].is_suspect]
-        lively = [peer for peer in peers if peer not in late]
+        slow = [peer for peer in peers if peer in self._detour(origin).slow and peer not in late]
+        fast = [peer for peer in peers if peer not in late and peer not in slow]
         is_outrunning = False
-        if len(lively) > 1 and origin in lively:
-            lively = [peer for peer in lively if peer == origin or not self._is_outrun(peer, download)]
-            is_outrunning = len(lively) == 1
-        of_lively = claimed = 0  # chunks that they hold, and those held by others than the origin
-        for peer in lively:
-            held = sources[peer].held
-            held = download.all_chunks if held is None else held
-            of_lively |= held
-            claimed |= 0 if peer == origin else held
+        if len(fast) > 1 and origin in fast:
+            fast = [peer for peer in fast if peer == origin or not self._is_outrun(peer, download)]
+            is_outrunning = len(fast) == 1
+        of_fast = download.held_by(fast)
+        of_lively = of_fast | download.held_by(slow)
         if of_lively == download.all_chunks:
             for peer in late:
                 if windows[peer].is_slow(now_s):  # nobody waits for it any more
                     for _, index in windows[peer].void(download.frame_id):
                         download.want_again(index, peer)
+        others = [peer for peer in fast if peer != origin]
         actions: list[Action] = []
-        for peer in lively:
-            if peer != origin:
-                actions += self._ask(peer, download, download.wanted, now_s)
-        if download.wanted and origin in lively:
-            if is_outrunning or not (claimed or self.fellows.get(origin)):
-                actions += self._ask(origin, download, download.wanted, now_s)
-            else:
-                actions += self._ask_sparingly(download, peers, claimed, now_s)
+        for peer in others:
+            actions += self._ask(peer, download, download.wanted, now_s)
+        if is_outrunning:
+            actions += self._ask(origin, download, download.wanted, now_s)
+        elif origin in fast and download.wanted:
+            actions += self._ask_sparingly(download, fast, download.held_by(others), now_s)
+        for peer in slow:
+            room = self._paces[peer].room_chunks(download.frame.signed.manifest.chunk_bytes, now_s)
+            actions += self._ask(peer, download, download.wanted & ~of_fast, now_s, max_chunks=room)
         for peer in late:
             actions += self._ask(peer, download, download.wanted & ~of_lively, now_s)
+        if slow and not download.wanted:
+            for peer in fast:
+                actions += self._ask(peer, download, download.owed_by(slow), now_s)
         return actions
 
     def _ask_sparingly(
         self, download: Download, peers: list[str], claimed: int, now_s: float
     ) -> list[Action]:
-        """Ask the origin while others fetch the frame too. `peers` are all sources; the others hold the chunks `claimed`."""
+        """Ask the origin for no more than its part. `peers` are the fast sources; the others hold the chunks `claimed`."""
         origin = download.origin
+        detour = self._detour(origin)
+        sharers = self.fellows.get(origin, {}).keys() - detour.slow - {*detour.dependants}
+        if not (claimed or sharers):
+            return self._ask(origin, download, download.wanted, now_s)
         num_asked = sum(peer == origin for peer in download.asked_of.values())
         if exclusive := download.wanted & ~claimed:
             # A share at first, then as much as the others deliver; and always a little, as they may be slow.
-            num_share = -(-download.num_chunks // (1 + len(self.fellows.get(origin, ()))))
+            num_share = -(-download.num_chunks // (1 + len(sharers)))
             num_of_others = download.held.bit_count() - download.num_of_origin
             num_due = max(num_share + num_of_others - download.num_of_origin, num_share // 4, 1)
             return self._ask(origin, download, exclusive, now_s, max_chunks=num_due - num_asked)
@@ -501,10 +600,13 @@ class Transfers:
     def _ask(
         self, peer: str, download: Download, chunks: int, now_s: float, *, max_chunks: int | None = None
     ) -> list[Action]:
-        """Ask `peer` for those of `chunks` that it holds, as far as its window allows."""
+        """Ask `peer` for those of `chunks` that it holds, as far as its window and any detour allow."""
         held = download.frame.sources[peer].held
         if held is not None:
             chunks &= held
+        detour = self._detour(download.origin)
+        if detour.share is not None and peer in detour.slow:
+            chunks &= detour.share
         if not chunks:
             return []
         window = self._windows[peer]
@@ -519,9 +621,13 @@ class Transfers:
             num_bytes = manifest.chunk_range(index)[1]
             if num_bytes > window.credit_bytes:
                 break
-            window.ask(download.frame_id, index, num_bytes, now_s)
+            if not window.is_asked(
+                download.frame_id, index
+            ):  # it may still owe a chunk that another took over
+                self._paces[peer].ask(num_bytes, now_s)
+                window.ask(download.frame_id, index, num_bytes, now_s)
+                indices.append(index)
             download.ask(index, peer)
-            indices.append(index)
             chunks &= ~(1 << index)
         indices.sort()
         return [

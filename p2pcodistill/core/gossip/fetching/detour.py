@@ -1,0 +1,150 @@
+"""The way around an origin that delivers slowly, through its other students.
+
+A student that finds the origin slow tells these fellows (`Route`), and they answer how it is for them. Those that pass
+frames on, and deliver fast to this site, are its *helpers*.
+
+- If a helper gets the frames fast, only this site's link is slow. It asks the origin for nothing but a rare probe.
+- If all helpers find the origin slow, its uplink is thin. They draw lots for each chunk, so that it is sent once. Every site
+  computes the same lots, and only waits for one with a lower lot. So none wait in a circle, even if their helpers differ.
+
+Nobody has to be believed: a site that falls behind what the origin would have delivered asks the origin after all.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import Collection, Mapping
+
+from blake3 import blake3
+
+from p2pcodistill.core.gossip.codec import send
+from p2pcodistill.core.gossip.events import Action
+from p2pcodistill.core.gossip.fetching.pace import RECOVERED_RATIO, Pace, find_slow
+from p2pcodistill.core.gossip.fetching.plan import Download
+from p2pcodistill.core.gossip.messages import Route
+
+PROBE_SHARE = 1 / 16
+"""The share of the chunks that all students on a detour together still ask of the origin, to notice its recovery."""
+MIN_PATIENCE_S = 2.0
+MAX_PATIENCE_S = 30.0
+"""A detour may fall behind by two chunks' time and the first of these, since helpers report chunks once a second."""
+MAX_REST_FRAMES = 64
+"""After each further detour in a row that fell behind, about twice as many frames take none, up to this many."""
+_SIZE_DECAY = 0.75
+
+
+class Detour:
+    """How `site` gets the frames of one `origin`. The `paces` of its ready peers change outside."""
+
+    def __init__(self, site: str, origin: str, paces: Mapping[str, Pace]) -> None:
+        self._site = site
+        self._origin = origin
+        self._paces = paces
+        self.slow: set[str] = set()
+        """The slow ones among the origin and the fellows."""
+        self.routes: dict[str, Route] = {}
+        """What ready fellows have said."""
+        self.share: int | None = None
+        """The only chunks of the present download that are asked of slow sources; None without a detour."""
+        self._told: dict[str, Route] = {}
+        self._helpers: dict[str, Route] = {}  # from which the share follows
+        self._frame_bytes = 0.0  # of the larger recent frames: a series ends with a tiny one
+        self._reached_s = 0.0  # when the download should have been where it is
+        self._is_overdue = False
+        self._num_probe_chunks = 0.0
+        self._num_resting_frames = 0
+        self._next_rest_frames = 1
+
+    @property
+    def dependants(self) -> list[str]:
+        """The fellows that find the origin slow."""
+        return [peer for peer, route in self.routes.items() if route.is_slow]
+
+    @property
+    def _is_wanted(self) -> bool:
+        return self._origin in self.slow and not self._num_resting_frames
+
+    def close(self, peer: str) -> None:
+        """The session with `peer` is over."""
+        self.routes.pop(peer, None)
+        self._told.pop(peer, None)
+
+    def begin(self, download: Download) -> None:
+        """The next frame is about to be fetched."""
+        self._num_resting_frames = max(0, self._num_resting_frames - 1)
+        if self._is_overdue:
+            self._num_resting_frames = self._next_rest_frames - 1
+            self._next_rest_frames = min(2 * self._next_rest_frames, MAX_REST_FRAMES)
+        elif self.share is not None:
+            self._next_rest_frames = max(1, self._next_rest_frames // 2)
+        self._frame_bytes = max(download.frame.signed.num_bytes, _SIZE_DECAY * self._frame_bytes)
+        self._is_overdue = False
+        self._helpers = {}
+        self.share = None
+
+    def receive(self, download: Download, now_s: float) -> None:
+        """A new chunk has arrived, from anybody."""
+        if self.share is not None and self._origin in self._paces:
+            self._reached_s = min(now_s, self._reached_s + self._chunk_s(download, now_s) / RECOVERED_RATIO)
+
+    def review(self, download: Download | None, fellows: Collection[str], now_s: float) -> None:
+        """Decide anew who is `slow`, and on the `share` of the download."""
+        paces = {peer: self._paces[peer] for peer in (self._origin, *fellows) if peer in self._paces}
+        self.slow = find_slow(paces, self._frame_bytes, self.slow, now_s)
+        if download is None or not download.wanted:
+            return
+        helpers = self._find_helpers()
+        if self.share is None or not helpers or self._paces[self._origin].is_busy:
+            self._reached_s = now_s
+        elif download.wanted & ~self.share:
+            patience_s = min(MIN_PATIENCE_S + 2 * self._chunk_s(download, now_s), MAX_PATIENCE_S)
+            self._is_overdue = now_s - self._reached_s > patience_s
+        if self._is_overdue or not helpers:
+            self.share = None
+        elif helpers != self._helpers:
+            self.share = self._choose_share(download, helpers)
+        self._helpers = helpers
+
+    def tell(self, peers: Collection[str], *, passes_on: bool) -> list[Action]:
+        """The news for these fellows, and for the origin if it is among them. While nobody is slow, there is none."""
+        actions: list[Action] = []
+        for peer in peers:
+            is_slow = self._is_wanted and (peer != self._origin or bool(self._find_helpers()))
+            if is_slow or peer in self.routes or peer in self._told:
+                route = Route(self._origin, is_slow, passes_on and self._origin in self._paces)
+                if route != self._told.get(peer):
+                    self._told[peer] = route
+                    actions.append(send(peer, route))
+        return actions
+
+    def _find_helpers(self) -> dict[str, Route]:
+        if not self._is_wanted:
+            return {}
+        return {
+            peer: route for peer, route in self.routes.items() if route.passes_on and peer not in self.slow
+        }
+
+    def _choose_share(self, download: Download, helpers: Mapping[str, Route]) -> int:
+        if all(route.is_slow for route in helpers.values()):
+            lots = zip(*(_draw_lots(name, download) for name in (self._site, *helpers)), strict=True)
+            return sum(1 << index for index, of_chunk in enumerate(lots) if of_chunk[0] == min(of_chunk))
+        if self.share is not None or download.frame.signed.num_bytes < self._frame_bytes / 2:
+            return 0  # a frame has one probe at most, and a tiny one would show nothing
+        self._num_probe_chunks += PROBE_SHARE * download.num_chunks / (1 + len(self.dependants))
+        num_chunks = math.floor(self._num_probe_chunks)
+        self._num_probe_chunks -= num_chunks
+        if num_chunks:
+            self._paces[self._origin].outdate()
+        return (1 << num_chunks) - 1
+
+    def _chunk_s(self, download: Download, now_s: float) -> float:
+        """How long the origin would take for a chunk."""
+        num_bytes = download.frame.signed.manifest.chunk_range(0)[1]
+        return self._paces[self._origin].duration_s(num_bytes, now_s) or 0.0
+
+
+def _draw_lots(member: str, download: Download) -> tuple[int, ...]:
+    """A number for each chunk, as in rendezvous hashing."""
+    hashed = blake3(f"{download.frame_id}{member}".encode()).digest(4 * download.num_chunks)
+    return struct.unpack(f">{download.num_chunks}I", hashed)
