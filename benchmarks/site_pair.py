@@ -6,7 +6,7 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -60,9 +60,14 @@ def write_node_files(
 
 
 @contextmanager
-def running_nodes(folder: Path, sites: Sequence[str] = SITES) -> Iterator[dict[str, subprocess.Popen[bytes]]]:
+def running_nodes(
+    folder: Path,
+    sites: Sequence[str] = SITES,
+    *,
+    prefix_of: Callable[[str], Sequence[str]] = lambda _site: (),
+) -> Iterator[dict[str, subprocess.Popen[bytes]]]:
     """Start the nodes of these sites, by name. At the end, stop those still running, and kill any that do not stop."""
-    nodes = {site: start_node(folder, site) for site in sites}
+    nodes = {site: start_node(folder, site, prefix_of(site)) for site in sites}
     try:
         yield nodes
     finally:
@@ -91,8 +96,8 @@ def run_nodes(folder: Path, *, timeout_s: float) -> None:
             raise RuntimeError(f"the node {site} failed: {status}\n{log}")
 
 
-def start_node(folder: Path, site: str) -> subprocess.Popen[bytes]:
-    """Start the node process of one site."""
-    command = [sys.executable, "-m", "p2pcodistill", "node", str(folder / f"{site}.toml")]
+def start_node(folder: Path, site: str, prefix: Sequence[str] = ()) -> subprocess.Popen[bytes]:
+    """Start the node process of one site, with `prefix` before its command."""
+    command = [*prefix, sys.executable, "-m", "p2pcodistill", "node", str(folder / f"{site}.toml")]
     with (folder / f"{site}.log").open("ab") as log:
         return subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | {"PYTHONPATH": _ROOT})
