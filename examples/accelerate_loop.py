@@ -7,13 +7,14 @@ Under a node, set `script = "examples/accelerate_loop.py"` and `script_arguments
 """
 
 import os
+import random
 import sys
 from pathlib import Path
 
 import docstrings
 import torch
 from accelerate import Accelerator
-from accelerate.utils import set_seed
+from accelerate.utils import send_to_device, set_seed
 from torch.utils.data import DataLoader
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
@@ -25,6 +26,9 @@ folder = Path(os.environ.get("P2PCODISTILL_RUN_FOLDER", "runs/alone"), "accelera
 
 tokenizer = AutoTokenizer.from_pretrained(BASE)
 texts = docstrings.read(site=int(sys.argv[1]) if len(sys.argv) > 1 else 0)
+random.Random(0).shuffle(texts)
+held_out = texts[:96]
+texts = texts[96:]
 
 
 def collate(rows):
@@ -32,6 +36,12 @@ def collate(rows):
         [text for text, _ in rows], truncation=True, max_length=64, padding=True, return_tensors="pt"
     )
     return {**batch, "labels": torch.tensor([label for _, label in rows])}
+
+
+def validate(model):  # the teachers get the weights that make this loss the lowest
+    batch = send_to_device(collate(held_out), accelerator.device)
+    labels = batch.pop("labels")
+    return torch.nn.functional.cross_entropy(model(**batch).logits, labels)
 
 
 def forward(model, batch, state):
@@ -43,8 +53,9 @@ model = AutoModelForSequenceClassification.from_pretrained(BASE, num_labels=len(
 accelerator = Accelerator(gradient_accumulation_steps=2)
 loader = DataLoader(texts, batch_size=8, shuffle=True, drop_last=True, collate_fn=collate)
 model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), lr=3e-4), loader)
+model.train()
 
-codistiller = p2pcodistill.join(model, forward=forward, published="trained")  # 1
+codistiller = p2pcodistill.join(model, forward=forward, validate=validate, published="trained")  # 1
 accelerator.register_for_checkpointing(codistiller)
 if saved := sorted(folder.glob("step-*")):
     accelerator.load_state(str(saved[-1]))
@@ -63,6 +74,9 @@ while codistiller.num_steps < NUM_STEPS and not codistiller.stop_requested:
                 codistiller.log(loss=output.loss)
             is_over = codistiller.num_steps == NUM_STEPS or codistiller.stop_requested
             if is_over or codistiller.num_steps % 100 == 0:
+                with torch.no_grad():
+                    codistiller.log(val_loss=validate(model.eval()))
+                model.train()
                 accelerator.save_state(str(folder / "unfinished"))
                 accelerator.wait_for_everyone()
                 if accelerator.is_main_process:  # a crash leaves no half of it under this name

@@ -14,12 +14,18 @@ from torch.nn.parallel import DistributedDataParallel
 
 import p2pcodistill
 
+held_out = torch.randn(256, 20)  # this rank's part of the validation data
+
+
+def validate(model):  # the teachers get the weights that make this loss the lowest
+    return F.cross_entropy(model(held_out), held_out[:, :4].argmax(dim=1))
+
 
 def train():
     model = torch.nn.Sequential(torch.nn.Linear(20, 64), torch.nn.ReLU(), torch.nn.Linear(64, 4))
     model = DistributedDataParallel(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    codistiller = p2pcodistill.join(model)  # 1
+    codistiller = p2pcodistill.join(model, validate=validate)  # 1
 
     for _ in range(1000):
         inputs = torch.randn(32, 20)
@@ -31,7 +37,8 @@ def train():
         optimizer.step()
         codistiller.step()  # 3
         if codistiller.num_steps % 100 == 0:
-            codistiller.log(loss=F.cross_entropy(logits, targets))  # for the live view and reports
+            with torch.no_grad():  # for the live view and reports
+                codistiller.log(loss=F.cross_entropy(logits, targets), val_loss=validate(model))
         if codistiller.stop_requested:  # the node was asked to stop, and the ranks have agreed on this step
             break
 

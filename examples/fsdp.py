@@ -24,12 +24,18 @@ import p2pcodistill
 
 device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu")
 dist.init_process_group("cpu:gloo,cuda:nccl" if device.type == "cuda" else "gloo")
+held_out = torch.randn(256, 20, device=device)  # all ranks need equally many validation batches
+
+
+def validate(model):  # the teachers get the weights that make this loss the lowest
+    return F.cross_entropy(model(held_out), held_out[:, :4].argmax(dim=1))
+
 
 model = torch.nn.Sequential(torch.nn.Linear(20, 64), torch.nn.ReLU(), torch.nn.Linear(64, 4))
 fully_shard(model[0])
 fully_shard(model)
 optimizer = torch.optim.Adam(model.parameters())
-codistiller = p2pcodistill.join(model)  # after fully_shard: teachers are sharded in the same way
+codistiller = p2pcodistill.join(model, validate=validate)  # after fully_shard: teachers are sharded alike
 
 run_folder = Path(os.environ.get("P2PCODISTILL_RUN_FOLDER", "."))
 folder = run_folder / "sharded"
@@ -69,6 +75,8 @@ while codistiller.num_steps < 1000 and not codistiller.stop_requested:
     optimizer.step()
     codistiller.step()
     if codistiller.num_steps % 250 == 0 or codistiller.stop_requested:
+        with torch.no_grad():
+            codistiller.log(val_loss=validate(model))
         save(folder / str(codistiller.num_steps))
 
 codistiller.publish()  # on every rank, because each holds a part

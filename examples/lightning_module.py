@@ -52,7 +52,6 @@ class Classifier(lightning.LightningModule):
     def validation_step(self, batch):
         inputs, labels = batch
         logits = self(inputs)
-        self.codistiller.loss(logits, inputs, labels)  # fits the teachers' weights
         self.log("val_loss", torch.nn.functional.cross_entropy(logits, labels))
         self.log("val_accuracy", (logits.argmax(-1) == labels).float().mean())
 

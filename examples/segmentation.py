@@ -56,7 +56,7 @@ class UNet(nn.Module):
 
 
 @torch.no_grad()
-def evaluate():
+def evaluate(model):
     logits = model(validation[0])
     found, true = (
         F.one_hot(labels, NUM_CLASSES).flatten(0, 2) for labels in (logits.argmax(1), validation[1])
@@ -65,11 +65,15 @@ def evaluate():
     return {"val_loss": F.cross_entropy(logits, validation[1]).item(), "dice": dice.item()}
 
 
+def validate(model):  # the teachers get the weights that make this loss the lowest
+    return 1 - evaluate(model)["dice"]
+
+
 torch.manual_seed(SITE)
 validation = scan(torch.arange(600, 896))
 model = UNet()
 optimizer = torch.optim.AdamW(model.parameters(), lr=5e-3)
-codistiller = p2pcodistill.join(model, outputs="classes", class_axis=1)  # 1
+codistiller = p2pcodistill.join(model, outputs="classes", class_axis=1, validate=validate)  # 1
 
 while codistiller.num_steps < 900 and not codistiller.stop_requested:
     pictures, labels = scan(torch.randint(NUM_LABELLED, (16,)))
@@ -80,9 +84,9 @@ while codistiller.num_steps < 900 and not codistiller.stop_requested:
     optimizer.step()
     codistiller.step()  # 3
     if codistiller.num_steps % 50 == 0:
-        codistiller.log(loss=loss.detach(), **evaluate())
+        codistiller.log(loss=loss.detach(), **evaluate(model))
 
 codistiller.publish()
 codistiller.close()
 torch.save(model.state_dict(), Path(os.environ.get("P2PCODISTILL_RUN_FOLDER", "."), "model.pt"))
-print(f"Dice of the ten digits on this site's validation data: {evaluate()['dice']:.3f}")
+print(f"Dice of the ten digits on this site's validation data: {evaluate(model)['dice']:.3f}")

@@ -33,7 +33,8 @@ trainer = SFTTrainer(
         bf16=False,
         seed=0,  # all sites begin with the same adapter
     ),
-    train_dataset=Dataset.from_dict({"text": [text for text, _ in texts]}),
+    train_dataset=Dataset.from_dict({"text": [text for index, (text, _) in enumerate(texts) if index % 10]}),
+    eval_dataset=Dataset.from_dict({"text": [text for text, _ in texts[::10]]}),
     peft_config=LoraConfig(r=8, target_modules=["query_key_value"]),
 )
 p2pcodistill.transformers.codistil(trainer)  # the one line

@@ -46,13 +46,22 @@ def test_examples_learn_from_a_teacher_and_end_with_a_model(
     monkeypatch.syspath_prepend(EXAMPLES)
     monkeypatch.setattr("docstrings.read", read_docstrings)
     joined = []
+    events: list[Any] = []
+    losses = []
+    step = Codistiller.step
+
+    def noting_step(self: Codistiller, **options: Any) -> None:
+        losses.append(self.last_distillation_loss)
+        step(self, **options)
+
+    monkeypatch.setattr(Codistiller, "step", noting_step)
 
     def join(model: nn.Module, classes: Any = None, vocabulary: Any = None, **options: Any) -> Codistiller:
         """Its teacher is there from the start."""
         part = ModelPart.of(model, options["published"])
         board = MemoryBoard()
         board.exchange("tokyo", []).publish(part.take_snapshot(1))
-        exchange = board.exchange("berlin", ["tokyo"])
+        exchange = board.exchange("berlin", ["tokyo"], on_event=events.append)
         joined.append(
             make_codistiller(
                 model, EACH_STEP, exchange=exchange, teachers=[{"tokyo": 1.0}], num_students=0, **options
@@ -73,7 +82,9 @@ def test_examples_learn_from_a_teacher_and_end_with_a_model(
         )
         folder, load = LOADED[name]
         assert load(str(tmp_path / folder)) is not None
-    assert joined[0].last_distillation_loss > 0
+    assert losses[0] > 0
+    fits = [event.batches for event in events if event.name == "teachers-weighed"]
+    assert fits[0].endswith("validation")
 
 
 def test_the_table_that_the_example_on_branches_shows_is_the_one_that_it_prints(
@@ -90,7 +101,9 @@ def test_segmentation_is_distilled_over_the_classes(tmp_path: Path, monkeypatch:
     def join(model: nn.Module, **options: Any) -> Codistiller:
         board = MemoryBoard()
         board.exchange("tokyo", []).publish(ModelPart.of(type(model)()).take_snapshot(1))
-        config = EACH_STEP.model_copy(update={"loss": "soft-cross-entropy", "gate_margin": 0.0})
+        config = EACH_STEP.model_copy(
+            update={"loss": "soft-cross-entropy", "gate_margin": 0.0, "weight": 1.0}
+        )
         return Codistiller(
             model, config, exchange=board.exchange("berlin", ["tokyo"]), teachers=[{"tokyo": 1.0}], **options
         )
@@ -106,7 +119,7 @@ def test_segmentation_is_distilled_over_the_classes(tmp_path: Path, monkeypatch:
     theirs = names["codistiller"].teacher_models["tokyo"](names["pictures"])
     expected = nn.functional.cross_entropy(names["logits"], theirs.softmax(1))
     assert names["codistiller"].last_distillation_loss.item() == pytest.approx(expected.item(), rel=1e-5)
-    assert (tmp_path / "model.pt").exists()
+    assert (tmp_path / "model.pt").exists() and 0 < names["validate"](names["model"]) <= 1
 
 
 def test_a_script_in_the_style_of_nanogpt_trains_until_the_sites_budget_is_spent(

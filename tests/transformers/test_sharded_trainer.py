@@ -51,6 +51,17 @@ def plain_trainer(folder: Path) -> Trainer:
     return Trainer(varied(llama, seed=2), arguments, train_dataset=rows_with_a_gap())
 
 
+def validating_trainer(folder: Path) -> Trainer:
+    """Its loss is not the plain one, so it tries mixtures."""
+    return Trainer(
+        varied(llama, seed=2),
+        TrainingArguments(str(folder), **OPTIONS),
+        train_dataset=texts(list),
+        eval_dataset=texts(list, 20),
+        compute_loss_func=lambda output, _, **__: -output.logits.log_softmax(-1).mean(),
+    )
+
+
 def sft_trainer(folder: Path) -> Trainer:
     from datasets import Dataset
     from trl import SFTConfig, SFTTrainer
@@ -59,6 +70,7 @@ def sft_trainer(folder: Path) -> Trainer:
         varied(adapted, seed=2),
         SFTConfig(str(folder), bf16=False, max_length=None, **OPTIONS),
         train_dataset=Dataset.from_list(rows_with_a_gap()),
+        eval_dataset=Dataset.from_list(texts(list, 20)),
         processing_class=AutoTokenizer.from_pretrained("EleutherAI/pythia-14m"),
     )
 
@@ -83,13 +95,16 @@ def weights_after(trainer: Trainer, teacher: nn.Module, *, shards: bool, **optio
     integration.codistil(trainer)
     trainer.train(**options)
     assert trainer.codistiller.last_distillation_loss > 0 and trainer.codistiller.num_steps == 3
+    if trainer.eval_dataset is not None:
+        assert trainer.codistiller.context.fit.weights
+        assert not [event for event in site.exchange.events if event.name == "worker-warned"]
     weights = trainer.model.state_dict()
     assert any(map(is_sharded, weights.values())) == shards
     return {name: full_tensor(tensor) for name, tensor in weights.items()}
 
 
 def rank_main(folder: Path) -> None:
-    kinds = {plain_trainer: llama, sft_trainer: adapted}
+    kinds = {plain_trainer: llama, validating_trainer: llama, sft_trainer: adapted}
     expected = {
         make: weights_after(make(folder / "ddp"), varied(model, seed=1), shards=False)
         for make, model in kinds.items()

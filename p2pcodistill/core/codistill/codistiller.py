@@ -615,8 +615,13 @@ class CoreCodistiller:
         Args:
             loss: A number or a scalar tensor. The gate passes over one that is not finite.
         """
-        if self.is_connected:
+        if self.is_connected and not self._is_validating_mixtures:
             self._collaboration.note_held_out_loss(to_float(loss))
+
+    @property
+    def _is_validating_mixtures(self) -> bool:
+        """What `validate` logs meanwhile is not the student's loss."""
+        return self.context.fit is not None and self.context.fit.is_asking
 
     def reset_state(self) -> None:
         """Let every teacher start its next batch without a carried state, as the student does after a document or an
@@ -711,6 +716,8 @@ class CoreCodistiller:
             raise ValueError(
                 f"{', '.join(metrics)} can only be logged together with the val_loss measured on the same data"
             )
+        if self._is_validating_mixtures:
+            return
         if val_loss is not None and self.context.gate.criterion is None:
             self.note_held_out_loss(val_loss)
         if val_loss is not None and self.context.fit is not None:

@@ -184,7 +184,7 @@ class Distillation(Teaching):
         running = self.running(step)
         shares, factor = self._weigh(self._eligible(step)) if weight > 0 and running else ({}, 1.0)
         if self.fit is not None:
-            self.fit.note_batch(batch, step)
+            self.fit.note_batch(batch)
         psi = None
         if is_due or not self._has_dry_run:
             # What is not compared may be anything, such as the loss of the whole batch.

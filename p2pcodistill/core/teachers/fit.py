@@ -71,6 +71,8 @@ class TeacherFit:
         """Whether validation data come whenever the fit `wants_validation`."""
         self.awaits_validation = False
         """Whether nobody teaches yet, because a validation is going to bring the first weights; the same on every rank."""
+        self.is_asking = False
+        """Whether the validation function is running, so that the model may be a mixture."""
         self.validation = ValidationBatches(context, Measurements(context, self.classes))
         self._training = Measurements(context, self.classes)
         self._num_classes: int | None = None
@@ -82,7 +84,6 @@ class TeacherFit:
         self._has_repeated = False
         self._can_validate = True
         self._own: OwnValidation | None = None
-        self._is_asking = False
         self._has_own_loss = False  # the validation function decides, so batches are not measured
 
     @property
@@ -113,12 +114,12 @@ class TeacherFit:
 
     # --- what the training loop shows ------------------------------------------------------------------------------------
 
-    def note_batch(self, batch: Batch, step: int) -> None:
+    def note_batch(self, batch: Batch) -> None:
         """Call this for every training batch."""
         if not self._has_repeated:
             self.repeats.add(batch.inputs)
         self.classes.add(batch)
-        self.validation.note_training(step)
+        self.validation.note_training()
         if self._gate.outputs.are_classes and batch.logits.ndim:
             self._num_classes = batch.logits.shape[self._gate.outputs.class_axis]
 
@@ -144,7 +145,7 @@ class TeacherFit:
         if batch.targets is None or (self.validation.measured and step != self.validation.step):
             return
         teachers = self._usable if self.wants_validation(step) else []
-        self.validation.add(batch, step, teachers, is_asked_for=self._is_asking)
+        self.validation.add(batch, step, teachers, is_asked_for=self.is_asking)
 
     def after_update(self) -> None:
         """Call this after every update, before teachers are swapped."""
@@ -194,10 +195,10 @@ class TeacherFit:
         if step < self._context.config.burn_in_steps or not self._may_fit(step):
             return
         if own.has_time(step):
-            self._is_asking = True
+            self.is_asking = True
             with own.fitting():
                 self._fit_by(own, step)
-            self._is_asking = False
+            self.is_asking = False
         elif self.is_served and own.next_step - step > max(step, 2 * MAX_REST_STEPS):
             self._warn(
                 "slow",
@@ -209,6 +210,7 @@ class TeacherFit:
         """A validation may also pass its batches to `loss`. If it only returns their log loss, they are stacked."""
         ranks = self._context.ranks
         self.validation.measured.clear()
+        last_step = self.validation.step
         self.validation.begin(step)
         loss = None
         failure = None
@@ -229,6 +231,7 @@ class TeacherFit:
         if self.is_served:
             self._fit_on(self.validation.measured, step, "validation", int(num_batches))
         else:
+            self.validation.step = last_step  # this was no validation, so training batches may serve
             own.next_step = 2 * step + VALID_STEPS
         if failure and not self.is_served:
             self._warn_of(
@@ -299,9 +302,13 @@ class TeacherFit:
 
     def _fit_on(self, measured: Measurements, step: int, batches: str, num_validated: int = 0) -> None:
         conditions = self._conditions(step, is_memorised=batches == "repeated training")
+        if not measured.is_criterion_repeatable():
+            measured.clear()
+            measured.is_criterion_plain = True
+            self._warn_of("the criterion", "it depends on more than its arguments", _ADVICE)
         if teachers := measured.kept_teachers():
             self._take_searched(
-                search(measured.criterion_of, teachers, conditions), not conditions.is_memorised
+                search(measured.criterion_of, teachers, conditions), is_reliable=not conditions.is_memorised
             )
         elif labels := measured.pool_labels():
             self._stack(labels, conditions)
@@ -309,7 +316,7 @@ class TeacherFit:
             self._end_fit(step, None, num_validated)
             return
         self._end_fit(step, batches, num_validated)
-        if self.validation.step < 0:
+        if self.validation.step < 0 and self._own is None:
             self._warn(
                 "advice",
                 f"no validation batch had come by step {step}, so the teachers' weights were fitted on training "
@@ -332,7 +339,7 @@ class TeacherFit:
             [*tables[turn:], *tables[:turn]], max_weight, self._are_fresh(), is_memorised, held_out_loss
         )
 
-    def _take_searched(self, weights: Mapping[str, float], is_reliable: bool = True) -> None:
+    def _take_searched(self, weights: Mapping[str, float], *, is_reliable: bool = True) -> None:
         self._broken = {name for name, weight in weights.items() if math.isnan(weight)}
         self.weights |= {**weights, **dict.fromkeys(self._broken, 0.0)}
         self._gate.accept([name for name in weights if self.weights[name] and is_reliable])

@@ -42,6 +42,8 @@ class _Kept(NamedTuple):
     theirs: dict[str, Tensor]
     targets: Any
     device: torch.device
+    loss: float
+    """What the criterion gave the student when the batch was seen."""
 
 
 class Measurements:
@@ -52,7 +54,7 @@ class Measurements:
         self._gate = context.gate
         self._classes = classes
         self.is_criterion_plain: bool | None = None
-        """Whether the criterion is the default loss of the outputs; None as long as it has given the same values."""
+        """Whether the default loss of the outputs stands for the criterion; None as long as both give the same values."""
         self.num_labels = 0
         # For each label: whether it is given, its class, its entropy, and each model's loss and underconfidence.
         self._samples: list[Tensor] = []
@@ -109,7 +111,8 @@ class Measurements:
     def _keep(self, batch: Batch, predicted: Mapping[str, Tensor]) -> None:
         logits = batch.logits
         assert self._gate.criterion is not None, "it differs from the default"
-        if not self._gate.criterion(logits, batch.targets).isfinite():
+        loss = float(self._gate.criterion(logits, batch.targets))
+        if not math.isfinite(loss):
             return  # it has no labels
         self.num_labels += max(len(logits), self._gate.outputs.positions(logits).numel())
         if self.is_full:
@@ -119,7 +122,7 @@ class Measurements:
             theirs = {name: each.where(batch.mask, logits) for name, each in theirs.items()}
         theirs = {name: each.to("cpu", copy=True) for name, each in theirs.items()}
         targets = map_tensors(torch.clone, batch.targets)
-        self._kept.append(_Kept(logits.to("cpu", copy=True), theirs, targets, logits.device))
+        self._kept.append(_Kept(logits.to("cpu", copy=True), theirs, targets, logits.device, loss))
 
     def _sample(self, batch: Batch, predicted: Mapping[str, Tensor]) -> None:
         outputs = self._gate.outputs
@@ -179,16 +182,28 @@ class Measurements:
         )
         return [name for name, share in zip(names, shares, strict=True) if share == 1]
 
-    @torch.no_grad()
+    def is_criterion_repeatable(self) -> bool:
+        """Whether it still gives the kept batches their losses. It may read variables of the loop, such as a mask."""
+        try:
+            is_same = all(
+                math.isclose(self._loss_of(each, {}), each.loss, rel_tol=0.02) for each in self._kept
+            )
+        except Exception:
+            is_same = False
+        return mean_of_ranks([is_same], self._context.ranks) == 1
+
     def criterion_of(self, odds: Mapping[str, float]) -> float:
         """A `MixtureLoss`: the mean over the batches."""
+        return mean_of_ranks([self._loss_of(each, odds) for each in self._kept], self._context.ranks)
+
+    @torch.no_grad()
+    def _loss_of(self, batch: _Kept, odds: Mapping[str, float]) -> float:
         assert self._gate.criterion is not None, "batches have been kept for it"
-        losses = []
-        for own, theirs, targets, device in self._kept:
-            others = [(theirs[name].to(device), each) for name, each in odds.items()]
-            mixed, is_broken = mix(self._gate.outputs, own.to(device), others)
-            # Outside of the script's autocast, class weights in float32 need such logits.
-            is_half = mixed.dtype in (torch.float16, torch.bfloat16)
-            with torch.autocast(device.type, mixed.dtype if is_half else None, enabled=is_half):
-                losses.append(math.nan if is_broken else float(self._gate.criterion(mixed, targets)))
-        return mean_of_ranks(losses, self._context.ranks)
+        theirs = [(batch.theirs[name].to(batch.device), each) for name, each in odds.items()]
+        mixed, is_broken = mix(self._gate.outputs, batch.own.to(batch.device), theirs)
+        if is_broken:
+            return math.nan
+        # Such logits come from the script's autocast, without which a criterion's weights in float32 would not fit them.
+        is_half = mixed.dtype in (torch.float16, torch.bfloat16)
+        with torch.autocast(batch.device.type, mixed.dtype if is_half else None, enabled=is_half):
+            return float(self._gate.criterion(mixed, batch.targets))

@@ -62,7 +62,7 @@ class ValidationBatches:
         """Count a batch, and perhaps measure the `teachers` on it. There are none unless a fit is due."""
         if step != self.step:
             self.begin(step, self._num_batches)
-            if not (self.trusts_logits or self._bank.student.is_sharded):
+            if not (self.trusts_logits or self._swaps_weights or self._bank.student.is_sharded):
                 self._validated_weights = self._some_weights()
         index = self._num_batches
         self._num_batches += 1
@@ -130,15 +130,15 @@ class ValidationBatches:
 
     def _some_weights(self) -> Tensor | None:
         for weight in reversed([*self._context.model.parameters()]):
-            if weight.requires_grad and weight.ndim > 1:
+            if weight.requires_grad and weight.ndim > 1 and type(weight.data) is Tensor:
                 return weight.detach()[0].clone()
         return None
 
-    def note_training(self, step: int) -> None:
-        """Training goes on after `step` updates. Forget a validation that has just measured other weights."""
+    def note_training(self) -> None:
+        """Training goes on. Forget a validation that has just measured other weights."""
         validated = self._validated_weights
         self._validated_weights = None
-        if validated is None or step != self.step:
+        if validated is None:
             return
         present = self._some_weights()
         if present is not None and not torch.equal(validated, present):
@@ -146,7 +146,8 @@ class ValidationBatches:
             self.measured.clear()
 
     def _postpone(self, batch: Batch) -> None:
-        if sum(each.nbytes for each in tensors_in(self._put_off)) < MAX_KEPT_BYTES:
+        num_bytes = sum(each.nbytes for each in tensors_in(self._put_off))
+        if len(self._put_off) < NUM_BATCHES and num_bytes < MAX_KEPT_BYTES:
             kind = self._bank.device.type
             autocast = torch.autocast(kind, enabled=torch.is_autocast_enabled(kind))
             self._put_off.append((map_tensors(torch.clone, batch), autocast))

@@ -347,6 +347,17 @@ def test_a_criterion_that_is_the_log_loss_changes_nothing() -> None:
     assert given == default and 0 < given["a"] < 2
 
 
+def test_a_criterion_that_reads_the_loops_variables_gives_way_to_the_log_loss() -> None:
+    def criterion(logits: Tensor, targets: Tensor) -> Tensor:
+        return functional.cross_entropy(logits, targets, reduction="none") @ row_weights
+
+    site = Site(model(1), {"a": model(3)}, criterion=criterion)
+    for size in range(64, 160):
+        row_weights = torch.rand(size) / size
+        site.train(1, validates=False, batch=site.draw(size))
+    assert site.weights["a"] > 1 and "criterion" in site.all(WorkerWarned)[0].why
+
+
 def test_a_criterion_may_shift_the_targets() -> None:
     site = Site(model(1), {"a": model(3)}, criterion=lambda own, y: functional.cross_entropy(own[:-1], y[1:]))
     inputs, targets = site.draw(256)

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.core.teachers.weighing import Conditions, search
-from p2pcodistill.core.telemetry.training_events import TeacherGated, TeachersWeighed, WorkerWarned
+from p2pcodistill.core.telemetry.training_events import Evaluated, TeacherGated, TeachersWeighed, WorkerWarned
 from p2pcodistill.errors import ConfigError
 
 HELD = torch.randn(256, 4, generator=torch.Generator().manual_seed(1))
@@ -139,6 +139,15 @@ def test_a_model_with_a_state_is_fitted_on_the_batches_that_its_validation_shows
 
     site = Site(model(1), {"a": model(3)}, validate=validate, forward=lambda net, rows, _: (net(rows), rows))
     assert site.train(validates=False).weights == {"a": 2.0} and not site.all(WorkerWarned)
+
+
+def test_the_losses_of_mixtures_are_not_logged() -> None:
+    def validate(net: nn.Module) -> Tensor:
+        site.codistiller.log(val_loss=LOSSES["classes"](net))
+        return LOSSES["classes"](net)
+
+    site = Site(model(1), {"a": model(3)}, validate=validate)
+    assert site.train(validates=False).weights and not site.all(Evaluated)
 
 
 def test_a_compiled_model_does_not_keep_the_mixture() -> None:
