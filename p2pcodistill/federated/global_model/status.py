@@ -210,9 +210,7 @@ def event_in_words(event: Event, site: str) -> str | None:
             others = (
                 f"; {confirmed} of {num_others} other members have confirmed the same" if num_others else ""
             )
-            trained = (
-                _listed([name for name, step in event.steps.items() if step or not event.weights]) or "nobody"
-            )
+            trained = _listed([name for name in event.steps if _has_trained(event, name)]) or "nobody"
             stage = f" in stage {event.stage}" if event.stage > 1 else ""
             without = f", anew without {_listed(event.without)}" if event.without else ""
             if event.has_unseen_data:  # said now, as the node may serve for minutes before it ends
@@ -231,6 +229,11 @@ def event_in_words(event: Event, site: str) -> str | None:
                 "own-model for data like this site's, and the folder model for data of all members"
             )
     return None
+
+
+def _has_trained(end: GlobalModelFinished, name: str) -> bool:
+    """Whether work of the member `name` is in the model. A model from sums has no `weights`, and needs no steps."""
+    return not end.weights or (end.steps[name] > 0 and end.weights.get(name) != 0)
 
 
 def state_in_words(state: GlobalModelState, site: str) -> list[str]:
@@ -256,7 +259,10 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
     found = [(f"it refused the contribution of {name}: {why}", True) for name, why in end.refused.items()]
     if end.unfinished:
         parts = [
-            f"{name} after step {end.steps[name]}" if end.steps.get(name) else name for name in end.unfinished
+            f"{name} after step {end.steps[name]}"
+            if end.steps.get(name) and _has_trained(end, name)
+            else name
+            for name in end.unfinished
         ]
         advice = "when they have finished, run the same command again to take that in"
         if end.lacks_majority:

@@ -44,3 +44,10 @@ def test_contributions_are_compared_with_the_trained_weights_alone(
     state.update(to_record(FramePublished(0, 10, "delta", 200, 3100)))
 
     assert state.num_fp16_bytes == num_fp16_bytes
+
+
+def test_a_member_without_tokens_in_the_model_is_not_said_to_have_trained_it() -> None:
+    end = GlobalModelFinished(
+        9, "ab", {"lima": 9, "oslo": 9}, {"lima": 90.0, "oslo": 0.0}, [], {}, {}, [], []
+    )
+    assert "trained by lima;" in str(event_in_words(end, "lima"))
