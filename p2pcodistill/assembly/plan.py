@@ -35,6 +35,7 @@ from p2pcodistill.federated.privacy.config import ledger_of, privacy_spec_of
 from p2pcodistill.federated.privacy.ledger import read_current, require_plan
 from p2pcodistill.federated.sums.config import has_head, with_sums
 from p2pcodistill.training.config import TaskConfig
+from p2pcodistill.training.config.language_model import KEYS_OF_THE_TEXT
 
 _INTERVALS = (
     "report_interval_steps",
@@ -248,6 +249,12 @@ class SitePlan(CorePlan[NodeConfig]):
         if config.global_model is not None or not config.has_own_training:
             # The reference loop deals its data anew, and the state of a global model fits any number.
             tolerance["may_change"].append("group.num_ranks")
+        if (
+            config.task.name == "language-model"
+            and config.global_model is not None
+            and config.privacy is None
+        ):
+            tolerance["may_change"] += [f"task.{key}" for key in KEYS_OF_THE_TEXT]
         if self.stage > stage_of(self.run_folder):
             tolerance["may_change"] += ["stage", "members", "topology", "training", "frames", "group"]
             tolerance["may_change"] += [f"task.{key}" for key in self.task.not_of_the_model]

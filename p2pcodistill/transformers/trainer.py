@@ -367,6 +367,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         """Log to the node as well, and how the teachers do beside the user's own curves."""
         if "loss" in logs:
             self.codistiller.log(loss=logs["loss"])
+            if logs.get("learning_rate") and (exchanging := self.codistiller.exchanging) is not None:
+                logs["learning_rate"] *= exchanging.rate_factor
             if self._distillation_losses:
                 logs["distillation_loss"] = torch.stack(self._distillation_losses).mean().item()
                 self._distillation_losses.clear()

@@ -76,6 +76,16 @@ def test_without_a_lead_each_site_changes_its_own_file(desks: Desks, by_hand: Pa
     assert "stage 2 already" in desks.refuse("north", "continue north.toml --stage 2")
 
 
+def test_a_language_model_takes_other_data_within_a_stage(by_hand: Path) -> None:
+    site = 'name = "north"\n[global_model]\n[task]\nname = "language-model"\n'
+    for data in ("web.txt", "books.txt"):
+        by_hand.write_text(f'{site}data = ["{data}"]\n')
+        assert start_once(by_hand).stage == 1
+    by_hand.write_text(by_hand.read_text() + 'held_out = ["web.txt"]\n')
+    with pytest.raises(RunFolderError, match="held_out"):
+        start_once(by_hand)
+
+
 def test_a_later_stage_keeps_its_model_and_never_goes_back(desks: Desks, by_hand: Path) -> None:
     start_once(by_hand)
     desks.do("north", "continue north.toml")

@@ -28,7 +28,7 @@ def test_weights_and_schedule_go_back_with_a_lower_rate(
         members.start("berlin", own_model_share=0, **(library.budget(8) if has_budget else {}), **rollback)
         if library is with_lightning:
             module = library.fit(folder, library.Decaying(), max_steps=8)
-            return module, [each / rollback.get("rate_factor", 1) for each in module.factors]
+            return module, module.factors
         trainer = library.pretrained(
             folder, resumes=resumes, max_steps=8, save_strategy="steps", save_steps=3
         )
@@ -45,7 +45,7 @@ def test_weights_and_schedule_go_back_with_a_lower_rate(
             train(tmp_path / "out", resumes=True, **rollback)
     model, rates = train(tmp_path / ("out" if has_budget else "new"), resumes=has_budget, **rollback)
 
-    assert rates == pytest.approx([left / 8 for left in range(4 if has_budget else 8, 0, -1)])
+    assert rates == pytest.approx([1e-4 * left / 8 for left in range(4 if has_budget else 8, 0, -1)])
     assert store.listed()[-1].manifest.position == (1, 0, 1, 8)
     saved = read_tensors(store, half)
     for name, weight in model.named_parameters():

@@ -146,6 +146,11 @@ class GlobalModel(Collaboration):
         self._num_steps = 0 if self._budget_tokens else steps_of(local.num_steps)
         self._class_counts = counts_of(local.class_counts) if self.wants_class_counts else None
 
+    @property
+    def rate_factor(self) -> float:
+        """After a rollback: the learning rates of a step, as a multiple of those that the optimizers show."""
+        return self._run_start.rate_factor
+
     def describe_data(self, digest: str) -> None:
         """Before the first `poll`: a `digest` by which the site notices changes to its training data. It is never sent."""
         self._state.data_digest = digest

@@ -16,6 +16,9 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.config.base import DataSource, entry_in, for_fine_tuning, model_in
 from p2pcodistill.training.config.table_format import TableFormat
 
+KEYS_OF_THE_TEXT = ("data", "shards", "num_shards", "text_column", "token_dtype", "max_data_bytes")
+"""They choose the text to train on, which a member of a global model may change within a stage, as for annealing."""
+
 
 class LanguageModelConfig(DataSource):
     """The language-model task; by default, a byte-level LSTM."""

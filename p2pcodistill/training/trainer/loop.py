@@ -286,6 +286,8 @@ class Training:
         self._rate = set_step(
             self._optimizer, self._config, self._step, num_workers=self.num_workers, progress=self._progress
         )
+        if (exchanging := self._codistiller.exchanging) is not None:
+            self._rate *= exchanging.rate_factor
         self._optimizer.step()
         self._codistiller.step(is_last=self._step + 1 == self._config.num_steps)
         self._step += 1

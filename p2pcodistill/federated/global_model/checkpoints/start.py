@@ -37,6 +37,8 @@ class RunStart:
     ) -> None:
         self._config = config
         self._context = context
+        self.rate_factor = 1.0
+        """What the learning rates are multiplied by during each step."""
         self.store = _open_store(folder, config, context.ranks, context.report)
         self._digest = (self.store and self.store.start_of(config)) or ""
         self.manifest = _open_start(self.store, self._digest, roster) if self.store and self._digest else None
@@ -52,7 +54,9 @@ class RunStart:
         """
         config = self._config
         context = self._context
-        if config.rate_factor != 1 and not _scale_rates(optimizers, config.rate_factor):
+        if config.rate_factor == 1 or _scale_rates(optimizers, config.rate_factor):
+            self.rate_factor = config.rate_factor
+        else:
             context.report(
                 WorkerWarned(
                     "this site keeps its learning rate: a rate factor needs optimizer= in join, and no [privacy]"
@@ -67,7 +71,7 @@ class RunStart:
         if saved >= 0 and not (has_budget and optimizers and self._digest):
             raise BeginAgainError("the run has been rolled back")
         if config.rollback:
-            context.report(RolledBack(self._digest, config.rate_factor))
+            context.report(RolledBack(self._digest, self.rate_factor))
             if optimizers is not None:
                 clear_states(optimizers)
         if self.store is None or not self._digest:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import shutil
 import tempfile
 import weakref
@@ -14,6 +15,7 @@ from torch import Tensor
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.training.config import LanguageModelConfig
+from p2pcodistill.training.config.language_model import KEYS_OF_THE_TEXT
 from p2pcodistill.training.data.examples import half_of
 from p2pcodistill.training.tasks.language_model.hub_text import (
     ShuffledDocuments,
@@ -49,6 +51,7 @@ from p2pcodistill.training.tasks.language_model.vocabulary import Vocabulary
 _HALVED_WINDOWS = 8
 """Held-out text is halved in passages of so many windows."""
 _UNPACKED_FOLDER = "token-ids"
+_logger = logging.getLogger("p2pcodistill")
 
 
 class LanguageData:
@@ -127,15 +130,49 @@ class LanguageData:
                 tokens = as_tensor(vocabulary.encode_documents(load_unlabelled(config)))
                 self.unlabelled = self._cut(tokens, config.unlabelled, batch_size, seed)
 
+    def state_dict(self) -> dict[str, Any]:
+        """The position of `streams`, and in which text."""
+        text = self._config.model_dump(mode="json", include={*KEYS_OF_THE_TEXT})
+        return self.streams.state_dict() | {"text": text, "num_windows": self.num_windows}
+
     def resume(self, state: dict[str, Any]) -> None:
-        """Continue from a position of `streams`."""
-        self._keep_order_of(state)
-        self.streams.load_state_dict(state)
+        """Continue from such a position, unless it is in another text."""
+        if self._goes_on_from(state):
+            self.streams.load_state_dict(state)
 
     def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
-        """Continue from the positions of `streams` at another number of ranks."""
-        self._keep_order_of(states[0])
-        self.streams.resume_from_ranks(states)
+        """The same for the positions of another number of ranks."""
+        if self._goes_on_from(states[0]):
+            self.streams.resume_from_ranks(states)
+
+    def _goes_on_from(self, state: dict[str, Any]) -> bool:
+        """Choose the `streams` for this position, or else tell the user that it is dropped."""
+        if self._has_text_of(state):
+            self._keep_order_of(state)
+            return True
+        warning = "this site has other data now, and reads them from their start; its learning rate's schedule goes on"
+        if not self._config.held_out:
+            warning += (
+                ". Without task.held_out, the validation text has changed, too: a jump of its loss is no reason to "
+                "roll back"
+            )
+        _logger.warning("%s", warning)
+        return False
+
+    def _has_text_of(self, state: dict[str, Any]) -> bool:
+        """Data that have grown in their place, or that have only moved, are the same."""
+        own = self.state_dict()
+        if "text" not in state:  # before 0.5.0: any position that these streams can take
+            marks = ["window"] if self._in_memory else ["window", "epoch"]
+            return all((key in state) == (key in own) for key in marks)
+
+        def without_folders(of: dict[str, Any]) -> tuple[object, ...]:
+            return of["text"] | {"data": [Path(entry).name for entry in of["text"]["data"]]}, of[
+                "num_windows"
+            ]
+
+        has_moved = self.num_windows is not None and without_folders(state) == without_folders(own)
+        return has_moved or state["text"] == own["text"]
 
     def _keep_order_of(self, state: dict[str, Any]) -> None:
         """A site goes on in the order that it has begun, even if the other members have all come or gone since."""

@@ -194,7 +194,7 @@ class LanguageModelTask:
 
     def state_dict(self) -> dict[str, Any]:
         """This rank's position in its data."""
-        state = self._data.streams.state_dict()
+        state = self._data.state_dict()
         if self._data.unlabelled is not None:
             state = state | {"unlabelled": self._data.unlabelled.state_dict()}
         return state
