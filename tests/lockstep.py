@@ -68,11 +68,14 @@ def studies_of(
     histories: Mapping[str, History] | None = None,
     **options: Any,
 ) -> dict[str, Study]:
-    """What each `site` finds for the label `y`, and for Cox's model the column `time`."""
+    """What each `site` finds for the label `y`, and for Cox's model or as an exposure the column `time`."""
     num_classes = {"binomial": 2, "cox": 2, "multinomial": frame["y"].nunique()}.get(family, 0)
     sites = {str(name): columns_of(rows, num_classes) for name, rows in frame.groupby("site")}
     numbers = [name for name in next(iter(sites.values())).numbers if name not in ("y", "time")]
-    time, classes = "time" if family == "cox" else None, [*map(str, range(num_classes))]
+    time, classes = (
+        "time" if family in ("cox", "poisson") and "time" in frame else None,
+        [*map(str, range(num_classes))],
+    )
     question = Question(
         family, numbers, "y", classes, time, **{"references": {}, "may_change": ["*"], **options}
     )

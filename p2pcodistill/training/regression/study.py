@@ -326,6 +326,15 @@ def _require_outcomes(cohort: Cohort, question: Question) -> None:
             raise DataError(
                 f"nothing is fitted, since sums.min_rows withholds the {column}: {cohort.reasons[name]}"
             )
+        if (
+            name == question.time
+            and cohort.thresholds.has_readers
+            and np.isnan(cohort.numbers[name].sum_G[0])
+        ):
+            raise DataError(
+                f"the exposure sets fewer than {cohort.min_rows} people apart (sums.min_rows), whose rows the totals "
+                "would show: remove task.exposure_column at all sites, for a new run"
+            )
     if not question.classes and not cohort.numbers[question.label].mean_and_deviation()[1][0] > 0:
         raise DataError(
             f"the label is the same in all rows of all sites, or in all but fewer than {cohort.min_rows}: check "

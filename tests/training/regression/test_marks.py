@@ -143,6 +143,14 @@ def test_nothing_is_summed_of_a_column_with_a_few_extreme_values(value: float, r
         fitted(frame.assign(y=frame["x"]).drop(columns="x"), "gaussian")
 
 
+def test_the_only_other_exposure_is_in_no_total() -> None:
+    frame = table().assign(time=1.0)
+    assert_like(fitted(frame, "poisson"), smf.poisson("y ~ x + hiv", frame))
+    frame.loc[VICTIM, "time"] = 0.5
+    with pytest.raises(DataError, match="exposure"):
+        fitted(frame, "poisson")
+
+
 def test_skewed_and_sparse_columns_are_fitted_as_they_are() -> None:
     random = np.random.default_rng(0)
     frame = table().assign(crp=random.lognormal(1, 1, 300).round(1), stays=random.poisson(0.2, 300))

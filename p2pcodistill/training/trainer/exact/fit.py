@@ -23,8 +23,9 @@ from p2pcodistill.federated.sums.events import RowsLacking
 from p2pcodistill.federated.sums.summing import Steps
 from p2pcodistill.training.config.table_format import simplified
 from p2pcodistill.training.data.writing import write_table
-from p2pcodistill.training.regression.cohort import Cohort, describe_cohort, describe_site
+from p2pcodistill.training.regression.cohort import ODD, Cohort, describe_cohort, describe_site
 from p2pcodistill.training.regression.columns import Columns
+from p2pcodistill.training.regression.design import ROUNDED
 from p2pcodistill.training.regression.labels import Labels
 from p2pcodistill.training.regression.paper_table import (
     CHANGED,
@@ -136,10 +137,11 @@ class ExactFit:
         cohort, reviewed = summed.result
         self._tell_of(cohort, has_added=summed.has_added)
         self._training.report(TaskDescribed([f"the cohort has {cohort.num_rows:,} rows; {reviewed.gaps}"]))
-        withheld = [
-            f"{self._rows.name_of(name)!r} is withheld, since {why}" for name, why in cohort.reasons.items()
-        ]
-        for caution in (*withheld, *reviewed.cautions):
+        changes = dict.fromkeys(cohort.grids, f"has {ROUNDED}, since {ODD}")
+        changes |= {name: f"is withheld, since {why}" for name, why in cohort.reasons.items()}
+        for name, change in changes.items():
+            self._training.report(WorkerWarned(f"{self._rows.name_of(name)!r} {change}"))
+        for caution in reviewed.cautions:
             self._training.report(WorkerWarned(caution))
         self._warn_of_rows(summed)
         self._has_finished = True
