@@ -6,7 +6,7 @@ Everything is calculated from the sizes of the model's tensors, with the figures
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,6 +26,12 @@ _FRAGMENT_FRAME_BYTES = 3
 _BUSY_SHARE, _BUSY_SHARE_IN_ONE_PIECE = 4 / 5, 1 / 3
 """Of an interval, on the link. A global model that is one fragment waits for frames that take longer."""
 _NUM_ASSUMED_TENSORS = 256
+_BITS_BY_DENSITY = {None: CONTRIBUTION_BITS, 0.03: 0.26, 0.01: 0.11}
+"""With sparse steps, the entropy of places and signs, and a sixth more for the scales and the coder."""
+_GOOD_INTERVAL_STEPS = 15
+_HOST_S_PER_WEIGHT = 40e-9
+"""What an exchange among four members costs the owning rank, without orthogonalising."""
+_HOST_S_PER_FURTHER_MEMBER = 7e-9
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +68,12 @@ class Job:
         cut = cut_teacher(self.trained, dict.fromkeys(self.trained, _TEACHER_BYTES))
         return [sum(self.trained[name] for name in names) for names in cut]
 
+    @property
+    def busy_share(self) -> float:
+        """The share of an interval for which the link may be busy."""
+        is_in_one_piece = self.has_global_model and len(self.fragments) == 1
+        return _BUSY_SHARE_IN_ONE_PIECE if is_in_one_piece else _BUSY_SHARE
+
 
 def parse_ranks(text: str) -> list[int]:
     """The different numbers in the value of `--ranks`. Raises ConfigError."""
@@ -88,8 +100,6 @@ def plan(job: Job, *, num_others: int, exchanges_s: Mapping[float, float]) -> di
         exchanges_s: How long an exchange takes on the link, by its rate in Mbit/s.
     """
     fragments = job.fragments
-    is_in_one_piece = job.has_global_model and len(fragments) == 1
-    busy_share = _BUSY_SHARE_IN_ONE_PIECE if is_in_one_piece else _BUSY_SHARE
     return {
         "num_parameters": job.num_trained + job.num_frozen,
         "num_trained": job.num_trained,
@@ -99,10 +109,31 @@ def plan(job: Job, *, num_others: int, exchanges_s: Mapping[float, float]) -> di
         "keyframe_bytes": job.num_trained * _KEYFRAME_BYTES,
         "memory": [_memory(job, num_ranks, num_others) for num_ranks in job.ranks],
         "shortest_intervals": [
-            {"link_mbit": mbit, "interval_s": exchange_s / busy_share}
+            {"link_mbit": mbit, "interval_s": exchange_s / job.busy_share}
             for mbit, exchange_s in exchanges_s.items()
         ],
     }
+
+
+def advise(
+    job: Job, *, num_others: int, step_s: float, exchange_s: Callable[[float], float]
+) -> dict[str, Any]:
+    """The interval and the density for pre-training, if an exchange with so many bits a weight takes `exchange_s`.
+
+    For the same bytes, sparse steps at a short interval learn more, but at the same interval, denser ones do. So this takes
+    the densest steps that the link carries at the shortest interval that is worth the host's time.
+    """
+    fragments = job.fragments
+    num_owned = max(*fragments, job.num_trained / min(job.ranks))
+    host_s = num_owned * (_HOST_S_PER_WEIGHT + _HOST_S_PER_FURTHER_MEMBER * max(0, num_others - 3))
+    least_steps = max(_GOOD_INTERVAL_STEPS, math.ceil(host_s / job.busy_share / step_s))
+    intervals = {
+        density: max(least_steps, math.ceil(exchange_s(bits) / job.busy_share / step_s))
+        for density, bits in _BITS_BY_DENSITY.items()
+    }
+    # If the delay of the link sets the interval, fewer bits hardly shorten it.
+    density = next(each for each, steps in intervals.items() if steps <= 1.5 * min(intervals.values()))
+    return {"exchange_interval_steps": intervals[density], "density": density}
 
 
 def _memory(job: Job, num_ranks: int, num_others: int) -> dict[str, Any]:

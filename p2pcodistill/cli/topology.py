@@ -5,6 +5,7 @@ Everything is calculated from the graph, the size of the model and that of its c
 
 from __future__ import annotations
 
+import functools
 import json
 import math
 from collections.abc import Sequence
@@ -12,7 +13,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, TextIO
 
-from p2pcodistill.cli.job_plan import USUAL_LINKS_MBIT, Job, plan
+from p2pcodistill.cli.job_plan import USUAL_LINKS_MBIT, Job, advise, plan
 from p2pcodistill.cli.link_time import transfer_s
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.identity import check_site_name
@@ -124,7 +125,7 @@ def describe(
     topology = build_topology(spec, members_for(spec, members, num_sites))
     facts = figures(topology, assumptions)
     if job is not None:
-        facts |= _job_figures(topology, facts, job)
+        facts |= _job_figures(topology, facts, job, assumptions)
     if picture is not None:
         from p2pcodistill.core.topology.drawing import (
             save_picture,  # here, as importing matplotlib takes time
@@ -181,7 +182,9 @@ def figures(topology: Topology, assumptions: Assumptions) -> dict[str, Any]:
     }
 
 
-def _job_figures(topology: Topology, facts: dict[str, Any], job: Job) -> dict[str, Any]:
+def _job_figures(
+    topology: Topology, facts: dict[str, Any], job: Job, assumptions: Assumptions
+) -> dict[str, Any]:
     """The plan of the job, and those of the `facts` that are different for a global model."""
     changed: dict[str, Any] = {}
     num_others = facts["teachers"]["most"]
@@ -198,12 +201,23 @@ def _job_figures(topology: Topology, facts: dict[str, Any], job: Job) -> dict[st
     if job.round_trip_ms is not None:
         link = replace(link, latency_ms=job.round_trip_ms / 2)
     known_mbit = job.link_mbit or link.bandwidth_mbit
-    exchanges_s = {}
-    for mbit in [known_mbit] if known_mbit else USUAL_LINKS_MBIT:
-        # All peers share the site's rate, and the frames of one follow each other.
-        one_peer_s = num_frames * transfer_s(replace(link, bandwidth_mbit=mbit), num_frame_bytes)
-        exchanges_s[mbit] = max(num_link_bytes * 8 / (mbit * 1e6), min(num_others, 1) * one_peer_s)
-    return changed | {"job": plan(job, num_others=num_others, exchanges_s=exchanges_s)}
+    links_mbit = [known_mbit] if known_mbit else USUAL_LINKS_MBIT
+
+    def exchange_s(mbit: float, bits: float) -> float:
+        """All peers share the site's rate, and the frames of one follow each other."""
+        scale = bits / assumptions.bits
+        one_peer_s = num_frames * transfer_s(replace(link, bandwidth_mbit=mbit), scale * num_frame_bytes)
+        return float(max(scale * num_link_bytes * 8 / (mbit * 1e6), min(num_others, 1) * one_peer_s))
+
+    exchanges_s = {mbit: exchange_s(mbit, assumptions.bits) for mbit in links_mbit}
+    planned = plan(job, num_others=num_others, exchanges_s=exchanges_s)
+    if job.has_global_model and not job.num_frozen:
+        advice = functools.partial(advise, job, num_others=num_others, step_s=assumptions.step_s)
+        planned["pretraining"] = [
+            {"link_mbit": mbit} | advice(exchange_s=functools.partial(exchange_s, mbit))
+            for mbit in links_mbit
+        ]
+    return changed | {"job": planned}
 
 
 def _slowest_link(topology: Topology, num_bytes: float) -> tuple[tuple[str, str], float] | None:
@@ -342,6 +356,15 @@ def _job_rows(planned: dict[str, Any], job: Job, assumptions: Assumptions) -> li
             (
                 f"shortest interval at {each['link_mbit']:g} Mbit/s",
                 f"{_seconds(each['interval_s'])}, or {steps}",
+            )
+        )
+    for each in planned.get("pretraining", ()):
+        density = f"density = {each['density']}" if each["density"] else "no density"
+        keys = f"exchange_interval_steps = {each['exchange_interval_steps']} and {density}"
+        rows.append(
+            (
+                f"to pre-train at {each['link_mbit']:g} Mbit/s",
+                f"{keys}, if a step takes {assumptions.step_s:g} s",
             )
         )
     teachers = "the teacher for absent members" if job.has_global_model else "teachers"

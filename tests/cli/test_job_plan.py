@@ -57,6 +57,21 @@ def test_a_global_model_of_eight_billion_weights(show: Any, tmp_path: Path) -> N
     assert "1 rank: host" in shown and "teachers' forward passes" not in shown
 
 
+@pytest.mark.parametrize(
+    ("link_mbit", "step_s", "advice"),
+    [
+        (1000, 1, "= 15 and no density"),
+        (100, 1, "= 15 and density = 0.03"),
+        (10, 1, "= 42 and density = 0.01"),  # three frames of 110 Mbit in four fifths of the interval
+        (10_000, 0.1, "= 63 and no density"),  # a rank needs 5 s for its eighth of the weights
+    ],
+)
+def test_a_thinner_link_gets_sparser_steps(show: Any, link_mbit: int, step_s: float, advice: str) -> None:
+    job = ("full:4", "--global-model", "--parameters", "1e9", "--ranks", 8)
+    shown = rows(show(*job, "--link-mbit", link_mbit, "--step-s", step_s)[1])
+    assert advice in shown[f"to pre-train at {link_mbit} Mbit/s"]
+
+
 def test_ranks_that_codistil_keep_their_shards_of_small_teachers(show: Any) -> None:
     (memory,) = json.loads(show("ring:8", "--parameters", 4e7, "--ranks", 4, "--json")[1])["job"]["memory"]
     assert memory["ddp"]["host_all_ranks_bytes"] == (6 + 4 * 2 * 2) * 4e7
