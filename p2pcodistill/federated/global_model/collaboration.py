@@ -169,7 +169,7 @@ class GlobalModel(Collaboration):
         assert context.exchange is not None, "a site on its own has no global model"
         self._link = cast("MemberExchange", context.exchange)
         self._is_rank_zero = context.ranks.rank == 0
-        self._layout = Layout(self._part.read())
+        self._layout = Layout(self._part.read(), 1 + len(self._roster.others))
         self._run_start = RunStart(self.checkpoint_folder, self._config, self._roster, context)
         self._owners = self._make_owners()
         self._weights = Weights(self._part, self._layout, self._owners, context.ranks)
@@ -541,7 +541,7 @@ class GlobalModel(Collaboration):
             history=History(
                 config.stage, heard={}, rollback=config.rollback, checkpoint=config.checkpoint or ""
             ),
-            work=Work(self._config.outer_optimizer, self._budget_tokens),
+            work=Work(self._config.outer_optimizer, self._budget_tokens, density=config.density),
         )
         empty = layout.nothing(metadata, self._state.start.buffers, self._owners)
         saved = None

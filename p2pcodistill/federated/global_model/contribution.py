@@ -32,6 +32,8 @@ MAX_CLASSES = MAX_METADATA_BYTES // 2
 IMPORTANCE = "p2pcodistill.importance"
 _MIN_METADATA_BYTES = 1024
 """Metadata is padded to this times a power of two: a delta frame needs tensors of the same shapes as the frame before."""
+_METADATA_BYTES_PER_MEMBER = 128
+"""So much room is kept from the start, since growing would cost a keyframe."""
 _MAX_DIGEST_CHARACTERS = 64
 _NUM_FIRST_FIELDS = 11
 """Metadata has at least the fields up to `digest`."""
@@ -83,12 +85,13 @@ class Metadata:
         """This metadata, with these fields of its history replaced."""
         return replace(self, history=replace(self.history, **changes))
 
-    def encode(self) -> Tensor:
-        """The tensor called `METADATA`."""
+    def encode(self, num_members: int = 1) -> Tensor:
+        """The tensor called `METADATA`, in a run of so many members."""
         plain = [getattr(self, each.name) for each in fields(self)[:_NUM_PLAIN_FIELDS]]
         work = [] if self.work == Work() else [self.work.encode()]
         body = msgpack.packb([*plain, self.history.encode(), *work])
-        num_bytes = max(_MIN_METADATA_BYTES, 1 << (len(body) - 1).bit_length())
+        least_bytes = max(len(body), _MIN_METADATA_BYTES, num_members * _METADATA_BYTES_PER_MEMBER)
+        num_bytes = 1 << (least_bytes - 1).bit_length()
         return torch.frombuffer(bytearray(body.ljust(num_bytes, b"\0")), dtype=torch.uint8)
 
     @classmethod
@@ -152,8 +155,9 @@ class SpreadReference(Reference):
 class Layout:
     """Where each trained parameter of `state`, a model's snapshot, lies in one flat vector. They are sorted by name."""
 
-    def __init__(self, state: Snapshot) -> None:
+    def __init__(self, state: Snapshot, num_members: int = 1) -> None:
         """Raises ConfigError for parameters that are not real numbers."""
+        self._num_members = num_members
         names = sorted(state.tensors)
         self._dtypes = {name: state.tensors[name].dtype for name in names if name not in state.buffers}
         for name, dtype in self._dtypes.items():
@@ -252,7 +256,7 @@ class Layout:
         """The tensors that travel beside amounts and importance. `start` tells which weights the site began with."""
         start = start if self._base_tag is None else self._base_tag.write_into(start)
         buffers = {name: contribution.buffers[name] for name in self._buffers}
-        return buffers | {METADATA: contribution.metadata.encode(), START: start}
+        return buffers | {METADATA: contribution.metadata.encode(self._num_members), START: start}
 
     def spread_reference(
         self, record: Reference, amounts: Amounts, importance_N: Tensor | Joined

@@ -95,6 +95,14 @@ def test_frames_are_smaller_and_all_end_with_one_model(calm: Run) -> None:
     assert calm.differ() == []
 
 
+def test_the_metadata_of_many_members_grows_without_a_keyframe() -> None:
+    run = sparse(
+        names=[f"laboratory-of-the-city-{index}" for index in range(9)], num_steps=3, interval_steps=1
+    )
+
+    assert {event.kind for event in run.of(FramePublished, "laboratory-of-the-city-0")[1:]} == {"delta"}
+
+
 def test_the_error_survives_a_kill(calm: Run) -> None:
     killed = sparse(faults=KILL)
     errors = [saved_outer(run, "c")["velocity"].float() for run in (killed, calm)]
