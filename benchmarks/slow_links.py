@@ -1,19 +1,21 @@
 """`slow_links`: what one slow link costs three members, and what one of eight sends through a thin uplink.
 
-    python -m benchmarks slow_links
+    python -m benchmarks slow_links [traffic]
 
 All of it runs in virtual time. The members pre-train a small model of the bytes in Python's help texts, with `orthogonal`
 and a budget of tokens. It travels in whole frames, or in series as a large model would. A frame takes a quarter of an
 interval on a sound link, and the slow link has a ninth of that rate. Uplinks are caps. The thin one has a tenth of the
 others' rate.
 
-Larger frames are only sent, with no training. All figures include the first frames, before any link has been measured.
+Larger frames are only sent, with no training; `traffic` measures only these. All figures include the first frames,
+before any link has been measured.
 """
 
 from __future__ import annotations
 
 import itertools
 import statistics
+import sys
 from collections import defaultdict
 from pydoc_data.topics import topics
 from typing import NamedTuple
@@ -88,9 +90,10 @@ class FramesOfA:
     def hear(self, time_s: float, name: str, event: Event) -> None:
         """See `OnEvent`."""
         if isinstance(event, FramePublished) and name == "a":
-            self._num_bytes += event.num_bytes
             self._times_s[event.step].append(time_s)
         elif isinstance(event, FrameFetched) and event.origin == "a":
+            if name == "b":  # a keyframe that nobody needs does not count
+                self._num_bytes += event.num_bytes
             self._times_s[event.step].append(time_s)
 
     @property
@@ -179,8 +182,8 @@ def send(network: Network, frame_bytes: int, num_frames: int) -> tuple[float, fl
     return frames.delay_s, frames.num_copies(run.network)
 
 
-def main() -> None:
-    """Print the figures."""
+def measure_training() -> None:
+    """Print the figures of the small model."""
     torch.set_num_threads(1)
     for case, max_weights in MAX_FRAGMENT_WEIGHTS.items():
         with in_fragments(max_weights):
@@ -191,6 +194,10 @@ def main() -> None:
         on = "virtual time, three seeds"
         print_figure("slow_link_loss", rise, "of the loss", on=on, case=case, sound=sound, slow=slow)
         print_figure("thin_uplink", round(num_copies, 2), "times", on="virtual time, one seed", case=case)
+
+
+def measure_traffic() -> None:
+    """Print the figures of larger frames."""
     for case, (frame_bytes, rate_mbit, latency_ms, num_frames) in TRAFFIC.items():
         on = f"virtual time, {num_frames} frames, {rate_mbit} Mbit/s, {latency_ms} ms one way"
         slow_s, _ = send(make_network("slow", rate_mbit, latency_ms), frame_bytes, num_frames)
@@ -201,4 +208,8 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    if sys.argv[1:] not in ([], ["traffic"]):
+        sys.exit(__doc__)
+    if not sys.argv[1:]:
+        measure_training()
+    measure_traffic()
