@@ -1,4 +1,4 @@
-"""Run the benchmarks one after the other, each in its own process. Missing a bound is not a failure.
+"""Run the benchmarks one after the other, each in its own process.
 
     python -m benchmarks [--store] [NAME ...]           # without a name: all that need no data of yours
     python -m benchmarks [--store] NAME ARGUMENT ...    # the first lines of a benchmark's file give its arguments
@@ -20,11 +20,9 @@ BENCHMARKS = (
     "goodput",
     "wan_goodput",
     "resent",
-    "cap",
     "slow_links",
     "idle",
     "exchange_overhead",
-    "job_step",
     "fine_tuned_pair",
     "teachers",
     "unlike_sites",
@@ -35,7 +33,6 @@ BENCHMARKS = (
     "fragment_owners",
     "training_checkpoint",
     "fragment_turns",
-    "contribution_age",
     "teacher_fragments",
     "large_fine_tuning",
     "departures",
@@ -44,7 +41,6 @@ BENCHMARKS = (
     "skewed_labels",
     "virtual_1000",
     "faults",
-    "long_log",
     "codec_speed",
     "exchange_100m",
     "exchange_vs_hivemind",
@@ -54,7 +50,6 @@ BENCHMARKS = (
     "sparse_steps",
     "codec_quality",
     "table_rows",
-    "picture_folder",
     "privacy",
 )
 _ONLY_IF_NAMED = ("head_membership", "fragment_turns", "large_fine_tuning", "privacy")
@@ -66,7 +61,6 @@ _WITH_ARGUMENTS = (
     "fragment_owners",
     "training_checkpoint",
     "fragment_turns",
-    "contribution_age",
     "teacher_fragments",
     "large_fine_tuning",
     "skewed_labels",
@@ -77,7 +71,6 @@ _WITH_ARGUMENTS = (
     "sparse_steps",
     "codec_quality",
     "table_rows",
-    "picture_folder",
     "privacy",
 )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -12,30 +13,41 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.origin import current_commit, processor
-from benchmarks.rows import name_of
+from p2pcodistill import __version__
 
 FOLDER = Path(__file__).parent / "summaries"
-_NOT_STORED = ("figure", "case", "bound", "holds")  # verdicts follow the bounds of the day
+_IN_THE_NAME = ("figure", "case")
 
 
 @dataclass(frozen=True)
 class Run:
-    """What one command measured. `figures` has the printed lines, by `rows.name_of`."""
+    """What one command measured. `figures` has the printed lines, by figure and case."""
 
     command: str
     commit: str
     hardware: str
     figures: dict[str, dict[str, Any]]
     note: str = ""
+    version: str = ""
+
+    @property
+    def was_busy(self) -> bool:
+        """Whether other programs took a core or more when the run began, or may have."""
+        load = re.search(r"under a load of ([\d.]+)", self.hardware)
+        return load is None or float(load[1]) >= 1
 
     def with_lines(self, lines: Iterable[Mapping[str, Any]]) -> Run:
         """This run with the figures in these lines, except those that say `why` they were not measured."""
         figures = {
-            name_of(line): {key: value for key, value in line.items() if key not in _NOT_STORED}
+            _name_of(line): {key: value for key, value in line.items() if key not in _IN_THE_NAME}
             for line in lines
             if "why" not in line
         }
         return replace(self, figures=figures)
+
+
+def _name_of(line: Mapping[str, Any]) -> str:
+    return f"{line['figure']} {line.get('case', '')}".strip()
 
 
 def begin(benchmark: str, arguments: Sequence[str]) -> Run:
@@ -49,6 +61,7 @@ def begin(benchmark: str, arguments: Sequence[str]) -> Run:
         commit=current_commit("benchmarks/*.py"),
         hardware=f"{os.cpu_count()} cores of {processor()}{vectors}, torch {version('torch')}, {load}",
         figures={},
+        version=__version__,
     )
 
 

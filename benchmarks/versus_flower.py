@@ -40,7 +40,6 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import log_loss
 from sklearn.preprocessing import normalize
 
-from benchmarks import summary
 from benchmarks.figure import print_figure
 from benchmarks.site_pair import write_node_files
 from p2pcodistill.core.telemetry.log import EventTail
@@ -94,17 +93,11 @@ def main(arguments: list[str]) -> None:
     if unknown := [word for word in words if word not in SETTINGS and not word.isdecimal()]:
         raise SystemExit(f"{unknown[0]!r} is no seed, and none of the runs {', '.join(SETTINGS)}")
     seeds = [int(word) for word in words if word.isdecimal()] or [0]
-    runs = summary.by_case_and_seed(summary.stored("versus_flower"), "flower_run")
     for seed in seeds:
         for name in [word for word in words if word in SETTINGS] or SETTINGS:
-            run, case = measure(name, seed, data), f"{name} seed {seed}"
-            runs[name, seed] = run = {"value": run.pop("accuracy"), **run}
-            print_figure("flower_run", unit="test accuracy", on=_ON, case=case, **run)
-    if (flower := runs.get(("flower", seeds[0]))) and (ours := runs.get(("no_step", seeds[0]))):
-        for figure, key in (("bytes_versus_flower", "bytes"), ("time_versus_flower", "processor_s")):
-            ratio = round(ours[key] / flower[key], 3) if ours["value"] >= flower["value"] else None
-            unit = f"{key} of the run without a step / Flower's from a random head"
-            print_figure(figure, ratio, unit, on=f"{_ON}; the latest of these runs with seed {seeds[0]}")
+            run = measure(name, seed, data)
+            accuracy = run.pop("accuracy")
+            print_figure("flower_run", accuracy, "test accuracy", on=_ON, case=f"{name} seed {seed}", **run)
 
 
 def measure(name: str, seed: int, data: Path) -> dict[str, Any]:

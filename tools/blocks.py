@@ -25,11 +25,6 @@ def table(heading: Sequence[str], *rows: Sequence[str]) -> list[str]:
     return [first, "|---" * len(heading) + "|", *rest]
 
 
-def commits_as_code(text: str) -> str:
-    """The text, with backticks around the names of commits."""
-    return re.sub(r"\b[0-9a-f]{7,}\b", r"`\g<0>`", text)
-
-
 def digest_in(picture: Path) -> str | None:
     """The digest of the figures that a picture shows; None if there is no picture."""
     if not picture.exists():

@@ -1,10 +1,10 @@
-"""The table and the picture of the benchmark `unlike_sites`, which `benchmark_tables.py` writes from its summary."""
+"""The picture of the benchmark `unlike_sites`, which `benchmark_tables.py` draws from its summary."""
 
 from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import mean
 from typing import TypeAlias
@@ -13,8 +13,8 @@ from benchmarks.summary import Run, by_case_and_seed
 
 PICTURE = Path(__file__).parent.parent / "docs/images/unlike-sites.png"
 _RULES = {
-    "paper": ("the paper's weight of 1", "#9aa3ad"),
-    "fitted": ("fitted weights, the default", "#0b6bcb"),
+    "paper": ("distillation weight 1, as in the paper", "#9aa3ad"),
+    "fitted": ("fitted distillation weights, the default", "#0b6bcb"),
 }
 _ROWS = {
     "a large model beside a small one": ["unequal-large"],
@@ -45,18 +45,6 @@ def losses_of(runs: Sequence[Run]) -> Losses:
 
 def _changes(losses: Mapping[str, Sequence[float]], rule: str) -> list[float]:
     return [loss - alone for loss, alone in zip(losses[rule], losses["alone"], strict=True)]
-
-
-def table(losses: Losses) -> Iterator[list[str]]:
-    """The loss alone, and how each rule changes it: the mean over the seeds, and half their range."""
-    yield ["site", "loss alone", *(f"change with {words}" for words, _ in _RULES.values())]
-    for row, of_row in losses.items():
-        changes = [_changes(of_row, rule) for rule in _RULES]
-        cells = [
-            f"{mean(each):+z.3f}" + f" ± {(max(each) - min(each)) / 2:.3f}" * (len(each) > 1)
-            for each in changes
-        ]
-        yield [row, f"{mean(of_row['alone']):.3f}", *cells]
 
 
 def digest(losses: Losses) -> str:
