@@ -2,7 +2,7 @@
 
 The student fetches through the simulator's relay (100 Mbit/s, 40 ms round trip). When half of the frame has passed, its node
 is killed (SIGKILL), and a new one continues in its run folder. Everything that the relay carried beyond the frame itself
-counts as sent twice, including headers and control messages. It should be at most one window: 2.25 times what the link holds,
+counts as sent twice, including headers and control messages. Expect at most one window: 2.25 times what the link holds,
 including the chunk on its way.
 """
 

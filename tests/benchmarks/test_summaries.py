@@ -13,6 +13,8 @@ from benchmarks import __main__ as runner
 from benchmarks import summary
 from p2pcodistill import __version__
 from tools import benchmark_tables as page
+from tools import unlike_sites
+from tools.blocks import digest_in
 
 NO_BENCHMARKS = {"__main__", "codec_memory", "flower_peer", "hivemind_peer", "topologies", "torchft_peer"}
 """Programs that benchmarks start, and one that draws a picture."""
@@ -26,6 +28,11 @@ def test_the_page_shows_the_summaries() -> None:
     assert page.PAGE.read_text() == shown(), "run `make docs`"
     names = (*page.TABLES, "pretraining-runs")
     assert [name for name in names if f"<!-- benchmarks: {name} -->" not in page.PAGE.read_text()] == []
+
+
+def test_the_picture_of_unlike_sites_shows_their_summary() -> None:
+    losses = unlike_sites.losses_of(summary.stored("unlike_sites"))
+    assert digest_in(unlike_sites.PICTURE) == unlike_sites.digest(losses), "run `make docs`"
 
 
 def test_every_benchmark_has_a_summary_and_a_row() -> None:
@@ -67,9 +74,7 @@ def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], 
     return use
 
 
-def test_a_run_replaces_only_its_figures(
-    program: Callable[[str], None], tmp_path: Path
-) -> None:
+def test_a_run_replaces_only_its_figures(program: Callable[[str], None], tmp_path: Path) -> None:
     before = {name for run in summary.stored("faults") for name in run.figures}
     program("print('other output'); print_figure('lost_gain', 0.251, '', on='', case=sys.argv[1])")
     assert runner.main(["--store", "faults", "flood", "--into", str(tmp_path)]) == 0

@@ -66,7 +66,7 @@ class CodistillationConfig(StrictModel):
     max_age_s: PositiveFloat | None = None
     """Ignore a teacher whose version in use was announced here more than this many seconds ago; none: no limit."""
     age_half_life_s: PositiveFloat | None = None
-    """A teacher's weight, relative to the other teachers', halves with every such period of age; none: ignore age."""
+    """A teacher's distillation weight, relative to the others', halves with every such period of age; none: ignore age."""
     measures_diversity: bool = False
     """Whether evaluations also measure how far predictions are from each teacher's (`teacher_distance`). This costs a
     forward pass per teacher."""
