@@ -15,8 +15,10 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model import rebalancing
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
+from p2pcodistill.federated.global_model.history import History
 from p2pcodistill.federated.global_model.sparse import SparseOptimizer, largest_places
 from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.work import Work
 
 LAYOUT = Layout(ModelPart(nn.Linear(100, 40)).read())
 BIAS, MATRIX = LAYOUT.places.values()
@@ -127,3 +129,8 @@ def test_unequal_sites_with_fragments_and_a_budget_beat_averaging(monkeypatch: p
 def test_what_needs_dense_steps_is_refused(table: dict[str, Any]) -> None:
     with pytest.raises((ConfigError, ValueError), match=next(iter(table))):
         GlobalModelConfig(**{"outer_optimizer": "orthogonal", "density": 0.03} | table)
+
+
+def test_the_metadata_reads_as_it_was_first_stored() -> None:
+    assert Work.decode(b'{"outer_optimizer":"orthogonal","density":0.03}').density == 0.03
+    assert History.decode(b'{"stage":1,"scales_rate":true}').scales_rate
