@@ -15,45 +15,48 @@ from collections.abc import Sequence
 
 from benchmarks import summary
 
-BENCHMARKS = (
-    "node_start",
-    "goodput",
-    "wan_goodput",
-    "resent",
-    "slow_links",
-    "idle",
-    "exchange_overhead",
-    "fine_tuned_pair",
-    "teachers",
-    "unlike_sites",
-    "fused_loss",
-    "global_model_cost",
-    "global_model_delay",
-    "large_exchange",
-    "fragment_owners",
-    "training_checkpoint",
-    "fragment_turns",
-    "teacher_fragments",
-    "large_fine_tuning",
-    "departures",
-    "masked_sum",
-    "head_membership",
-    "skewed_labels",
-    "virtual_1000",
-    "faults",
-    "codec_speed",
-    "exchange_100m",
-    "exchange_vs_hivemind",
-    "versus_flower",
-    "versus_torchft",
-    "outer_optimizer",
-    "sparse_steps",
-    "codec_quality",
-    "table_rows",
+_MODULES = (
+    "learning.unlike_sites",
+    "learning.skewed_labels",
+    "learning.versus_flower",
+    "learning.versus_torchft",
+    "learning.outer_optimizer",
+    "learning.sparse_steps",
+    "traffic.goodput",
+    "traffic.wan_goodput",
+    "traffic.fine_tuned_pair",
+    "traffic.masked_sum",
+    "traffic.head_membership",
+    "traffic.codec_quality",
+    "cost.node_start",
+    "cost.idle",
+    "cost.exchange_overhead",
+    "cost.teachers",
+    "cost.fused_loss",
+    "cost.global_model_cost",
+    "cost.virtual_1000",
+    "cost.table_rows",
+    "large_models.large_exchange",
+    "large_models.fragment_owners",
+    "large_models.training_checkpoint",
+    "large_models.teacher_fragments",
+    "large_models.large_fine_tuning",
+    "large_models.codec_speed",
+    "large_models.exchange_100m",
+    "large_models.exchange_vs_hivemind",
+    "survival.resent",
+    "survival.slow_links",
+    "survival.global_model_delay",
+    "survival.fragment_turns",
+    "survival.departures",
+    "survival.faults",
     "privacy",
 )
+BENCHMARKS = {module.rpartition(".")[2]: f"benchmarks.{module}" for module in _MODULES}
+"""The module of each benchmark, by its name."""
 _ONLY_IF_NAMED = ("head_membership", "fragment_turns", "large_fine_tuning", "privacy")
 _WITH_ARGUMENTS = (
+    "slow_links",
     "wan_goodput",
     "unlike_sites",
     "head_membership",
@@ -93,7 +96,7 @@ def main(words: list[str]) -> int:
 
 
 def _command(name: str, arguments: Sequence[str]) -> list[str]:
-    return [sys.executable, "-m", f"benchmarks.{name}", *arguments]
+    return [sys.executable, "-m", BENCHMARKS[name], *arguments]
 
 
 def _run(name: str, arguments: Sequence[str]) -> int:

@@ -32,7 +32,7 @@ from typing import Any, TypeAlias
 import torch
 
 from benchmarks.figure import print_figure
-from benchmarks.private_sites import prepare, train
+from benchmarks.sites.private_sites import prepare, train
 from p2pcodistill.assembly.config import GroupSpec, NodeConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.strict import override, parse_model

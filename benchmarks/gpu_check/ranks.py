@@ -24,8 +24,8 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.as_if_large import in_fragments
 from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding
+from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill import HeadLogits
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.joining import make_codistiller

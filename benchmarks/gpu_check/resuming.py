@@ -21,10 +21,10 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from benchmarks.as_if_large import in_fragments
-from benchmarks.echo_exchange import EchoExchange, anonymous_bytes
 from benchmarks.gpu_check.ranks import WAYS, Job, Model, at_any_rank
 from benchmarks.gpu_check.student import Finding
+from benchmarks.large_models.echo_exchange import EchoExchange, anonymous_bytes
+from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig, ExchangeSpec, FramesConfig
 from p2pcodistill.assembly.joining import capacity_of, make_codistiller
 from p2pcodistill.core.checkpoint.offer import ChainFile

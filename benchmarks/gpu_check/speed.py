@@ -20,10 +20,10 @@ import torch
 from torch.autograd import DeviceType  # type: ignore[attr-defined]
 from torch.profiler import ProfilerActivity
 
-from benchmarks import large_exchange
-from benchmarks.codec_gpu import time_codec
 from benchmarks.gpu_check.student import Finding, Loopback, Scale, Size, Student, find_waits
-from benchmarks.large_model import change_weights
+from benchmarks.large_models import large_exchange
+from benchmarks.large_models.codec_gpu import time_codec
+from benchmarks.large_models.large_model import change_weights
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.teachers import losses
 
@@ -149,7 +149,7 @@ def _interval_s(scale: Scale, student: Student) -> float:
 
 
 def member_exchange(scale: Scale) -> Iterator[Finding]:
-    """`benchmarks.large_exchange` with two members and 100 million weights: how long the device stands still."""
+    """`large_exchange` with two members and 100 million weights: how long the device stands still."""
     size = scale.large.config.num_layers, math.isqrt(scale.num_elements)
     with tempfile.TemporaryDirectory() as folder:
         cost = large_exchange.measure(Path(folder), *size, 2, scale.device)

@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from benchmarks.chains import (
+from benchmarks.traffic.chains import (
     checkpoint_path,
     entropy_bytes,
     ideal_delta_bytes,
@@ -16,7 +16,7 @@ from benchmarks.chains import (
     save_checkpoint,
     send,
 )
-from benchmarks.training import SiteResult
+from benchmarks.traffic.training import SiteResult
 from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 

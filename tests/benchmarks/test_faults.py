@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import tomli_w
 
-from benchmarks.faults import (
+from benchmarks.survival.faults import (
     ALONE,
     CODISTILLED,
     FAULT_FREE,

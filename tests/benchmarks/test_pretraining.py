@@ -14,9 +14,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from benchmarks import pretraining_job, summary, versus_torchft
-from benchmarks.pretraining_job import NUM_HELD_OUT_PIECES, PIECE_BYTES, Job
-from benchmarks.torchft_peer import bytes_from_other_processes
+from benchmarks import summary
+from benchmarks.learning import pretraining_job, versus_torchft
+from benchmarks.learning.pretraining_job import NUM_HELD_OUT_PIECES, PIECE_BYTES, Job
+from benchmarks.learning.torchft_peer import bytes_from_other_processes
 from p2pcodistill.errors import UserError
 from tools import pretraining
 from tools.blocks import digest_in

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import quality_jobs
-from benchmarks.quality_jobs import TrainJob, run_jobs
-from benchmarks.training import EXACT, Run, SiteResult
+from benchmarks.traffic import quality_jobs
+from benchmarks.traffic.quality_jobs import TrainJob, run_jobs
+from benchmarks.traffic.training import EXACT, Run, SiteResult
 from p2pcodistill.assembly.config import FramesConfig
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import sys
 from collections.abc import Callable
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -36,11 +37,15 @@ def test_the_picture_of_unlike_sites_shows_their_summary() -> None:
 
 
 def test_every_benchmark_has_a_summary_and_a_row() -> None:
-    programs = {file.stem for file in page.PAGE.parent.glob("*.py") if '"__main__"' in file.read_text()}
+    programs = {file.stem for file in page.PAGE.parent.rglob("*.py") if '"__main__"' in file.read_text()}
     assert programs - NO_BENCHMARKS == {*runner.BENCHMARKS}
     assert {file.stem for file in summary.FOLDER.glob("*.json")} == {*runner.BENCHMARKS}
     text = shown()
     assert [name for name in runner.BENCHMARKS if f"`{name}`, " not in text] == []
+
+
+def test_each_name_leads_to_its_module() -> None:
+    assert [name for name, module in runner.BENCHMARKS.items() if not find_spec(module)] == []
 
 
 def test_no_row_has_lost_its_figure() -> None:

@@ -6,10 +6,10 @@ import pytest
 import torch
 from gpu import hardware
 
-from benchmarks import large_exchange
 from benchmarks.gpu_check import global_model, values
 from benchmarks.gpu_check.__main__ import CHECKS
 from benchmarks.gpu_check.student import TINY
+from benchmarks.large_models import large_exchange
 from p2pcodistill.core.codistill import erased_writes
 from p2pcodistill.federated.global_model import vectors
 

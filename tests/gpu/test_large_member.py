@@ -7,7 +7,7 @@ from gpu.hardware import Machine
 from gpu.sites import Sites
 from torch import nn
 
-from benchmarks.as_if_large import as_if_large
+from benchmarks.sites.as_if_large import as_if_large
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.shares import importance_of

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.as_if_large import in_fragments
-from benchmarks.teacher_fragments import EchoExchange, take_echo
+from benchmarks.large_models.teacher_fragments import EchoExchange, take_echo
+from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.slow_links import make_network, send
+from benchmarks.survival.slow_links import make_network, send
 
 
 @pytest.mark.parametrize(("frame_bytes", "rate_mbit"), [(30_000, 1), (2_000_000, 50)])

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from transformers import Trainer, TrainerCallback
 
-from benchmarks.as_if_large import in_fragments
+from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.core.distributed.shards import full_tensor, is_sharded
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.transformers import trainer as integration

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from benchmarks.as_if_large import in_fragments
+from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.errors import ConfigError

@@ -9,7 +9,7 @@ import torch
 from core.codistill.scripted import EACH_STEP
 from torch import Tensor, nn
 
-from benchmarks.fused_loss import copies_of_logits
+from benchmarks.cost.fused_loss import copies_of_logits
 from p2pcodistill import HeadLogits
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.core.teachers import head_logits

@@ -15,8 +15,8 @@ import torch.distributed as dist
 from ranks import fork_ranks, run_ranks
 from torch import nn
 
-from benchmarks.as_if_large import in_fragments
-from benchmarks.teacher_fragments import EchoExchange, take_echo
+from benchmarks.large_models.teacher_fragments import EchoExchange, take_echo
+from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.core.distributed.shards import cut_like, full_tensor, to_local

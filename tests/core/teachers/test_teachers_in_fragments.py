@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 from wording import Naming
 
-from benchmarks.as_if_large import in_fragments
-from benchmarks.teacher_fragments import EchoExchange
+from benchmarks.large_models.teacher_fragments import EchoExchange
+from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder

@@ -17,7 +17,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn import functional
 
-from benchmarks.as_if_large import as_if_large, in_fragments
+from benchmarks.sites.as_if_large import as_if_large, in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.distributed.shards import full_tensor

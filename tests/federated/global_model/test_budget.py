@@ -17,7 +17,7 @@ from federated.global_model.labs import (
     train,
 )
 
-from benchmarks.as_if_large import as_if_large, in_fragments
+from benchmarks.sites.as_if_large import as_if_large, in_fragments
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
 from p2pcodistill.federated.global_model import collaboration
 from p2pcodistill.federated.global_model.events import (

@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.as_if_large import as_if_large
+from benchmarks.sites.as_if_large import as_if_large
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig

@@ -17,7 +17,7 @@ from federated.global_model.test_restarts import Members
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.as_if_large import as_if_large, in_fragments
+from benchmarks.sites.as_if_large import as_if_large, in_fragments
 from p2pcodistill.core.checkpoint import fragments
 from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.offer import ChainFile

@@ -6,7 +6,7 @@ from federated.global_model.hospitals import INTERVAL_STEPS
 from federated.global_model.test_large import updated
 from federated.global_model.test_restarts import Members
 
-from benchmarks.as_if_large import as_if_large
+from benchmarks.sites.as_if_large import as_if_large
 from p2pcodistill.federated.global_model import member
 
 

@@ -11,7 +11,7 @@ from federated.global_model import hospitals, test_events, test_histories
 from federated.global_model.hospitals import INTERVAL_STEPS, Site, Student
 from federated.global_model.test_restarts import Members
 
-from benchmarks.as_if_large import as_if_large
+from benchmarks.sites.as_if_large import as_if_large
 from p2pcodistill.core.telemetry.training_events import TeacherSwapped
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.events import ContributionLeftOut

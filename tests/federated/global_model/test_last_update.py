@@ -9,7 +9,7 @@ import torch.distributed as dist
 from ranks import fork_ranks, run_ranks
 from torch import nn
 
-from benchmarks.as_if_large import in_fragments
+from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig

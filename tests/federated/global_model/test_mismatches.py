@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.as_if_large import in_fragments
+from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.work import FirstUpdates, Work
 from p2pcodistill.simulation.board import MemoryBoard

@@ -8,7 +8,7 @@ import torch
 from federated.global_model.labs import BUDGET, STEP_S, train
 from torch import Tensor
 
-from benchmarks.as_if_large import in_fragments
+from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.federated.global_model import rebalancing
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.owners import Owners

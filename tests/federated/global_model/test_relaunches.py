@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from federated.global_model.consortia import Consortium
 
-from benchmarks.as_if_large import as_if_large, in_fragments
+from benchmarks.sites.as_if_large import as_if_large, in_fragments
 from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.group import sending
 from p2pcodistill.core.group.link_messages import FrameReady

@@ -20,7 +20,7 @@ from ranks import fork_ranks, run_ranks
 from torch import nn
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from benchmarks.as_if_large import in_fragments
+from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import join, make_codistiller
 from p2pcodistill.core.codistill.saved_state import unpack

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from federated.global_model.labs import BUDGET, INTERVAL_STEPS, STEP_S, Run, train
 
-from benchmarks.as_if_large import in_fragments
+from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.series import base
 from p2pcodistill.core.telemetry.node_events import FramePublished

@@ -8,7 +8,7 @@ from federated.global_model.labs import BUDGET, STEP_S, Run, train
 from federated.global_model.test_outer_optimizer import saved_outer
 from torch import Tensor, nn
 
-from benchmarks.as_if_large import in_fragments
+from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.errors import ConfigError

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from benchmarks.private_sites import prepare
+from benchmarks.sites.private_sites import prepare
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, NodeConfig
 from p2pcodistill.assembly.joining import make_codistiller

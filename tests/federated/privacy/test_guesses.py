@@ -173,7 +173,7 @@ def test_the_command_refuses_before_there_is_a_ledger_and_the_worker_before_a_st
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "benchmarks.private_sites.noise_multiplier_for", lambda _plan: 10.0
+        "benchmarks.sites.private_sites.noise_multiplier_for", lambda _plan: 10.0
     )  # which takes seconds
     table = site_table(tmp_path, "north", seed=1)
     (tmp_path / "north.toml").write_text(tomli_w.dumps(table))

@@ -1,0 +1,1 @@
+"""Does it learn better? Against torchft, Flower and lone sites."""

@@ -1,0 +1,298 @@
+"""`versus_torchft`: four sites pre-train a small transformer, as real nodes and as real processes of torchft with DiLoCo.
+
+`make bench-peers TEXTS=FOLDER` installs torchft, and runs this on the `.txt` and `.txt.xz` files in the folder:
+
+    python -m benchmarks versus_torchft FOLDER [ARM ...]
+
+The arms are `alone`, `adamw` and `muon` (both data-parallel), `torchft`, `nesterov` (nodes with torchft's outer optimizer),
+`nodes` (with `orthogonal`) and `sparseloco`; `pretraining_job.py` has what they train. `sparse` and `sparse-often` are nodes
+with sparse steps, which take the rate that was best for `nodes`.
+Each other arm searches its learning rate on validation text with the first of three seeds. The loss on test text
+counts. `torchft`, `nesterov` and `sparseloco` also search their outer settings. `nodes` keeps its defaults, and runs once
+more with 2 Mbit/s at the rate that was best on loopback. Run them on an idle machine: the slower a step is, the fewer
+steps late a frame comes.
+
+Bytes are TCP payload. For the nodes, relays between them count all of it, with encryption and control messages. For torchft,
+the kernel counts what the sites receive from other processes, which leaves out what they send to the lighthouse.
+All arms take about 100 minutes of one core. With `--store`, arms that are run one by one add up in the summary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+import tomllib
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import tomli_w
+
+from benchmarks import summary
+from benchmarks.figure import print_figure
+from benchmarks.learning.pretraining_job import (
+    DENSITY,
+    INTERVAL_STEPS,
+    SITES,
+    SPARSE_INTERVAL_STEPS,
+    Job,
+    Trainee,
+    Transformer,
+    write_pieces,
+)
+from benchmarks.learning.sparseloco import run_sparseloco
+from benchmarks.origin import ROOT
+from benchmarks.sites.site_pair import running_nodes, write_node_files
+from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.errors import UserError
+from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
+
+TORCHFT = Path(os.environ.get("TORCHFT_FOLDER", ROOT / ".venv-peers" / "torchft"))
+SEEDS = (0, 1, 2)
+FIRST_RATE = 8e-3
+OUTER_SETTINGS = ((1.0, 0.6), (0.7, 0.9), (0.7, 0.8))
+"""The outer rates and momenta that `torchft` and `nesterov` try. The second pair is the DiLoCo paper's."""
+_SEARCHED = {
+    "torchft": OUTER_SETTINGS,
+    "nesterov": OUTER_SETTINGS,
+    "sparseloco": ((1.0, 0.95), (2.0, 0.95), (0.5, 0.95)),
+}
+_SPARSE_RATE = 4e-3
+WEAK_LINK_MBIT = 2
+_MAX_RATES = 6
+_TIMEOUT_S = 3600
+
+Outcome: TypeAlias = dict[str, Any]
+"""The losses on `validation` and `test` text, and for arms that send anything, the `bytes` of all sites."""
+Arm: TypeAlias = Callable[[Job], Outcome]
+
+
+def main(arguments: list[str]) -> None:
+    """Measure the named arms, or all. Raises UserError for an unknown arm or too little text."""
+    names = arguments[1:] or [*ARMS]
+    if unknown := [name for name in names if name not in ARMS]:
+        raise UserError(f"no arm {unknown[0]!r}: choose from {', '.join(ARMS)}")
+    if not arguments or ("torchft" in names and not TORCHFT.exists()):
+        why = "it needs torchft and a folder of texts: run make bench-peers TEXTS=FOLDER"
+        print_figure("versus_torchft", None, "", why=why, on="nothing")
+        return
+    measured = {}
+    with tempfile.TemporaryDirectory() as temporary:
+        pieces = Path(temporary, "pieces.npy")
+        text = write_pieces(Path(arguments[0]), pieces)
+        for name in names:
+            first = Job(str(pieces), FIRST_RATE, SEEDS[0])
+            arm = cache(ARMS[name])  # the search's best run is also that of the first seed
+            if name in ("sparse", "sparse-often"):
+                _measure(name, arm, replace(first, learning_rate=_SPARSE_RATE), text=text)
+                continue
+            job, trials = search(arm, first, _SEARCHED.get(name, [()]))
+            measured[name] = _measure(name, arm, job, text=text, trials=trials)
+            if name == "nodes":
+                weak = partial(run_nodes, settings={"max_upload_mbit": WEAK_LINK_MBIT})
+                measured["weak-link"] = _measure("weak-link", weak, job, text=text)
+    if {"nodes", "torchft"} & measured.keys():
+        _compare(measured, text)
+
+
+def _compare(measured: Mapping[str, Outcome], text: str) -> None:
+    """Print the nodes' figures against torchft's. Arms that have not just run come from the summary of the same text."""
+    stored = {name: line for run in summary.stored("versus_torchft") for name, line in run.figures.items()}
+    arms = {name.split()[-1]: line for name, line in stored.items() if line.get("text") == text} | {
+        **measured
+    }
+    if not {"nodes", "weak-link", "torchft"} <= arms.keys():
+        return
+    theirs, on = arms["torchft"], f"the text {text}; torchft 0.2.0 on loopback"
+    for name in ("nodes", "weak-link"):
+        difference = round(arms[name]["value"] - theirs["value"], 3)
+        ratio = round(arms[name]["bytes"] / theirs["bytes"], 3)
+        print_figure("loss_versus_torchft", difference, "nats a byte, ours - theirs", on=on, case=name)
+        print_figure("bytes_versus_torchft", ratio, "bytes, ours / theirs", on=on, case=name)
+
+
+def search(arm: Arm, first: Job, outer_settings: Sequence[Sequence[float]]) -> tuple[Job, list[Outcome]]:
+    """The job with the lowest validation loss, and all trials.
+
+    The rate is halved or doubled until both neighbours of the best rate are worse. The other outer settings
+    follow at the best rate.
+    """
+    losses: dict[Job, float] = {}
+
+    def best_with(*jobs: Job) -> Job:
+        for job in jobs:
+            if job not in losses:
+                losses[job] = arm(job)["validation"]
+                print(f"rate {job.learning_rate:g} {job.outer or ''}: {losses[job]}", file=sys.stderr)
+        return min(losses, key=losses.__getitem__)
+
+    best = best_with(replace(first, outer=outer_settings[0]))
+    for factor in (0.5, 2):
+        while (neighbour := replace(best, learning_rate=factor * best.learning_rate)) not in losses:
+            if len(losses) == _MAX_RATES:
+                raise RuntimeError(f"the best learning rate is beyond {best.learning_rate:g}")
+            best = best_with(neighbour)
+    best = best_with(*(replace(best, outer=outer) for outer in outer_settings))
+    trials = [
+        {"learning_rate": job.learning_rate, "outer": job.outer, "validation": loss}
+        for job, loss in losses.items()
+    ]
+    return best, trials
+
+
+def _measure(name: str, arm: Arm, job: Job, **details: Any) -> Outcome:
+    """Run the job with each seed, print the figure, and return its fields."""
+    runs = [arm(replace(job, seed=seed)) for seed in SEEDS]
+    losses = [run["test"] for run in runs]
+    fields = {
+        "value": round(statistics.fmean(losses), 3),
+        "spread": round((max(losses) - min(losses)) / 2, 3),
+        "bytes": round(statistics.fmean(run.get("bytes", 0) for run in runs)),
+        "learning_rate": job.learning_rate,
+        "outer": job.outer,
+        "runs": [{key: value for key, value in run.items() if key != "digest"} for run in runs],
+    }
+    if "bits" in runs[0]:
+        fields["bits"] = max(run["bits"] for run in runs)
+    on = f"{job.num_steps} steps, seeds {[*SEEDS]}"
+    print_figure("pretraining", unit="nats a byte of test text", on=on, case=name, **fields, **details)
+    return fields
+
+
+def run_in_one_place(job: Job, *, sites: Sequence[str], uses_muon: bool = False) -> Outcome:
+    """One model steps on the batches of these sites together, which gives the gradient of data-parallel training."""
+    trainee = Trainee(job, sites, uses_muon=uses_muon)
+    trainee.train()
+    return trainee.outcome()
+
+
+def run_torchft(job: Job) -> Outcome:
+    """Four sites with torchft's DiLoCo, and its lighthouse."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    environment = os.environ | {
+        "PYTHONPATH": os.pathsep.join([str(TORCHFT), str(ROOT)]),
+        "GLOO_SOCKET_IFNAME": "lo",
+        "OMP_NUM_THREADS": "1",
+    }
+    with tempfile.TemporaryDirectory() as temporary, ExitStack() as stack:
+        folder = Path(temporary)
+        job.write(folder)
+
+        def start(role: str, **pipes: int) -> subprocess.Popen[bytes]:
+            command = [sys.executable, "-m", "benchmarks.learning.torchft_peer", role, temporary, str(port)]
+            log = stack.enter_context((folder / f"{role}.log").open("wb"))
+            streams = {"stdout": log, "stderr": log} | pipes
+            process = stack.enter_context(subprocess.Popen(command, env=environment, **streams))
+            stack.callback(process.kill)
+            return process
+
+        lighthouse = start("lighthouse", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        if not (lighthouse.stdout and lighthouse.stdout.readline()):
+            raise RuntimeError(f"the lighthouse failed:\n{(folder / 'lighthouse.log').read_text()[-3000:]}")
+        outcomes = _outcomes({site: start(site) for site in SITES}, folder)
+    return outcomes[0] | {"bytes": sum(outcome["bytes"] for outcome in outcomes)}
+
+
+def run_nodes(job: Job, *, settings: Mapping[str, Any] | None = None) -> Outcome:
+    """Four nodes with the outer optimizer `orthogonal`, and with these further keys in their files."""
+    tables = {
+        "topology": "full",
+        "global_model": {"outer_optimizer": "orthogonal"},
+        "codistillation": {"exchange_interval_steps": INTERVAL_STEPS},
+    }
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(temporary)
+        job.write(folder)
+        write_node_files(
+            folder, "benchmarks.learning.pretraining_job", {**tables, **(settings or {})}, sites=SITES
+        )
+        return asyncio.run(_run_through_relays(folder))
+
+
+def run_nesterov(job: Job) -> Outcome:
+    """Four nodes with DiLoCo's outer optimizer, which tells the system's effect from that of `orthogonal`."""
+    rate, momentum = job.outer
+    table = {"outer_optimizer": "nesterov", "outer_rate": rate, "outer_momentum": momentum}
+    return run_nodes(job, settings={"global_model": table})
+
+
+def run_sparse(job: Job, *, interval_steps: int, upload_mbit: float) -> Outcome:
+    """Four nodes with sparse steps."""
+    settings = {
+        "global_model": {"outer_optimizer": "orthogonal", "density": DENSITY},
+        "codistillation": {"exchange_interval_steps": interval_steps},
+        "max_upload_mbit": upload_mbit,
+    }
+    return run_nodes(job, settings=settings)
+
+
+async def _run_through_relays(folder: Path) -> Outcome:
+    links = []
+    async with AsyncExitStack() as stack:
+        for site in SITES:
+            file = folder / f"{site}.toml"
+            table = tomllib.loads(file.read_text())
+            for peer in table["peers"]:
+                links.append(link := ShapedLink(peer["address"], LinkShape()))
+                peer["address"] = await link.open()
+                stack.push_async_callback(link.close)
+            file.write_text(tomli_w.dumps(table))
+        with running_nodes(folder, SITES) as nodes:
+            outcomes = await asyncio.to_thread(_outcomes, nodes, folder)
+    return outcomes[0] | {"bytes": sum(link.num_bytes_forwarded for link in links)} | _frame_sizes(folder)
+
+
+def _frame_sizes(folder: Path) -> Outcome:
+    """The bytes of a site's delta frames, and their bits for each weight and exchange. Keyframes only go to latecomers."""
+    events = [event for site in SITES for event in EventTail(folder / site / "events.jsonl").read()]
+    frames = [event for event in events if event["event"] == "frame-published"]
+    num_bytes = sum(frame["num_bytes"] for frame in frames if frame["kind"] == "delta") // len(SITES)
+    table = tomllib.loads((folder / f"{SITES[0]}.toml").read_text())
+    num_exchanges = Job.read(folder).num_steps / table["codistillation"]["exchange_interval_steps"]
+    num_weights = sum(weights.numel() for weights in Transformer().parameters())
+    return {"frame_bytes": num_bytes, "bits": round(8 * num_bytes / num_weights / num_exchanges, 2)}
+
+
+def _outcomes(processes: Mapping[str, subprocess.Popen[bytes]], folder: Path) -> list[Outcome]:
+    """Wait for the sites. Raises RuntimeError if a site fails or hangs, or if the sites end with different models."""
+    deadline_s = time.monotonic() + _TIMEOUT_S
+    while any(process.poll() != 0 for process in processes.values()):
+        failed = [site for site, process in processes.items() if process.returncode]
+        if failed or time.monotonic() > deadline_s:
+            site = (failed or SITES)[0]
+            raise RuntimeError(f"{site} failed or hung:\n{(folder / f'{site}.log').read_text()[-3000:]}")
+        time.sleep(0.5)
+    outcomes = [json.loads((folder / f"{site}.json").read_text()) for site in SITES]
+    if len({outcome["digest"] for outcome in outcomes}) != 1:
+        raise RuntimeError("the sites have ended with different models")
+    return outcomes
+
+
+ARMS: dict[str, Arm] = {
+    "alone": partial(run_in_one_place, sites=SITES[:1]),
+    "adamw": partial(run_in_one_place, sites=SITES),
+    "muon": partial(run_in_one_place, sites=SITES, uses_muon=True),
+    "torchft": run_torchft,
+    "nesterov": run_nesterov,
+    "nodes": run_nodes,
+    "sparse": partial(run_sparse, interval_steps=SPARSE_INTERVAL_STEPS, upload_mbit=0.5),
+    "sparse-often": partial(run_sparse, interval_steps=6, upload_mbit=WEAK_LINK_MBIT),
+    "sparseloco": run_sparseloco,
+}
+
+if __name__ == "__main__":
+    try:
+        main(sys.argv[1:])
+    except UserError as error:
+        sys.exit(str(error))

@@ -1,0 +1,1 @@
+"""The real and simulated sites that benchmarks and tests share."""

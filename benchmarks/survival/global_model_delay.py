@@ -1,0 +1,113 @@
+"""`delay_points_lost`: what it costs in accuracy that members with a large model exchange beside training.
+
+Four sites of unequal size and speed, with most of their rows from a few of 20 classes, train a small network in virtual
+time. What they contribute or take in reaches their weights at once, or a share of the exchange interval later. They wait
+for each other with the same `max_lead_intervals` in all cases.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import statistics
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from benchmarks.figure import print_figure
+from benchmarks.sites.as_if_large import as_if_large
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.assembly.joining import Join
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.simulation.copies import Copies
+
+SIZES = {"a": 2000, "b": 1000, "c": 1000, "d": 400}
+NUM_CLASSES, NUM_FEATURES, NUM_STEPS, INTERVAL_STEPS = 20, 24, 200, 20
+DELAYS_STEPS = (2, 10)
+SEEDS = (0, 1, 2)
+_CENTRES_CF = torch.randn(3 * NUM_CLASSES, NUM_FEATURES, generator=torch.Generator().manual_seed(0))
+
+
+def draw(frequencies_K: Tensor, num_rows: int, seed: int) -> tuple[Tensor, Tensor]:
+    """Each class has three clusters."""
+    generator = torch.Generator().manual_seed(seed)
+    clusters_N = frequencies_K.repeat(3).multinomial(num_rows, replacement=True, generator=generator)
+    noise_NF = torch.randn(num_rows, NUM_FEATURES, generator=generator)
+    return _CENTRES_CF[clusters_N] + noise_NF, clusters_N % NUM_CLASSES
+
+
+class Student:
+    """See `copies.Student`."""
+
+    def __init__(self, name: str, join: Join, seed: int) -> None:
+        index = [*SIZES].index(name)
+        frequencies_K = 1 + 29.0 * (torch.arange(NUM_CLASSES) % len(SIZES) == index)
+        self._inputs_NF, self._labels_N = draw(frequencies_K, SIZES[name], 10 * seed + index + 1)
+        self._generator = torch.Generator().manual_seed(seed)
+        torch.manual_seed(seed)
+        self.model = nn.Sequential(nn.Linear(NUM_FEATURES, 128), nn.ReLU(), nn.Linear(128, NUM_CLASSES))
+        self._optimizer = torch.optim.Adam(self.model.parameters(), fused=True)
+        counts_K = self._labels_N.bincount(minlength=NUM_CLASSES)
+        self.codistiller = join(
+            self.model,
+            optimizer=self._optimizer,
+            weight=SIZES[name],
+            class_counts=counts_K,
+            num_steps=NUM_STEPS,
+        )
+
+    def update(self) -> bool:
+        """One step. Returns whether there are more."""
+        rows_B = torch.randint(len(self._labels_N), (32,), generator=self._generator)
+        logits_BK = self.codistiller.correct(self.model(self._inputs_NF[rows_B]))
+        self._optimizer.zero_grad()
+        functional.cross_entropy(logits_BK, self._labels_N[rows_B]).backward()  # type: ignore[no-untyped-call]
+        self._optimizer.param_groups[0]["lr"] = 0.01 * (1 - self.codistiller.num_steps / NUM_STEPS)
+        self._optimizer.step()
+        self.codistiller.step()
+        if self.codistiller.num_steps < NUM_STEPS:
+            return True
+        self.codistiller.finish()
+        return False
+
+
+def accuracy(delay_steps: int, seed: int) -> float:
+    """That of the global model, in percent, on rows with all classes."""
+    students: list[Student] = []
+
+    def make_student(name: str, join: Join) -> Student:
+        students.append(Student(name, join, seed))
+        return students[-1]
+
+    with as_if_large(delay_steps) if delay_steps else contextlib.nullcontext():
+        Copies(
+            build_topology("full", [*SIZES]),
+            make_student,
+            codistillation=CodistillationConfig(exchange_interval_steps=INTERVAL_STEPS),
+            global_model=GlobalModelConfig(),
+            step_time_s={name: 0.1 + 0.01 * index for index, name in enumerate(SIZES)},
+        ).run()
+    inputs_NF, labels_N = draw(torch.ones(NUM_CLASSES), 10_000, seed=0)
+    return 100 * float((students[0].model(inputs_NF).argmax(1) == labels_N).float().mean())
+
+
+def main() -> None:
+    """Print the figures."""
+    torch.set_num_threads(1)
+    at_once = [round(accuracy(0, seed), 2) for seed in SEEDS]
+    for delay_steps in DELAYS_STEPS:
+        delayed = [round(accuracy(delay_steps, seed), 2) for seed in SEEDS]
+        print_figure(
+            "delay_points_lost",
+            round(statistics.mean(at_once) - statistics.mean(delayed), 2),
+            "points",
+            on=f"virtual time, three seeds, an exchange every {INTERVAL_STEPS} steps",
+            case=f"{delay_steps} steps",
+            delayed=delayed,
+            at_once=at_once,
+        )
+
+
+if __name__ == "__main__":
+    main()

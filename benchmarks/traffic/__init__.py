@@ -1,0 +1,1 @@
+"""What does it send, how fast, and what does that reveal?"""
