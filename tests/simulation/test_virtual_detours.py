@@ -12,7 +12,7 @@ def test_frames_arrive_as_soon_as_if_the_slow_link_were_cut(frame_bytes: int, ra
     assert slow_s < 1.15 * cut_s
 
 
-@pytest.mark.parametrize(("frame_bytes", "rate_mbit", "num_frames"), [(50_000, 2, 12), (1_000_000, 20, 5)])
+@pytest.mark.parametrize(("frame_bytes", "rate_mbit", "num_frames"), [(50_000, 2, 12), (1_000_000, 20, 8)])
 def test_one_of_eight_with_a_thin_uplink_sends_its_frames_less_than_twice(
     frame_bytes: int, rate_mbit: float, num_frames: int
 ) -> None:
