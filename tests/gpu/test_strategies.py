@@ -52,6 +52,11 @@ def shared_examples(device, *, has_labels):
     return {"shared": p2pcodistill.Shared(inputs, inputs[:, :4].argmax(1) if has_labels else None)}
 
 
+def validate(model):
+    inputs = torch.randn(16, 8, device="cuda")
+    return F.cross_entropy(model(inputs), inputs[:, :4].argmax(1))
+
+
 AVERAGING = {"averaging_share": 0.5, "final_average_wait_s": 3600.0}
 WAYS = {
     "distillation": distilling(),
@@ -79,6 +84,9 @@ VARIANTS = {
         {"global_model": {"outer_optimizer": "orthogonal"}},
         lambda: {"num_steps": NUM_STEPS},
         "GlobalModelFinished",
+    ),
+    "a validation function": Way(
+        "Distillation", options=lambda: {"validate": validate}, event="TeachersWeighed"
     ),
     "one-hot targets": Way("Distillation", is_one_hot=True),
     "labelled examples on the GPU": Way(
