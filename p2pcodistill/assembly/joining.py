@@ -36,7 +36,7 @@ from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.core.teachers.bank import Forward
 from p2pcodistill.core.teachers.criterion import Criterion
 from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
-from p2pcodistill.core.teachers.own_validation import Validate
+from p2pcodistill.core.teachers.own_validation import Validate, check_validate
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.training_events import RowsCounted
@@ -300,11 +300,12 @@ def _own_model_share(config: GlobalModelConfig | None, part: ModelPart, *, is_as
 
 
 def check_options(options: Mapping[str, Any], caller: str) -> None:
-    """Raise TypeError for keywords that `caller` could not pass on to `join`, and ConfigError for unknown `outputs`."""
+    """Raise TypeError for keywords that `caller` could not pass on to `join`, and ConfigError for unusable values."""
     known = list(inspect.signature(join).parameters)[1:]
     if unknown := [name for name in options if name not in known]:
         raise TypeError(f"{caller} has no keyword {unknown[0]!r}: it takes {', '.join(known)}")
     Outputs.of(options.get("outputs"), options.get("class_axis", -1))
+    check_validate(options.get("validate"))
 
 
 def find_site() -> str | None:

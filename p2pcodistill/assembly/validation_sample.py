@@ -37,13 +37,13 @@ class ValidationSample:
             self._step = codistiller.num_steps
             self._batches = []
             try:
-                self._read(random.Random(self._step))
-            finally:
+                self._batches = [*self._read(random.Random(self._step))]
+            finally:  # if one rank cannot read all of its batches, no rank gets any
                 num_batches, _ = codistiller.context.ranks.min_max(len(self._batches))
                 del self._batches[num_batches:]
         return map(copy.deepcopy, self._batches)
 
-    def _read(self, order: random.Random) -> None:
+    def _read(self, order: random.Random) -> Iterator[Any]:
         if self._loader is None:
             self._loader = self._make_loader()
         # To iterate over a loader of accelerate would tell it that the epoch ends with that loader.
@@ -60,7 +60,7 @@ class ValidationSample:
             raise ValueError("the validation data can only be read once")
         num_tokens = 0
         for batch in itertools.islice(loader, NUM_BATCHES):
-            self._batches.append(batch)
+            yield batch
             num_tokens += max(
                 (each.numel() for each in tensors_in(batch) if each.dtype == torch.int64), default=0
             )

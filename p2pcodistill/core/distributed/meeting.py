@@ -16,7 +16,10 @@ from p2pcodistill.errors import GroupError
 PATIENCE_S = 10.0
 MAX_WAIT_S = 600.0
 """NCCL waits as long."""
+FAILED_WAIT_S = 120.0
+"""How long a rank that has failed waits for the others to finish their part."""
 _TAG = 0x676C
+_FINISHERS = "p2pcodistill/finishers"
 _ARRIVALS = "p2pcodistill/arrivals"
 _MEETINGS = "p2pcodistill/meetings"
 """The number of meetings that have taken place. A full stop after it says that there will be no more."""
@@ -46,6 +49,22 @@ def have_all_met(ranks: Ranks, device: torch.device) -> bool:
             time.sleep(0.002)
         state = store.compare_set(_MEETINGS, state, wanted).decode()
     return int(state.rstrip(".")) > number
+
+
+def has_any_failed(ranks: Ranks, error: Exception | None) -> bool:
+    """On every rank, after the user's code: whether it has raised an `error` on any.
+
+    The others may be stuck in a collective of that code. So if they do not come, a rank raises its error, to end the job.
+    """
+    if ranks.group is not None:
+        store = ranks.group.get_group_store()
+        store.add(_FINISHERS, 1)
+        deadline_s = time.monotonic() + FAILED_WAIT_S
+        while error is not None and store.add(_FINISHERS, 0) % ranks.world_size:
+            if time.monotonic() > deadline_s:
+                raise error
+            time.sleep(0.01)
+    return ranks.min_max(int(error is not None))[1] > 0
 
 
 def await_all_ranks(ranks: Ranks, advice: str, warn: Callable[[str], None]) -> None:

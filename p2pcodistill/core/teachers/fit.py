@@ -196,9 +196,11 @@ class TeacherFit:
             return
         if own.has_time(step):
             self.is_asking = True
-            with own.fitting():
-                self._fit_by(own, step)
-            self.is_asking = False
+            try:
+                with own.fitting():
+                    self._fit_by(own, step)
+            finally:  # a loop may catch the error, and go on
+                self.is_asking = False
         elif self.is_served and own.next_step - step > max(step, 2 * MAX_REST_STEPS):
             self._warn(
                 "slow",

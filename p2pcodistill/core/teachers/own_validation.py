@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.core.distributed.meeting import has_any_failed
 from p2pcodistill.core.teachers.copying import in_eval_mode
 from p2pcodistill.core.teachers.ensemble import Ensemble
 from p2pcodistill.core.teachers.measurements import mean_of_ranks
@@ -82,18 +83,18 @@ class OwnValidation:
         """The context for the methods below. Compiled code would not notice a mixture, or would keep it."""
         eager = torch.compiler.set_stance("force_eager")  # its first use imports the compiler
         start_s = self._context.clock()
-        with eager, torch.no_grad(), in_eval_mode(self._context.model):
-            yield
-        reshard(self._context.model)
-        torch.clear_autocast_cache()  # a later pass would get no gradient through weights that were cast here
-        self._last_s = self._context.clock() - start_s
-        self._spent_s += self._last_s
+        try:
+            with eager, torch.no_grad(), in_eval_mode(self._context.model):
+                yield
+            reshard(self._context.model)
+        finally:
+            torch.clear_autocast_cache()  # a later pass would get no gradient through weights that were cast here
+            self._last_s = self._context.clock() - start_s
+            self._spent_s += self._last_s
 
     def loss(self) -> float:
         """The mean of what the ranks' validations return. Raises UnusableError, or what the script's function raises."""
         ranks = self._context.ranks
-        losses = []
-        failure = None
         try:
             with _same_random_numbers(self._context.teachers.device):
                 self._context.model.eval()  # a validation may end with `train`
@@ -101,9 +102,10 @@ class OwnValidation:
         except Exception as error:
             if not self._may_fail:
                 raise
-            failure = f"{type(error).__name__}: {error}"
-        if mean_of_ranks([failure is not None], ranks):
-            raise UnusableError(failure or "it has failed on another rank")
+            has_any_failed(ranks, error)
+            raise UnusableError(f"{type(error).__name__}: {error}") from error
+        if self._may_fail and has_any_failed(ranks, None):
+            raise UnusableError("it has failed on another rank")
         return mean_of_ranks(losses, ranks)
 
     def search(
