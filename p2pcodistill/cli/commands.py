@@ -68,6 +68,7 @@ other's predictions (codistillation).
 _EPILOG = """\
 getting started:
   p2pcodistill simulate pair                    try two sites on this machine
+  p2pcodistill simulate train.py                see whether your own script gains
   p2pcodistill new trial --lead berlin ...      begin a run, and write its invitation
   p2pcodistill accept trial.run.toml ...        take part in it, at another site
   p2pcodistill admit berlin.toml LINE           admit that site, at the lead
@@ -93,7 +94,10 @@ def run(
     arguments: Sequence[str] | None, replaced: Mapping[str, Any], tell: Callable[[UserError], None]
 ) -> int:
     """Like `main`, with the values of some parsed options `replaced`. What the user has to fix goes to `tell`."""
-    options = _parser().parse_args(arguments)
+    parser = _parser()
+    options, unknown = parser.parse_known_args(arguments)
+    if unknown:
+        parser.error(f"unrecognized arguments: {' '.join(unknown)}{getattr(options, 'if_unknown', '')}")
     vars(options).update(replaced)
     try:
         if sys.platform == "win32":

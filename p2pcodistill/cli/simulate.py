@@ -115,7 +115,7 @@ def add_simulate(commands: Commands) -> None:
     script.add_argument(
         "--latency-ms", metavar="DELAY", type=float, help="delay these links, in each direction"
     )
-    simulate.set_defaults(call=_simulate)
+    simulate.set_defaults(call=_simulate, if_unknown=" (put a script's own arguments after --)")
 
 
 def _simulate(options: argparse.Namespace) -> int:
@@ -137,6 +137,10 @@ def _simulate(options: argparse.Namespace) -> int:
     if path.suffix == ".py":
         table = _scenario_of_script(options)
         path = Path(path.name)  # as if the scenario were in the working folder
+    elif path.suffix in (".ipynb", ".sh") or any(each.endswith(".py") for each in options.arguments or ()):
+        raise ConfigError(
+            f"simulate starts a Python file itself: name that in place of {path.name!r}, as in simulate train.py --ranks 2"
+        )
     else:
         for name in _given(options, *_FOR_SCRIPTS):
             raise ConfigError(f"{_flag(name)} is for a script (.py): in a scenario, set {_FOR_SCRIPTS[name]}")

@@ -105,6 +105,8 @@ def test_a_search_tries_a_scripts_arguments_in_every_arm() -> None:
     ("arguments", "named"),
     [
         ("other.py", "no such script"),
+        ("python train.py", "in place of 'python'"),
+        ("train.ipynb", "a Python file"),
         ("train.py --sites 1", "--sites 2"),
         ("train.py --site a --site 'b", "--site"),
         ("train.py --data rows.csv", "after --"),
@@ -122,6 +124,12 @@ def test_what_would_have_no_effect_is_refused(
     assert main(["simulate", *arguments.split()]) == 2
     assert named in capsys.readouterr().err
     assert not Path("runs").exists()
+
+
+def test_an_unknown_flag_may_be_meant_for_the_script(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["simulate", "train.py", "--epochs", "3"])
+    assert "after --" in capsys.readouterr().err
 
 
 def test_a_script_learns_its_site_from_a_real_node(monkeypatch: pytest.MonkeyPatch) -> None:
