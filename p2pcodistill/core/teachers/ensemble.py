@@ -26,6 +26,8 @@ _LOSS_FUNCTIONS: dict[str, tuple[Callable[..., Tensor], ...]] = {
     "multi-label": (functional.binary_cross_entropy_with_logits,),
     "numbers": (functional.mse_loss, functional.l1_loss, functional.smooth_l1_loss, functional.huber_loss),
 }
+_MAX_REVERSED_LOGIT = 50.0
+"""A masked class must not make a validation's perplexity overflow."""
 
 
 class _Prediction(NamedTuple):
@@ -62,6 +64,7 @@ class Ensemble:
         self._num_classes = num_classes
         self._functions = _LOSS_FUNCTIONS[outputs.kind or "classes"]
         self._odds: Mapping[str, float] = {}
+        self._is_reversed = False
         self._kept: dict[Hashable, Any] = {}
         self._num_kept_bytes = 0
         self._num_calls = 0
@@ -77,8 +80,9 @@ class Ensemble:
         """Whether a teacher's predictions were not finite in the last pass."""
 
     @contextlib.contextmanager
-    def mixing(self, odds: Mapping[str, float]) -> Iterator[None]:
-        """One pass, in which the student answers as the mixture with these `odds`."""
+    def mixing(self, odds: Mapping[str, float], *, is_reversed: bool = False) -> Iterator[None]:
+        """One pass, in which the student answers as the mixture with these `odds`, or says the opposite."""
+        self._is_reversed = is_reversed
         self._odds = odds
         self._num_calls = 0
         self.is_broken = False
@@ -166,6 +170,8 @@ class Ensemble:
         mixed, is_broken = mix(outputs, own, theirs)
         self.has_predictions = True
         self.is_broken = is_broken | self.is_broken
+        if self._is_reversed:
+            return _reversed(outputs, mixed)
         return mixed
 
     def _logits_in(self, output: Any) -> Tensor | None:
@@ -185,6 +191,14 @@ class Ensemble:
         if key is not None and self._num_kept_bytes + num_bytes <= MAX_KEPT_BYTES:
             self._num_kept_bytes += num_bytes
             self._kept[name, key] = value
+
+
+def _reversed(outputs: Outputs, logits: Tensor) -> Tensor:
+    """The likeliest answer becomes the least likely. Log-probabilities stay such."""
+    logits = -logits.clamp(-_MAX_REVERSED_LOGIT, _MAX_REVERSED_LOGIT)
+    if outputs.are_classes:
+        return logits.log_softmax(outputs.class_axis)
+    return logits
 
 
 def _entrances(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:

@@ -19,6 +19,7 @@ from p2pcodistill.core.teachers.ensemble import Ensemble
 from p2pcodistill.core.teachers.measurements import mean_of_ranks
 from p2pcodistill.core.teachers.sharding import reshard
 from p2pcodistill.core.teachers.weighing import Conditions, search
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ class OwnValidation:
         self._context = context
         self._validate = validate
         self._may_fail = may_fail and not context.teachers.student.is_sharded
+        self._may_be_score = not may_fail
         self._start: tuple[int, float] | None = None
         self._spent_s = 0.0
         self._last_s = 0.0
@@ -115,8 +117,10 @@ class OwnValidation:
         context = self._context
         if context.teachers.carries_state:
             raise UnusableError("the model carries a state from batch to batch")
+        if context.gate.outputs.kind is None and context.gate.outputs.are_squared(context.config.loss):
+            raise UnusableError("join was given no outputs=")
         ensemble = Ensemble(context.teachers, context.gate.outputs, num_classes)
-        losses = set()
+        losses: list[float] = []  # the student's comes first
 
         def on_any_rank(holds: Tensor | bool) -> bool:
             return mean_of_ranks([bool(holds)], context.ranks) > 0
@@ -130,13 +134,28 @@ class OwnValidation:
                 raise UnusableError("a teacher's outputs have another shape than the student's")
             if on_any_rank(ensemble.is_broken):
                 loss = math.nan
-            losses.add(loss)
+            losses.append(loss)
             return loss
 
         weights = search(loss_of, teachers, conditions)
-        if len(losses) == 1 and on_any_rank(ensemble.has_other_outputs):
+        if len(set(losses)) == 1 and on_any_rank(ensemble.has_other_outputs):
             raise UnusableError("its loss does not depend on the logits that the model returns")
+        if self._may_be_score and context.gate.outputs.kind != "numbers":
+            self._may_be_score = False
+            self._warn_if_score(ensemble, losses[0])
         return weights
+
+    def _warn_if_score(self, ensemble: Ensemble, student_loss: float) -> None:
+        """A function that returns an accuracy would choose the worst teachers. A poor student may look the same."""
+        with ensemble.mixing({}, is_reversed=True):
+            reversed_loss = self.loss()
+        if 0 <= reversed_loss < student_loss / 2:
+            self._context.report(
+                WorkerWarned(
+                    f"validate gives the model {student_loss:.3g}, and the opposite predictions {reversed_loss:.3g}. If "
+                    "higher is better, as for an accuracy, the worst teachers are chosen: return 1 minus the score"
+                )
+            )
 
 
 def _check_student_loss(loss: float, expected: float | None, *, has_predictions: bool) -> None:

@@ -51,7 +51,9 @@ class Site:
         self.num_passes = 0
         for name, teacher in teachers.items():
             self.publish(name, teacher, 1000)
-        config = CodistillationConfig(burn_in_steps=0, weight=options.pop("weight", "fitted"))
+        config = CodistillationConfig(
+            burn_in_steps=0, weight=options.pop("weight", "fitted"), **options.pop("config", {})
+        )
         exchange = self.board.exchange("site", teachers, on_event=self.events.append)
         options = {
             "teachers": options.pop("schedule", [dict.fromkeys(teachers, 1.0)]),

@@ -48,6 +48,19 @@ def test_an_error_rate_over_windows_serves_and_a_tie_gives_nothing(bias: float, 
     }
 
 
+@pytest.mark.parametrize(
+    ("kind", "score"),
+    [
+        ("classes", lambda net: (net(HELD).argmax(1) == HELD.argmax(1)).float().mean()),
+        ("multi-label", lambda net: 100 * (net(HELD) * HELD > 0).float().mean()),
+    ],
+)
+def test_a_score_in_place_of_a_loss_is_told_once(kind: str, score: Any) -> None:
+    site = taught(score, kind=kind, clock=lambda: 0.0).train(30, validates=False)
+    assert ["1 minus the score" in event.why for event in site.all(WorkerWarned)] == [True]
+    assert not taught(lambda net: 1 - score(net), kind=kind).all(WorkerWarned)
+
+
 class WithLoss(nn.Module):
     """It counts its passes over validation rows."""
 
@@ -100,7 +113,7 @@ def test_all_mixtures_draw_the_same_numbers_and_training_keeps_its_own() -> None
     assert len(drawn) > 4 and len(set(drawn)) == 1 and torch.equal(after, taught(None).draw(1)[0])
 
 
-@pytest.mark.parametrize(("call_s", "num_fits"), [(0.01, 10), (1.0, 4), (30.0, 1)])
+@pytest.mark.parametrize(("call_s", "num_fits"), [(0.01, 10), (1.0, 3), (30.0, 1)])
 def test_fits_after_the_first_take_under_a_tenth_of_the_time(call_s: float, num_fits: int) -> None:
     seconds = {"training": 0.0, "validation": 0.0}
 
@@ -130,6 +143,14 @@ def test_a_validation_that_cannot_compare_is_told_and_batches_serve(validate: An
     site = taught(validate, WithLoss(1, torch.dist), {"a": WithLoss(3)}).train(5, validates=False)
     assert why in site.all(WorkerWarned)[0].why
     assert [event.batches for event in site.all(TeachersWeighed)] == ["training"]
+
+
+def test_outputs_that_may_be_numbers_are_not_mixed_as_classes() -> None:
+    site = taught(
+        LOSSES["numbers"], kind=None, criterion=functional.mse_loss, config={"loss": "squared-error"}
+    )
+    assert not site.all(TeachersWeighed)
+    assert any("no outputs=" in event.why for event in site.all(WorkerWarned))
 
 
 def test_a_model_with_a_state_is_fitted_on_the_batches_that_its_validation_shows() -> None:
