@@ -68,7 +68,9 @@ def headline(summary: Summary) -> str:
 def _details(summary: Summary, *, with_time: bool) -> list[str]:
     """Sentences on the steps, the time and the bytes that the sites took."""
     sentences, losses = [], summary["final_val_loss"]
-    if summary["steps_to_baseline_loss_ratio"] is not None:
+    if "against_alone" in summary:
+        pass  # a script's sites differ in their steps and validation data, so their mean curve says nothing
+    elif summary["steps_to_baseline_loss_ratio"] is not None:
         steps = _with_spread(summary, "steps_to_baseline_loss_ratio", 100, 0)
         sentences.append(f"Together, the sites reach the lone sites' best loss in {steps}% of the steps.")
     elif losses["codistilled"] is not None and losses["alone"] is not None and summary["has_steps"]:

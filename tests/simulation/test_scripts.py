@@ -255,6 +255,7 @@ def test_one_sites_gain_does_not_hide_anothers_harm() -> None:
     )
     assert "1 worse 0.5000 (0.4000) 2.000 (2.500)" in lines
     assert "Warning" not in stream.getvalue()
+    assert "lone sites' best" not in " ".join(lines)
     assert first in (RUN / "report.html").read_text()
 
 
