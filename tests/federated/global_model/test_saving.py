@@ -164,6 +164,7 @@ def test_each_sharded_state_has_the_storages_of_the_one_before() -> None:
         pieces = codistiller.state_dict(sharded=True)["fragments"]["0"][1:]
         storages.append([each.untyped_storage() for each in pieces])
         torch.testing.assert_close(pieces, codistiller.state_dict()["fragments"]["0"][1:], atol=0, rtol=0)
+        del pieces
     assert [*map(id, storages[4])] == [*map(id, storages[2])]
 
 
@@ -173,9 +174,30 @@ def test_reused_storages_on_the_disk_hold_the_newest_values(tmp_path: Path) -> N
         (first,) = storages.pieces_of([vectors.Joined(torch.ones(3))])
         storages.release()
         assert torch.cat(first).tolist() == [1, 1, 1]
+        storage = first[1].untyped_storage()
+        del first
         (second,) = storages.pieces_of([vectors.Joined(torch.arange(3.0))])
     assert [each.tolist() for each in second] == [[0, 1], [2]]
-    assert first[1].untyped_storage() is second[1].untyped_storage()
+    assert storage is second[1].untyped_storage()
+
+
+@pytest.mark.parametrize("large", [0, 100])
+def test_a_sharded_state_that_is_still_held_keeps_its_values(tmp_path: Path, large: int) -> None:
+    storages = ReusedStorages(Owners([2, 1], folder=tmp_path))
+    with mock.patch.object(vectors, "LARGE", large):
+        held = [
+            storages.pieces_of([vectors.Joined(torch.full((3,), each))])[0][1].numpy() for each in (1.0, 2.0)
+        ]
+    assert [each.tolist() for each in held] == [[1], [2]]
+
+
+def test_a_state_that_went_to_another_process_leaves_no_stale_values() -> None:
+    storages = ReusedStorages(Owners([2]))
+    velocity_N = torch.zeros(2)
+    for value in (1.0, 2.0):
+        saved = [velocity_N.fill_(value), vectors.Joined(velocity_N.clone())]
+        sent = [piece.share_memory_().tolist() for (piece,) in storages.pieces_of(saved)]  # as a queue does
+        assert sent == [[value, value]] * 2
 
 
 def test_a_student_of_teachers_gets_all_its_state_back(tmp_path: Path) -> None:

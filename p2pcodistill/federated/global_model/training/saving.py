@@ -100,7 +100,7 @@ class Saving:
         self._hand(stamp, [cut(each, self._owners.places.values()) for each in copies])
 
     def hand_over_reused(self, stamp: _Stamp, saved: Sequence[Vector]) -> None:
-        """Likewise for vectors that have not been copied. They overwrite those of the last such call."""
+        """Likewise for vectors that have not been copied; see `ReusedStorages`."""
         if self._owners.places:
             self._hand(stamp, self._storages.pieces_of(saved))
 

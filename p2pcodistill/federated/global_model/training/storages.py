@@ -25,7 +25,7 @@ def cut(vector_N: Tensor, places: Iterable[slice]) -> list[Tensor]:
 
 class ReusedStorages:
     """At a rank that owns fragments. Tensors and stored vectors are handed out as they are. Any other vector is copied,
-    over a copy of the last call. The copies of a large model lie on the disk."""
+    over a copy of the last call if nobody holds that any more. The copies of a large model lie on the disk."""
 
     def __init__(self, owners: Owners) -> None:
         self._owners = owners
@@ -34,13 +34,15 @@ class ReusedStorages:
 
     def pieces_of(self, saved: Sequence[Vector]) -> list[list[Tensor]]:
         """For each vector, a tensor for each of this rank's fragments. Raises OSError."""
+        self._pieces = {key: pieces for key, pieces in self._pieces.items() if all(map(_is_free, pieces))}
+        self._copies = {key: copy for key, copy in self._copies.items() if _identity(copy) in self._pieces}
         num_copies: collections.Counter[torch.dtype] = collections.Counter()
         held = [
             each if isinstance(each, Tensor | StoredVector) else self._copy(each, num_copies)
             for each in saved
         ]
         self._pieces = {_identity(each): self._cut(each) for each in (*held, *self._copies.values())}
-        return [self._pieces[_identity(each)] for each in held]
+        return [[piece.detach() for piece in self._pieces[_identity(each)]] for each in held]
 
     def release(self) -> None:
         """Free the memory that saving has read from the disk. All pieces stay valid."""
@@ -71,6 +73,14 @@ class ReusedStorages:
             return pieces
         whole_N = vector_N.view(-1) if isinstance(vector_N, Tensor) else vector_N.shared()
         return cut(whole_N, self._owners.places.values())
+
+
+def _is_free(piece: Tensor) -> bool:
+    """Whether no other tensor has the storage of `piece`. One that was sent to another process has moved to shared memory,
+    and no longer follows its vector."""
+    storage = piece.untyped_storage()
+    num_holders = torch._C._storage_Use_Count(storage._cdata)  # `piece` and `storage` are two of them
+    return num_holders <= 2 and not piece.is_shared()
 
 
 def _identity(vector_N: Tensor | StoredVector) -> int | StoredVector:
