@@ -28,10 +28,12 @@ from p2pcodistill.federated.global_model.events import (
     TroublesChanged,
 )
 from p2pcodistill.federated.global_model.guards import spikes
-from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, _floor
+from p2pcodistill.federated.global_model.guards.intervals import Judgement
+from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, Verdict, _floor
+from p2pcodistill.federated.global_model.guards.waste import Waste
 from p2pcodistill.federated.global_model.status import GlobalModelStatus, shortfalls_of, state_in_words
 from p2pcodistill.federated.global_model.training.optimizer_state import clear_states
-from p2pcodistill.federated.global_model.work import Work
+from p2pcodistill.federated.global_model.work import Interval, Work
 from p2pcodistill.simulation.board import MemoryBoard
 
 
@@ -317,3 +319,12 @@ def test_stored_metadata_opens() -> None:
 def test_impossible_speeds_are_refused(speeds: str) -> None:
     with pytest.raises(MalformedError):
         Work.decode(f'{{"usual_speeds": {speeds}}}'.encode())
+
+
+def test_an_interval_that_a_slow_link_has_stretched_counts_as_one_drop() -> None:
+    waste = Waste(num_turns=1, interval_steps=5)
+    stops = []
+    for verdict in [Verdict(0.0, "spike")] * 15 + [Verdict()] + [Verdict(0.0, "spike")] * 16:
+        waste.count(Interval(80, 800), [0], Judgement(verdict, 1.0, {0: 1.0}, 1.0))
+        stops.append(bool(waste.why_stop))
+    assert stops == [False] * 31 + [True]

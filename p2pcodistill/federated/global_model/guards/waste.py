@@ -18,6 +18,7 @@ class Waste:
         self._max_steps = MAX_DROPPED_INTERVALS * interval_steps
         self._open_tokens = [0] * num_turns  # since the last exchange of each turn
         self._idle_steps = 0  # since the first drop after which no whole interval has gone in
+        self._num_drops = 0  # in that time
         self._sound_turns = {*range(num_turns)}  # those that have gone in since the last drop
         self.why_stop = ""
         """Empty unless the site has to stop."""
@@ -34,12 +35,16 @@ class Waste:
                 self._open_tokens[turn] = 0
         self._idle_steps += interval.num_steps
         if not verdict.factor:
+            self._num_drops += 1
             self._sound_turns.clear()
         elif judgement.size:  # right after a drop, there may be nothing to contribute
             self._sound_turns.update(turns)
         if len(self._sound_turns) == num_turns:
             self._idle_steps = 0
-        if not verdict.factor and self._idle_steps >= self._max_steps:
+            self._num_drops = 0
+        # Each turn may bring a drop, and a slow link may stretch one interval to all those steps.
+        is_lasting = self._idle_steps >= self._max_steps and self._num_drops >= MAX_DROPPED_INTERVALS
+        if not verdict.factor and is_lasting:
             self.why_stop = (
                 f"this site stops, since it has dropped every interval for {self._idle_steps} steps ({verdict.why}): "
                 "check its data and its learning rate, and start it again. The other members go on"
