@@ -276,6 +276,23 @@ def test_training_goes_on_while_the_disk_takes_a_checkpoint(
     torch.testing.assert_close(read_tensors(run.stores["a"], run.newest().digest), measured, atol=0, rtol=0)
 
 
+def test_a_validation_counts_while_the_checkpoint_of_an_exchange_is_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_write = threading.Event()
+    monkeypatch.setattr(keeper, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(tensors, "sync", lambda _: may_write.wait(GENEROUS_S))
+    run = Labs(tmp_path)
+    run.start("a", 5.0)
+    codistiller = run.launches["a"][-1].codistiller
+    for loss in (2.0, 1.9):  # the second finds the queue full
+        codistiller.log(val_loss=loss)
+        run.wait(1.0)
+    may_write.set()
+    codistiller.close()
+    assert [each.notes.val_loss for each in run.stores["a"].listed()] == [None, 2.0]
+
+
 def test_a_host_without_spare_memory_writes_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "memory.stat").write_text("anon 999990000\nfile 5\nshmem 5000\n")
     monkeypatch.setattr("p2pcodistill.core.group.host_memory._limited_cgroups", lambda: {tmp_path: 10**9})

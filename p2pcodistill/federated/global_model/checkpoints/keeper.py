@@ -29,7 +29,7 @@ from p2pcodistill.federated.global_model.checkpoints.store import (
     Notes,
     Position,
 )
-from p2pcodistill.federated.global_model.checkpoints.tensors import staged, write_tensors
+from p2pcodistill.federated.global_model.checkpoints.tensors import can_stage, staged, write_tensors
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.contribution_sum import Sum
 from p2pcodistill.federated.global_model.events import SetbackFound
@@ -84,7 +84,7 @@ class Keeper:
         """Write a checkpoint if one is due. The others' last frames have had the longest time to arrive by now."""
         now_s = self._member.clock()
         gap_s = min(MAX_GAP_S, GAP_SHARE * (now_s - self._launched_s))
-        if now_s - self._written_s >= max(gap_s, self._min_gap_s) and not self._is_writing():
+        if now_s - self._written_s >= max(gap_s, self._min_gap_s) and not self._num_pending():
             self.save()
 
     def _before_taking(self, name: str, metadata: Metadata) -> None:
@@ -94,13 +94,16 @@ class Keeper:
 
     @property
     def wants_loss(self) -> bool:
-        """Whether there is time for a checkpoint with a validation loss."""
+        """Whether there is time for a checkpoint with a validation loss. Validations often follow an exchange, so it may
+        queue behind the checkpoint of that, if there is room for a second copy."""
         member = self._member
-        is_due = member.clock() - self._measured_s >= self._min_gap_s
-        return member.config.max_checkpoints_gb != 0 and is_due and not self._is_writing()
+        if member.config.max_checkpoints_gb == 0 or member.clock() - self._measured_s < self._min_gap_s:
+            return False
+        num_pending = self._num_pending()
+        return num_pending == 0 or (num_pending == 1 and can_stage(member.owners))
 
-    def _is_writing(self) -> bool:
-        return not all(job.done() for job in self._jobs.copy())
+    def _num_pending(self) -> int:
+        return sum(not job.done() for job in self._jobs.copy())
 
     @property
     def _min_gap_s(self) -> float:
@@ -181,6 +184,7 @@ class Keeper:
 
     def _write(self, manifest: Manifest, model: Sum, buffers: Mapping[str, Tensor]) -> str:
         member = self._member
+        begun_s = member.clock()
         self._store.folder.mkdir(parents=True, exist_ok=True)
         if shutil.disk_usage(self._store.folder).free < _SPARE_SIZES * self._num_bytes:
             self._review()  # the default cap has shrunk with the free space
@@ -188,7 +192,7 @@ class Keeper:
             raise OSError(f"make room for {_SPARE_SIZES * self._num_bytes / 1e9:.3g} GB on that disk")
         write = functools.partial(write_tensors, member.owners, member.origin.held, model, buffers)
         digest = self._store.add(manifest, write)
-        self._took_s = [self._took_s[-1], member.clock() - self._written_s]
+        self._took_s = [self._took_s[-1], member.clock() - min(begun_s, self._written_s)]
         return digest
 
     def _review(self) -> None:

@@ -31,9 +31,14 @@ _SPARE_COPIES = 2
 remote(spare_bytes)
 
 
+def can_stage(owners: Owners) -> bool:
+    """On rank 0: whether the owners have the memory for a copy of the model."""
+    return min(owners.each(spare_bytes)) >= _SPARE_COPIES * 4 * owners.num_weights
+
+
 def staged(owners: Owners, model: Sum) -> Sum | None:
     """On rank 0: a copy of `model` in the owners' memory, which another thread may read. None if memory is short."""
-    if min(owners.each(spare_bytes)) < _SPARE_COPIES * 4 * owners.num_weights:
+    if not can_stage(owners):
         return None
     vector_N = owners.new_vector()
     owners.each(model.fill, vector_N)
