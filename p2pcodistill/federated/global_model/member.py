@@ -299,12 +299,8 @@ class Member:
         self.own = replace(own, metadata=replace(own.metadata, has_importance=has_importance))
         without = self.vetting.without(own.metadata, *([] if saved is None else [saved.own.metadata]))
         if without == own.metadata.history.without:
-            if self.outer is not None and saved is not None and saved.outer is not None:
-                num_lost = math.ceil(
-                    (own.metadata.num_exchanges - saved.own.metadata.num_exchanges) / self.owners.num_turns
-                )
-                self.owners.each(self.outer.resume, *saved.outer, saved.own.amounts, own.amounts, num_lost)
-                self._look_ahead(self.owners.all_turns)
+            if saved is not None:
+                self._resume_outer(saved)
             if published is not None and self._may_continue_chain(published.metadata):
                 self._exchange.continue_chain(self.roster.site)
             # Amounts that only a training checkpoint holds travel as their lost frame would have.
@@ -325,6 +321,14 @@ class Member:
         self.arrivals.leave_out(self.roster.site)
         self.apply(self.roster.site, self.own)
         return True
+
+    def _resume_outer(self, saved: Saved) -> None:
+        before = saved.own.metadata
+        if self.outer is None or saved.outer is None or resuming.has_left_model(before, self.own.metadata):
+            return
+        num_lost = math.ceil((self.own.metadata.num_exchanges - before.num_exchanges) / self.owners.num_turns)
+        self.owners.each(self.outer.resume, *saved.outer, saved.own.amounts, self.own.amounts, num_lost)
+        self._look_ahead(self.owners.all_turns)
 
     def _may_continue_chain(self, published: Metadata) -> bool:
         """Whether all members can read the chain that leads to the `published` version. A member that has joined since then

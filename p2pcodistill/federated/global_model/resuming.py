@@ -12,7 +12,7 @@ from torch import Tensor
 
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
-from p2pcodistill.federated.global_model.history import MAX_LINEAGE, History, PastStage
+from p2pcodistill.federated.global_model.history import MAX_LINEAGE, Apart, History, PastStage
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts
 from p2pcodistill.federated.global_model.work import Interval, Work
@@ -148,6 +148,16 @@ def resume(
         ),
     )
     return replace(own, metadata=metadata), unpublished
+
+
+def has_left_model(saved: Metadata, own: Metadata) -> bool:
+    """Whether the site trained apart when it `saved` its checkpoint, and has given way or scaled back since. The change of
+    its contribution is then no sum of steps, and the outer optimizer's state belongs to a model that is gone."""
+    for name, before in saved.history.apart.items():
+        now = own.history.apart.get(name, Apart())
+        if before.num_open and (now.num_own < before.num_own or now.num_settled > before.num_settled):
+            return True
+    return False
 
 
 def begin(empty: Contribution, own: Contribution, *, num_spent: int) -> Contribution:

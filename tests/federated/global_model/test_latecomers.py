@@ -1,8 +1,12 @@
 """Which side gives way after a time apart."""
 
+import pytest
+from federated.global_model import labs
+
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.history import Apart, Heard, History
 from p2pcodistill.federated.global_model.latecomers import count_tokens, gives_way, without_time_apart
+from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.work import Work
 
 
@@ -50,3 +54,30 @@ def test_a_time_apart_that_an_earlier_release_has_begun_ends_with_the_mean() -> 
 def test_stored_counts_open() -> None:
     counts = History.decode(b'{"tokens_apart":{"b":[5,20]}}').tokens_apart["b"]
     assert (counts.num_own, counts.num_of_side) == (5, 20)
+
+
+def test_what_a_site_has_discarded_does_not_become_its_momentum_after_a_kill(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    norms: dict[OuterOptimizer, list[float]] = {}
+    step = OuterOptimizer.step
+
+    def watched(outer: OuterOptimizer, *arguments: object, **options: float) -> object:
+        norms.setdefault(outer, []).append(float(outer.velocity().norm()))
+        return step(outer, *arguments, **options)
+
+    monkeypatch.setattr(OuterOptimizer, "step", watched)
+    monkeypatch.setattr(labs, "CHECKPOINT_STEPS", 90)
+    times_s = {"black-hole": 0.0, "join": 1.5, "heal": 12.0, "kill": 15.0, "restart": 15.1}
+    faults = [{"kind": kind, "sites": ("c",), "at_s": at_s} for kind, at_s in times_s.items()]
+    labs.train(
+        names="ac",
+        batch_rows={"a": 32},
+        faults=faults,
+        num_tokens=7000,
+        wait_s=1.0,
+        outer_optimizer="nesterov",
+    )
+
+    _, first_launch, second_launch = norms.values()
+    assert first_launch[-1] > 0 and second_launch[0] == 0
