@@ -137,7 +137,10 @@ class BudgetPace(Pace):
         witnesses = member.vetting.lost().get(name, ())
         if member.roster.site in witnesses:
             return True
-        patience_s = max(_UNNAMED_SILENCE_S, self._silent_rounds_s)
+        patience_s = self._silent_rounds_s
+        settled = [member.others[each].history.apart.get(name, Apart()).num_settled for each in witnesses]
+        if max(settled, default=0) <= self._apart(name).num_settled:  # none of them has taken the mean
+            patience_s = max(_UNNAMED_SILENCE_S, patience_s)
         if name not in member.deferred or member.clock() - self._heard_s[name] <= patience_s:
             return False
         return any(member.others[each].is_final or not self._apart(each).num_open for each in witnesses)
