@@ -119,12 +119,13 @@ def test_a_helper_that_gets_nothing_is_waited_for_ever_more_rarely(sites: Any) -
 @pytest.mark.parametrize(
     "of_berlin", [{"is_relay": False}, {"berlin_version": 9}], ids=["unwilling", "older"]
 )
+@pytest.mark.parametrize("num_chunks", [1, 2])
 def test_no_detour_leads_through_a_site_that_has_not_offered_it(
-    sites: Any, of_berlin: dict[str, Any]
+    sites: Any, of_berlin: dict[str, Any], num_chunks: int
 ) -> None:
     three = Triangle(sites, **of_berlin)
-    assert [three.publish() for _ in range(3)] == [SLOW_S] * 3
-    assert three.count("lima", "berlin", Want) == 0
+    assert [three.publish(1, num_chunks) for _ in range(3)] == [SLOW_S] * 3
+    assert three.count("lima", "berlin", Want) <= 3 * (num_chunks - 1), "it only shares, as any student does"
     assert three.count("lima", "berlin", Route) == ("is_relay" in of_berlin)
 
 

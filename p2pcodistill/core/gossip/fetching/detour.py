@@ -65,6 +65,10 @@ class Detour:
     def _is_wanted(self) -> bool:
         return self._origin in self.slow and not self._num_resting_frames
 
+    def may_take_over(self, peer: str) -> bool:
+        """Whether `peer` may be asked for what a slow source still owes. A fellow must have offered to pass frames on."""
+        return peer == self._origin or (peer in self.routes and self.routes[peer].passes_on)
+
     def close(self, peer: str) -> None:
         """The session with `peer` is over."""
         self.routes.pop(peer, None)

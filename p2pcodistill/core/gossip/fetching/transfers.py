@@ -8,7 +8,8 @@ nobody else holds, and it helps out when the others are busy. No peer is asked f
 getting all the rest from the origin. A peer that let a request stall, or is suspect, is only asked for what nobody else has.
 
 A source that is much slower than the others (`pace`) is only asked for what no fast one holds, and what it still owes at the
-end is also asked of a fast one. If the origin is slow, the site even waits for others to get the chunks (`detour`).
+end is also asked of a fast one that is willing. If the origin is slow, the site even waits for others to get the chunks
+(`detour`).
 
 After an event, only what it has changed is worked out again: most events change nothing.
 """
@@ -557,7 +558,7 @@ class Transfers:
         for peer in late:
             actions += self._ask(peer, download, download.wanted & ~of_lively, now_s)
         if slow and not download.wanted:
-            for peer in fast:
+            for peer in filter(self._detour(origin).may_take_over, fast):
                 actions += self._ask(peer, download, download.owed_by(slow), now_s)
         return actions
 
