@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
@@ -12,7 +13,7 @@ import pytest
 from patience import GENEROUS_S
 
 from p2pcodistill.core.identity import Identity
-from p2pcodistill.core.transport import wire
+from p2pcodistill.core.transport import streams, wire
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import (
     MAX_CONTROL_BYTES,
@@ -95,6 +96,12 @@ class Sites:
         channel = transport._lanes.peers[peer].in_use
         assert channel is not None
         assert transport._lanes.put(channel, lane, [wire.DATA, *payload])
+
+
+@pytest.fixture(autouse=True)
+def short_link(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine, loopback can look like a long link. It would get further streams, and bulk would lose its order."""
+    monkeypatch.setattr(streams, "LONG_ROUND_TRIP_S", math.inf)
 
 
 @pytest.fixture(params=["direct", "spliced"])

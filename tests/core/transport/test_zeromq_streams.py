@@ -98,9 +98,11 @@ async def test_a_stream_that_is_taken_or_over_the_limit_is_refused(transports, n
 
 
 async def test_false_receipts_fill_no_more_than_the_queue_of_the_whole_lane(transports, monkeypatch):
-    monkeypatch.setattr(lanes, "MAX_QUEUED_SENDS", 4)
     ward, hub = await open_pair(transports)
     await use_all_streams(hub, ward)
+    for tracker in hub._lanes.peers["peer"].in_use.queued:
+        tracker.wait(GENEROUS_S)
+    monkeypatch.setattr(lanes, "MAX_QUEUED_SENDS", 4)
     monkeypatch.setattr(streams.Streams, "choose", lambda *_: MAX_STREAMS)
     payload = [bytes(4 << 20)]
     assert 0 < sum(hub.send("peer", Lane.BULK, payload) for _ in range(100)) < 20
