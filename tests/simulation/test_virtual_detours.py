@@ -1,8 +1,11 @@
 """On links with rates and delays, a slow link is no worse than a cut one, and a thin uplink carries a frame about once."""
 
+import math
+
 import pytest
 
 from benchmarks.survival.slow_links import make_network, send
+from p2pcodistill.simulation.virtual.wires import Wire
 
 
 @pytest.mark.parametrize(("frame_bytes", "rate_mbit"), [(30_000, 1), (2_000_000, 50)])
@@ -18,3 +21,26 @@ def test_one_of_eight_with_a_thin_uplink_sends_its_frames_less_than_twice(
 ) -> None:
     _, num_copies = send(make_network("thin", rate_mbit, 20), frame_bytes, num_frames)
     assert 1 < num_copies < 2
+
+
+def test_a_link_that_has_recovered_is_used_again_despite_slow_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    network = make_network("slow", 50, 20)
+    sound = network.shapes["a", "b"][0]
+    windows_bytes: dict[Wire, int] = {}
+    late_bytes = []
+
+    def transmit(wire: Wire, num_bytes: int) -> tuple[float, float]:
+        """Windows double with each round trip after a pause. The slow link recovers after three frames."""
+        now_s = wire._clock.now_s
+        if wire not in windows_bytes or now_s - wire._bulk_free_s > 0.3:
+            windows_bytes[wire] = 15_000
+        start_s = 2 * sound.latency_s * math.log2(1 + num_bytes / windows_bytes[wire])
+        windows_bytes[wire] += num_bytes
+        if wire._shape != sound and now_s > 205:
+            late_bytes.append(num_bytes)
+        shape = wire._shape if now_s < 45 else sound
+        return max(start_s, shape.duration_s(num_bytes)), 0.0
+
+    monkeypatch.setattr(Wire, "_transmit", transmit)
+    send(network, 2_000_000, num_frames=22)
+    assert sum(late_bytes) > 0.5 * 6 * 2_000_000, "most of the last three frames, both ways"

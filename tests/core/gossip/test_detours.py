@@ -74,7 +74,7 @@ def test_frames_go_around_a_slow_link(sites: Any, num_frames: int, num_chunks: i
 
     assert [three.publish(num_frames, num_chunks) for _ in range(4)] == [0] * 4
 
-    assert three.count("tokyo", "lima", Chunk) - num_before <= 5 * num_frames * num_chunks / 16
+    assert three.count("tokyo", "lima", Chunk) - num_before <= 5 * num_frames // 16 * num_chunks
     assert not any(node.refusals() for node in three.net.nodes.values())
     assert three.tokyo.gossip.fetches_directly("berlin") and not three.tokyo.gossip.fetches_directly("lima")
 

@@ -12,7 +12,6 @@ Nobody has to be believed: a site that falls behind what the origin would have d
 
 from __future__ import annotations
 
-import math
 import struct
 from collections.abc import Collection, Mapping
 
@@ -24,8 +23,9 @@ from p2pcodistill.core.gossip.fetching.pace import RECOVERED_RATIO, Pace, find_s
 from p2pcodistill.core.gossip.fetching.plan import Download
 from p2pcodistill.core.gossip.messages import Route
 
-PROBE_SHARE = 1 / 16
-"""The share of the chunks that all students on a detour together still ask of the origin, to notice its recovery."""
+PROBE_INTERVAL_FRAMES = 16
+"""For one in so many frames, one of the students on a detour lets the origin race the helpers, to notice its recovery.
+A few chunks of each frame would not do: they never leave TCP's slow start, and so look slow on any link."""
 MIN_PATIENCE_S = 2.0
 MAX_PATIENCE_S = 30.0
 """A detour may fall behind by two chunks' time and the first of these, since helpers report chunks once a second."""
@@ -52,7 +52,7 @@ class Detour:
         self._frame_bytes = 0.0  # of the larger recent frames: a series ends with a tiny one
         self._reached_s = 0.0  # when the download should have been where it is
         self._is_overdue = False
-        self._num_probe_chunks = 0.0
+        self._num_unprobed_frames = 0
         self._num_resting_frames = 0
         self._next_rest_frames = 1
 
@@ -135,12 +135,12 @@ class Detour:
             return sum(1 << index for index, of_chunk in enumerate(lots) if of_chunk[0] == min(of_chunk))
         if self.share is not None or download.frame.signed.num_bytes < self._frame_bytes / 2:
             return 0  # a frame has one probe at most, and a tiny one would show nothing
-        self._num_probe_chunks += PROBE_SHARE * download.num_chunks / (1 + len(self.dependants))
-        num_chunks = math.floor(self._num_probe_chunks)
-        self._num_probe_chunks -= num_chunks
-        if num_chunks:
-            self._paces[self._origin].outdate()
-        return (1 << num_chunks) - 1
+        self._num_unprobed_frames += 1
+        if self._num_unprobed_frames < PROBE_INTERVAL_FRAMES * (1 + len(self.dependants)):
+            return 0
+        self._num_unprobed_frames = 0
+        self._paces[self._origin].outdate()
+        return download.all_chunks
 
     def _chunk_s(self, download: Download, now_s: float) -> float:
         """How long the origin would take for a chunk."""
