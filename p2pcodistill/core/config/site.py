@@ -135,7 +135,7 @@ class CoreConfig(StrictModel):
     relays: tuple[SiteName, ...] = ()
     """Members to connect to besides the neighbours, so that they can relay checkpoints (between two sites behind NAT)."""
     is_relay: bool = True
-    """Whether this site relays checkpoints between members that cannot connect to each other."""
+    """Whether this site relays checkpoints between members that cannot connect to each other, or whose link is slow."""
     only_relays: bool = False
     """Train nothing, and only pass on the encrypted connections between sites that dial this one. It needs neither data nor
     PyTorch. All others set the same key in their `[[peers]]` table of it."""
