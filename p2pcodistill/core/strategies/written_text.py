@@ -21,11 +21,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.strategies.base import Batch, Context, Teaching
 from p2pcodistill.core.strategies.checks.dry_run import functions_behind, may_pass
 from p2pcodistill.core.teachers.batch_checks import are_finite_classes
-from p2pcodistill.core.teachers.head_logits import gather_like, gather_logits
+from p2pcodistill.core.teachers.head_logits import HeadLogits, gather_like, gather_logits
 from p2pcodistill.core.teachers.schedule import distillation_weight, teachers_due
 from p2pcodistill.core.teachers.sharding import has_shards, replicated_by_ddp, sharded_root, with_own_backward
 from p2pcodistill.core.teachers.writing import TextRunner, tokens_in
@@ -69,6 +70,7 @@ class WrittenText(Teaching):
         self._is_sharded = has_shards(context.model)
         self._has_dry_run = False
         self._num_updates = 0
+        self._ddp: DistributedDataParallel | None = None
         self._is_trial_due = bool(self._bank.teachers)
         self._texts: dict[str, list[Tensor]] = {}
         self._known_texts: dict[str, Tensor] = {}
@@ -89,6 +91,7 @@ class WrittenText(Teaching):
             self._dry_run(batch)
         name = next(iter(self.running(step)), None)
         if self._is_trial_due:
+            self._ddp = _ddp_that_finds_unused(_output_in(batch))
             self._is_trial_due = False
             with _refusing(
                 "a step on written text fails", "remove the key, or let the model run on token ids alone"
@@ -100,7 +103,12 @@ class WrittenText(Teaching):
             loss = self._distil(name, batch, step)
         else:
             return None
-        return None if loss is None else with_own_backward(loss, self._context.model)
+        if loss is None:
+            return None
+        if self._ddp is not None and self._ddp.require_forward_param_sync:  # which is false under `no_sync`
+            # Written text may use weights that DDP has found unused by the batch, such as experts.
+            self._ddp.reducer.prepare_for_backward([_output_in(batch), loss])
+        return with_own_backward(loss, self._context.model)
 
     def after_update(self, step: int) -> None:
         self._num_updates += self._has_dry_run
@@ -269,6 +277,20 @@ def _refusing(what: str, advice: str) -> Iterator[None]:
         raise ConfigError(
             f"codistillation.written_text_weight is set, but {what} ({why}): {advice}"
         ) from error
+
+
+def _output_in(batch: Batch) -> Tensor:
+    logits: object = batch.logits
+    return logits.hidden if isinstance(logits, HeadLogits) else batch.logits
+
+
+def _ddp_that_finds_unused(output: Tensor) -> DistributedDataParallel | None:
+    """The wrapper with `find_unused_parameters` that has returned `output`. All its outputs pass one function."""
+    for function in functions_behind(output, []):
+        if hasattr(function, "ddp_weakref") and not function.ddp_weakref().static_graph:
+            wrapper: DistributedDataParallel = function.ddp_weakref()
+            return wrapper
+    return None
 
 
 def _refuse_reentrant_ddp(loss: Tensor, model: nn.Module) -> None:

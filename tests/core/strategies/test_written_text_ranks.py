@@ -42,16 +42,30 @@ class Model(nn.Module):
         return self.head(hidden)
 
 
+class Experts(Model):
+    """Each token has its own, and no token has the last."""
+
+    def __init__(self, seed=0):
+        super().__init__(seed=seed)
+        self.blocks = nn.ModuleList(Block(8, 8) for _ in range(9))
+
+    def forward(self, tokens):
+        hidden = self.embedding(tokens)
+        for token in tokens.unique():
+            hidden = self.blocks[token](hidden).where(tokens[..., None] == token, hidden)
+        return self.head(hidden)
+
+
 def shard(model, **options):
     for module in (*model.blocks, model):
         fully_shard(module, **options)
     return model
 
 
-def gradients(model, weight=1.0, num_steps=4):
+def gradients(model, weight=1.0, num_steps=4, teacher=Model):
     """Those of the last update, with a scaled loss and two batches. Burn-in takes three."""
     board = MemoryBoard()
-    board.exchange("tokyo", []).publish(take_snapshot(Model(seed=1), 99))
+    board.exchange("tokyo", []).publish(take_snapshot(teacher(seed=1), 99))
     exchange = board.exchange("berlin", ["tokyo"])
     exchange.inbox()
     config = CodistillationConfig(
@@ -70,7 +84,16 @@ def gradients(model, weight=1.0, num_steps=4):
             (4 * loss).backward()
         codistiller.step()
     codistiller.close()
-    return torch.cat([full_tensor(own.grad).flatten() for own in model.parameters()])
+    found = (torch.zeros_like(own) if own.grad is None else own.grad for own in model.parameters())
+    return torch.cat([full_tensor(each).flatten() for each in found])
+
+
+def written_text_may_use_other_experts():
+    expected = gradients(Experts(), teacher=Experts)
+    dist.all_reduce(expected)
+    model = nn.parallel.DistributedDataParallel(Experts(), find_unused_parameters=True)
+    torch.testing.assert_close(gradients(model, teacher=Experts), expected / 2)
+    assert model.module.blocks[-1].weight.grad is None
 
 
 def gradients_are_sharded_block_by_block():
@@ -108,6 +131,7 @@ def rank_main(rank: int, folder: Path) -> None:
     ):
         torch.testing.assert_close(gradients(model), expected)
     gradients_are_sharded_block_by_block()
+    written_text_may_use_other_experts()
     with pytest.raises(ConfigError, match="use_reentrant=False"):
         gradients(replicate(Model(is_reentrant=True)), num_steps=1)
     dist.barrier()
