@@ -101,7 +101,7 @@ def train(
         }
         config = parse_model(NodeConfig, table | own, source="the file")
         if is_of_use(config.task):
-            sums = {"thresholds": "pairs", "may_change": ["*"]}
+            sums = {"thresholds": "pairs", "tells_precision": True, "may_change": ["*"]}
             config = parse_model(NodeConfig, table | own | {"sums": sums}, source="the file")
         shared = {"trains_baseline": True, "global_model": config.global_model, "sums": config.sums}
         specs[name] = spec_of(config, folder / f"{name}-{seed}").model_copy(update=shared)

@@ -66,6 +66,7 @@ def studies_of(
     rule: str | None = "pairs",
     declared: Mapping[str, Declared] | None = None,
     histories: Mapping[str, History] | None = None,
+    tells_precision: bool = True,
     **options: Any,
 ) -> dict[str, Study]:
     """What each `site` finds for the label `y`, and for Cox's model or as an exposure the column `time`."""
@@ -82,7 +83,7 @@ def studies_of(
 
     def at(site: str, own: Columns) -> Summing[Study]:
         history = None if histories is None else histories[site]
-        cohort = yield from describe_cohort(own, [], min_rows, None, declared, rule, history)
+        cohort = yield from describe_cohort(own, [], min_rows, None, declared, rule, history, tells_precision)
         return (yield from study(own, cohort, question))
 
     return dict(zip(sites, together([at(*each) for each in sites.items()], log), strict=True))

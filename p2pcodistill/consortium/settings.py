@@ -43,7 +43,10 @@ _OWN = {
         "guards_spikes",
         "serves_checkpoints",
     },
-    "sums": {"min_rows", "min_rows_per_feature", "min_members", "allows_pair", "thresholds", "may_change"},
+    "sums": {
+        *("min_rows", "min_rows_per_feature", "min_members", "allows_pair"),
+        *("thresholds", "tells_precision", "may_change"),
+    },
     "frames": {"device"},
 }
 """What a site may set whatever the run's file says: it depends on its machine, or on what it is willing to tell."""

@@ -34,8 +34,10 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
         only = "" if is_regression(config.task) else "if it runs `node --describe`, "
         yield (
             f"{only}the counts, means and deviations of its columns, in all and by class, and the categories that enough "
-            "people have; how many rows have gaps, and which codes and precision it uses"
+            "people have; how many rows have gaps, and which codes it uses"
         )
+        if sums.tells_precision:
+            yield f"{only}how precise its columns are, and whether a few values are more precise or extreme"
         if sums.thresholds:
             yield f"{only}which categories follow from others, and whether the exceptions are few"
         if is_regression(config.task):

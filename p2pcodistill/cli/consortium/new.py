@@ -163,6 +163,7 @@ def _write_run(options: argparse.Namespace) -> None:
         table["sums"] = {"min_members": _MIN_MEMBERS, "allows_pair": True} | table["sums"]
     if "sums" in table and is_regression(config.task):
         table["sums"].setdefault("thresholds", "terms")  # `accept` says what that leaves open
+        table["sums"].setdefault("tells_precision", True)
     default_members(config.topology)  # which refuses a name that no topology has
     settings, own = split_settings(table, config.task)
     settings = tomllib.loads(tomli_w.dumps(settings))

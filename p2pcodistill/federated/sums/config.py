@@ -35,6 +35,9 @@ class SumsConfig(StrictModel):
     """What needs `min_rows` people in a regression: each term and each exact combination of terms (`terms`), or each pair
     of terms, too (`pairs`), which most models fail. The strictest site decides. `p2pcodistill new` writes `terms`.
     Without the key, `pairs` holds, and the site stops instead of telling which categories follow from others."""
+    tells_precision: bool = False
+    """For a regression, the site tells under masks how precise its columns are, and whether a few values are more precise or
+    extreme. `p2pcodistill new` writes this. Unless all sites have it, each checks its own values, and a doubt stops all."""
     may_change: tuple[str, ...] = ()
     """The columns of a regression that the thresholds may merge, recode or leave out, the same at all sites; `["*"]`: any.
     If another column has too few people, all sites stop before the fit."""

@@ -81,7 +81,9 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     if "sums" in tables and is_regression(
         config.task
     ):  # each arm has other rows, and only its predictions count
-        tables["sums"] = {"thresholds": "pairs", "may_change": ["*"]} | tables["sums"]
+        tables["sums"] = {"thresholds": "pairs", "tells_precision": True, "may_change": ["*"]} | tables[
+            "sums"
+        ]
     task = config.task.located_in((comparison.file.parent if comparison.file else Path()).absolute())
     if not isinstance(task, ReadsTables) or saved_module(task.name).load is None:
         raise ConfigError(

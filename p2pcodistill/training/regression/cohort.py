@@ -36,7 +36,7 @@ from p2pcodistill.training.regression.common_values import (
     find_common_values,
     require_short_names,
 )
-from p2pcodistill.training.regression.grids import Grid
+from p2pcodistill.training.regression.grids import DECIMALS, Grid
 from p2pcodistill.training.regression.marks import find_extreme_values, round_odd_values
 from p2pcodistill.training.regression.merging import Meaning, joined, neighbours, taken_together
 from p2pcodistill.training.regression.scales import MAX_STEPS, Declared
@@ -91,6 +91,15 @@ class Numbers:
     def fill(self) -> float | None:
         """What a gap without a term counts as, if not the mean. Among codes, the mean would be a rare code of its own."""
         return self.usual[0] if len(self.usual) > 1 else None
+
+    def rounded_like_totals(self, value: float) -> float:
+        """To the decimals that the column's totals have, which all members know."""
+        sum_G = self.sum_G + self.origin * self.count_G
+        squares_G = self.squares_G * (not self.origin)  # the sums alone may end in zeros by chance
+        for grid in DECIMALS:
+            if not grid.is_off(np.append(sum_G, squares_G / grid.step)).any():
+                return grid.nearest(value)
+        return value
 
     def is_thin(self, min_rows: int) -> bool:
         """Whether it is withheld, or fewer than `min_rows` rows have a value, or another one than 0, or than 1."""
@@ -191,7 +200,7 @@ class Cohort:
 class _Kind(IntEnum):
     """The first number of a key in the first sum."""
 
-    SETTING, MIN_ROWS, LOT, RULE = range(4)
+    SETTING, MIN_ROWS, LOT, RULE, PRECISION = range(5)
 
 
 @dataclass(slots=True)
@@ -315,19 +324,20 @@ def describe_cohort(
     declared: Mapping[str, Declared] | None = None,
     rule: str | None = "pairs",
     history: History | None = None,
+    tells_precision: bool = True,
 ) -> Summing[Cohort]:
     """The cohort of all sites, of which this one adds the rows `own`, which may be none.
 
     `settings` are phrases for all that has to be the same at every site; see `Thresholds` for the `secret`. The site
     may have `declared` the categories of some columns, its `rule` is `sums.thresholds`, and its `history` has what it
-    has summed before.
+    has summed before. `tells_precision` is that key of `[sums]`.
 
     Raises ConfigError if the settings differ, DataError if there are too few people or too many categories, and
     SumAnewError.
     """
     require_short_names(own)
     thresholds = yield from agree_on_thresholds(
-        len(own) > 0, settings, min_rows, secret or os.urandom(32), RELEASE, rule
+        len(own) > 0, settings, min_rows, secret or os.urandom(32), RELEASE, rule, tells_precision
     )
     grids, still_odd = yield from round_odd_values(own, thresholds)
     rounded = own.rounded(grids)
@@ -372,6 +382,7 @@ def agree_on_thresholds(
     secret: bytes,
     release: str = "0.3.0",
     rule: str | None = None,
+    tells_precision: bool = False,
 ) -> Summing[Thresholds]:
     """The first sum, which has nothing of the rows. All sites need the `release` in which the later sums last changed.
     See `describe_cohort` for the other arguments and the errors."""
@@ -381,6 +392,9 @@ def agree_on_thresholds(
     keys = [lot, (_Kind.MIN_ROWS, min(min_rows, MAX_IN_KEY), 0, 0)]
     keys += [(_Kind.SETTING, 0, *hashed(setting)) for setting in settings]
     keys += [(_Kind.RULE, 0, *hashed(rule))] if rule else []
+    consent: Key = (_Kind.PRECISION, 0, 0, 0)
+    if tells_precision:
+        keys.append(consent)
     counts = yield from tally("counts", dict.fromkeys(keys if adds else (), 0))
     if counts is None:
         raise DataError(
@@ -407,6 +421,7 @@ def agree_on_thresholds(
         secret,
         checks_pairs=rules.get(hashed("terms")) != num_sites,
         checks_jointly=num_sites in (1, sum(rules.values())),
+        tells_precision=consent in counts and counts[consent].num_sites == num_sites,
     )
 
 

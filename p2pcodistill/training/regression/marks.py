@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
+from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.grids import COMMON_GRIDS, DECIMALS, Grid, grid_of, likely_grids
 from p2pcodistill.training.regression.summing import Array, Summing, add_up
@@ -47,7 +48,10 @@ def _find_odd_values(
     """Those of the `columns` in which a few people are off a grid, each with that grid if they are at this site."""
     least = thresholds.min_rows
     counts = {column: _count_on_grids(own, column, least) for column in columns}
-    columns = yield from _with_a_few(name, {column: counts[column][0] for column in columns}, thresholds)
+    suspects = {column: off_R for column, (off_R, _) in counts.items()}
+    if not thresholds.tells_precision:  # only the site's own values can show that a grid is the column's
+        suspects = {column: off_R[on_R >= least] for column, (off_R, on_R) in counts.items()}
+    columns = yield from _with_a_few(name, suspects, thresholds)
     if not columns:
         return {}
     off, on = np.concatenate([counts[column] for column in columns], axis=1)
@@ -85,8 +89,18 @@ def choose_fills(
 
     One that a site has used `earlier` for the same rows comes first, since two different ones would mark them, too.
     """
+    as_wanted = {column: best for column, (best, _) in wanted.items()}
     if not wanted or not thresholds.has_readers:
-        return {column: best for column, (best, _) in wanted.items()}
+        return as_wanted
+    if not thresholds.tells_precision:
+        doubtful = []
+        for column, best in as_wanted.items():
+            before = earlier.get(column, best)
+            _, (best_marks, before_marks), _ = _votes_on(np.array([best, before]), own.numbers[column], None)
+            if best_marks or (before != best and not before_marks):
+                doubtful.append(column)
+        yield from _stop_in_doubt(name, doubtful, thresholds)
+        return as_wanted
     keys = []
     for place, (column, (best, leeway)) in enumerate(wanted.items()):
         offers = {_nearest(own, column, best, thresholds.min_rows), earlier.get(column, best)}
@@ -115,7 +129,21 @@ def choose_fills(
 def _with_a_few(name: str, counts: Mapping[str, Array], thresholds: Thresholds) -> Summing[list[str]]:
     """The columns in which some site has a count of a few. The others need no costly comparison."""
     flags = [((each_R > 0) & (each_R < thresholds.min_rows)).any() for each_R in counts.values()]
+    if counts and not thresholds.tells_precision:
+        yield from _stop_in_doubt(name, [*itertools.compress(counts, flags)], thresholds)
+        return []
     return [*itertools.compress(counts, (yield from thresholds.is_anywhere(name, np.array(flags))))]
+
+
+def _stop_in_doubt(name: str, doubtful: Sequence[str], thresholds: Thresholds) -> Summing[None]:
+    """Raise DataError at all sites if any has `doubtful` columns, which only that site is told."""
+    if (yield from thresholds.is_refused(name, bool(doubtful))):
+        columns = ", ".join(map(repr, doubtful)) or "a column of another site"
+        raise DataError(
+            f"nothing more is summed, since gaps, more precise values or extreme ones in {columns} may mark fewer than "
+            f"{thresholds.min_rows} people (sums.min_rows). To check that together, each site adds tells_precision = true "
+            "to [sums] in its own file: the members then learn how precise the columns are"
+        )
 
 
 def _count_on_grids(own: Columns, column: str, min_rows: int) -> Array:

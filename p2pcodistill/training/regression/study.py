@@ -258,7 +258,10 @@ def _fill_gaps(title: str, own: Columns, cohort: Cohort, terms: Terms) -> Summin
         if column.count_G[0] < cohort.num_rows and not has_gap_term and name not in terms.fills:
             mean_G, deviation_G = column.for_model(cohort.num_rows).mean_and_deviation()
             if column.fill is None:
-                wanted[name] = float(mean_G[0]), float(deviation_G[0])
+                mean = float(mean_G[0])
+                if cohort.thresholds.has_readers and not cohort.thresholds.tells_precision:
+                    mean = column.rounded_like_totals(mean)
+                wanted[name] = mean, float(deviation_G[0])
             else:
                 wanted[name] = column.fill, 0.0
     terms.fills |= yield from choose_fills(title, own, wanted, cohort.history.fills(own), cohort.thresholds)

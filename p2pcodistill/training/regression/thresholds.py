@@ -77,6 +77,8 @@ class Thresholds:
     checks_jointly: bool = True
     """Whether all sites have agreed to the sums that check combinations and separation. If not, each checks its own rows,
     and only tells whether it refuses to go on."""
+    tells_precision: bool = True
+    """The same for the sums that look for `marks`."""
 
     @property
     def has_readers(self) -> bool:
@@ -129,6 +131,9 @@ class Thresholds:
         """For each cell, whether any of its sets is few. Unlike `judge`, this tells no sizes, nor which set."""
         if not len(counts_CS):
             return np.zeros(0, bool)
+        if self.num_sites < len(_ROLES):  # each block is one site, whose counts the other would see
+            is_few_CS = (counts_CS > 0) & (counts_CS < self.min_rows)
+            return (yield from self.is_anywhere(f"{name}-0", np.asarray(is_few_CS.any(axis=1))))
         counts_CSB = counts_CS[:, :, None] * (np.arange(self.num_sites) != self.place)
         counts_CB = np.minimum(counts_CSB, self.min_rows).reshape(len(counts_CS), -1)
         return (yield from self._is_among(name, counts_CB, np.arange(1, self.min_rows)))

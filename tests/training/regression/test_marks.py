@@ -143,6 +143,18 @@ def test_nothing_is_summed_of_a_column_with_a_few_extreme_values(value: float, r
         fitted(frame.assign(y=frame["x"]).drop(columns="x"), "gaussian")
 
 
+def test_the_other_of_two_sites_does_not_learn_how_extreme_a_value_is() -> None:
+    seen = []
+    for value in (1000, 4000):
+        frame = table()
+        frame.loc[VICTIM, "x"] = value
+        log = list[Part]()
+        sites = frame[100:].groupby("site")
+        together([describe_cohort(columns_of(rows, 2), [], 5, name.encode()) for name, rows in sites], log)
+        seen.append([part.values.tolist() for part in log])
+    assert seen[0] == seen[1]
+
+
 def test_the_only_other_exposure_is_in_no_total() -> None:
     frame = table().assign(time=1.0)
     assert_like(fitted(frame, "poisson"), smf.poisson("y ~ x + hiv", frame))

@@ -164,7 +164,9 @@ class ExactFit:
         settings = [*self._rows.settings, f"sums.may_change = {self._may_change}"]
         rule = self._sums.thresholds
         history = None if series.is_stale else self._history
-        cohort = yield from describe_cohort(own, settings, min_rows, secret, self._declared, rule, history)
+        cohort = yield from describe_cohort(
+            own, settings, min_rows, secret, self._declared, rule, history, self._sums.tells_precision
+        )
         return cohort, (yield from review(own, self._rows, cohort))
 
     def _report_start(self, what: str) -> None:

@@ -113,6 +113,8 @@ class Series:
         self._num_people = rows.rows.num_people
         rules = spec.sums or SumsConfig(min_rows=1)
         rule = f'thresholds = "{rules.thresholds}"' if rules.thresholds else "no key thresholds"
+        if rules.tells_precision:
+            rule += ", tells_precision = true"
         self._digest = (
             f"{rows.digest} min_rows = {rules.min_rows}, {rule}, may_change = {sorted(rules.may_change)}"
         )

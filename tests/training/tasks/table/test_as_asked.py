@@ -109,14 +109,21 @@ def test_a_run_makes_the_sums_that_the_page_lists_and_no_others(
     frame["day"] += 22 * frame["died"]  # which nearly separates the outcomes
     frame.loc[frame["id"] < 3, "ward"] = "south"
     frame.loc[::3, "dose"] = frame.loc[::4, "age"] = frame.loc[1, "day"] = np.nan
-    frame.loc[2, "day"] += 0.4
+    frame.loc[2, "day"] += 0.4 if rule else 0
     frame.loc[frame.index[-1], "ward"] = "prison"
     task = {
         "features": ["age", "dose", "day", "ward", "grade"],
         "group_column": "id",
         "site_intercepts": True,
     }
-    events = fit(tmp_path, frame, LOGISTIC | task | {"penalty": 1}, may_change=("*",), thresholds=rule)
+    events = fit(
+        tmp_path,
+        frame,
+        LOGISTIC | task | {"penalty": 1},
+        may_change=("*",),
+        thresholds=rule,
+        tells_precision=bool(rule),
+    )
     made = {re.sub(r"-\d+", "", event.title.split("-", 2)[2]) for _, event in events["part-published"]}
     made = {
         re.sub("-(sizes|flags|padded|terms|verdict|votes|grids-.*)$", "", name) for name in made
@@ -124,7 +131,7 @@ def test_a_run_makes_the_sums_that_the_page_lists_and_no_others(
 
     page = (Path(__file__).parents[4] / "docs/explanations/what-leaves-a-site.md").read_text()
     rows = page.partition("| sum of a regression |")[2].partition("\n\n")[0].splitlines()[2:]
-    rows = [row for row in rows if ("without the key:" if rule else "with the key:") not in row]
+    rows = [row for row in rows if ("| without " if rule else "| with ") not in row]
     made = {re.sub("^refusal-.*", "refusal", name) for name in made}
     assert made == {name for row in rows for name in re.findall("`(.+?)`", row.split("|")[1])}
 
@@ -140,6 +147,7 @@ def test_new_writes_the_choice_of_thresholds_and_a_site_is_told_and_may_be_stric
         assert main(f"accept t/t.run.toml --data a.csv {flags}".split()) == 0
         said = " ".join(capsys.readouterr().err.split())
         assert ("work out the row" in said) == is_open and NO_GUARANTEE in said
+        assert "how precise" in said
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/explanations/what-leaves-a-site.md"])
