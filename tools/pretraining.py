@@ -11,17 +11,31 @@ from typing import Any, TypeAlias
 from benchmarks.summary import Run
 
 PICTURE = Path(__file__).parent.parent / "docs/images/pretraining.png"
-_GREY, _DARK, _BLUE = "#9aa3ad", "#444b54", "#0b6bcb"
+_GREY, _DARK, _BLUE = "#6f7882", "#444b54", "#0b6bcb"
+_GREEN = "#0a7d4f"
 _ARMS = {
     "alone": ("one site alone", _GREY),
     "torchft": ("torchft's DiLoCo, on loopback", _GREY),
     "nesterov": ("our nesterov, on loopback", _BLUE),
     "weak-link": ("our orthogonal, with 2 Mbit/s", _BLUE),
     "nodes": ("our orthogonal, on loopback", _BLUE),
+    "sparseloco": ("SparseLoCo's rule, every 15 steps, in lockstep", _GREY),
+    "sparse": ("our sparse steps, every 15 steps, with 0.5 Mbit/s", _GREEN),
+    "sparse-often": ("our sparse steps, every 6 steps, with 2 Mbit/s", _GREEN),
     "adamw": ("data-parallel with AdamW", _DARK),
     "muon": ("data-parallel with Muon", _DARK),
 }
 _DATA_PARALLEL = ("adamw", "muon")
+_LEVELS = ("alone", *_DATA_PARALLEL)
+_POINTS = {
+    "torchft": ("torchft's DiLoCo\n(32 bits)", "center"),
+    "nesterov": ("our dense steps, with\ntorchft's outer optimizer", "center"),
+    "weak-link": ("our dense steps", "center"),
+    "sparseloco": ("SparseLoCo's rule\n(without headers)", "center"),
+    "sparse": ("our sparse steps,\nevery 15 updates", "center"),
+    "sparse-often": ("our sparse steps, every 6 updates", "left"),
+}
+"""The label of each arm that the picture shows as a point, and its alignment."""
 
 Arms: TypeAlias = Mapping[str, Mapping[str, Any]]
 
@@ -43,8 +57,11 @@ def table(arms: Arms) -> Iterator[list[str]]:
     for arm, line in arms.items():
         rate = f"{line['learning_rate']:g}"
         if line["outer"]:
-            rate += "; outer rate {:g} and momentum {:g}".format(*line["outer"])
-        tried = str(len(line["trials"])) if "trials" in line else "as on loopback"
+            outer_rate, memory = line["outer"]
+            rate += (
+                f"; outer rate {outer_rate:g} and {'decay' if arm == 'sparseloco' else 'momentum'} {memory:g}"
+            )
+        tried = str(len(line["trials"])) if "trials" in line else "none; the rate is that of `orthogonal`"
         yield [_ARMS[arm][0], f"{line['value']:.3f} ± {line['spread']:.3f}", _sent(arm, line), rate, tried]
 
 
@@ -61,29 +78,34 @@ def digest(arms: Arms) -> str:
 
 
 def draw(arms: Arms) -> None:
-    """Write the picture. Losses are dots, because their axis does not begin at zero; bytes are bars."""
+    """Write the picture. It shows loss against bytes, with lines for the arms that cross no link."""
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(8.6, 4.0), dpi=110, layout="constrained")
-    losses, sent = figure.subplots(1, 2, sharey=True, width_ratios=(3, 2))
-    beside = {"xytext": (8, 0), "textcoords": "offset points", "va": "center"}
-    for place, (arm, line) in enumerate(arms.items()):
-        colour, seeds = _ARMS[arm][1], [run["test"] for run in line["runs"]]
-        style = beside | {"fontweight": "bold" if colour == _BLUE else "normal"}
-        losses.plot(line["value"], place, "o", color=colour, markersize=9)
-        losses.plot([min(seeds), max(seeds)], [place, place], color="black", linewidth=1)
-        losses.annotate(f"{line['value']:.3f}", (max(seeds), place), **style)
-        sent.barh(place, line["bytes"] / 1e6, height=0.6, color=colour)
-        sent.annotate(_sent(arm, line), (line["bytes"] / 1e6, place), **style)
-    losses.set_yticks(range(len(arms)), [_ARMS[arm][0] for arm in arms])
-    losses.invert_yaxis()
-    losses.margins(x=0.2)
-    losses.set_xlabel("loss on test text in nats a byte; lower is better\n(mean and range of three seeds)")
-    sent.margins(x=0.45)
-    sent.set_xlabel("megabytes sent by all sites\n(torchft in 32 bits; 8 need a GPU)")
-    for axes in (losses, sent):
-        axes.tick_params(axis="y", length=0)
-        axes.spines[["top", "right"]].set_visible(False)
+    figure = Figure(figsize=(8.6, 4.8), dpi=110, layout="constrained")
+    axes = figure.subplots()
+    for arm, line in arms.items():
+        name, colour = _ARMS[arm]
+        loss = line["value"]
+        style = {"textcoords": "offset points", "color": colour, "fontsize": 9}
+        if arm in _LEVELS:
+            axes.axhline(loss, color=colour, linestyle="--", linewidth=0.8)
+            axes.annotate(
+                f"{name}: {loss:.3f}", (1, loss), (0, 3), ("axes fraction", "data"), ha="right", **style
+            )
+        elif arm in _POINTS:
+            label, alignment = _POINTS[arm]
+            sent_mb = line["bytes"] / 1e6
+            seeds = [run["test"] for run in line["runs"]]
+            axes.plot(sent_mb, loss, "o", color=colour, markersize=8)
+            axes.plot([sent_mb, sent_mb], [min(seeds), max(seeds)], color="black", linewidth=1)
+            offset = (0, 13) if alignment == "center" else (9, -3)
+            axes.annotate(f"{label}: {loss:.3f}", (sent_mb, loss), offset, ha=alignment, **style)
+    axes.set_xscale("log")
+    axes.margins(x=0.15, y=0.08)
+    axes.set_xticks([5, 10, 20, 50, 100, 200], ["5", "10", "20", "50", "100", "200"])
+    axes.set_xlabel("megabytes sent by all sites, which train with AdamW")
+    axes.set_ylabel("test loss in nats a byte; lower is better\n(mean and range of three seeds)")
+    axes.spines[["top", "right"]].set_visible(False)
     title = "Four sites pre-train a small transformer (135,000 weights) from scratch"
     figure.suptitle(title, fontweight="bold", fontsize=11)
     figure.savefig(PICTURE, metadata={"Description": digest(arms)})
