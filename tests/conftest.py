@@ -7,10 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import forking
 import pytest
-import slowness
 import zmq
+from helpers import forking, slowness
 from hypothesis import HealthCheck, settings
 
 if TYPE_CHECKING:

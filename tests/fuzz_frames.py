@@ -32,8 +32,8 @@ from typing import Any
 import blosc2
 import msgpack
 import numpy as np
-import plain_decoder
 import torch
+from helpers import plain_decoder
 from pcodec import ChunkConfig, DeltaSpec, ModeSpec, PagingSpec, standalone
 
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame, read_codes

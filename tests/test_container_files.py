@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.assembly.config import JOB_KEY_VARIABLE, NODE_VARIABLE, RUN_FOLDER_VARIABLE
 from p2pcodistill.assembly.plan import SitePlan

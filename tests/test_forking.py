@@ -6,10 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-import forking
 import pytest
-from living import survivors
-from patience import GENEROUS_S
+from helpers import forking
+from helpers.living import survivors
+from helpers.patience import GENEROUS_S
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="nothing is forked elsewhere")
 SCRIPT = """

@@ -1,5 +1,5 @@
 import pytest
-from wording import Naming
+from helpers.wording import Naming
 
 
 def test_a_text_is_equal_to_what_it_names() -> None:

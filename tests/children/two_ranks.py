@@ -5,8 +5,8 @@ import runpy
 from pathlib import Path
 
 import torch  # noqa: F401
-from ports import free_ports
-from ranks import fork_ranks
+from helpers.ports import free_ports
+from helpers.ranks import fork_ranks
 
 
 def rank_main(rank: int, _folder: Path) -> None:

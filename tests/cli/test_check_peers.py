@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 from cli.measuring import measure_briefly
-from ports import free_ports
-from wording import Naming
+from helpers.ports import free_ports
+from helpers.wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig, PeerConfig
 from p2pcodistill.assembly.plan import SitePlan

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from cli.measuring import measure_briefly
 from core.transport.proxies import PASSWORD, USER, SmallProxy
+from helpers.patience import GENEROUS_S
+from helpers.wording import Naming
 from integration.conftest import free_ports
-from patience import GENEROUS_S
-from wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan

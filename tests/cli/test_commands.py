@@ -15,8 +15,8 @@ from types import SimpleNamespace
 import psutil
 import pytest
 import tomli_w
-from patience import GENEROUS_S
-from wording import Naming
+from helpers.patience import GENEROUS_S
+from helpers.wording import Naming
 
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.cli.commands import main

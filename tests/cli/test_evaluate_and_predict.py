@@ -13,7 +13,7 @@ import numpy as np
 import openpyxl
 import pandas as pd
 import pytest
-from lone_sites import train_alone
+from helpers.lone_sites import train_alone
 from sklearn.datasets import load_breast_cancer
 
 from p2pcodistill.cli import main

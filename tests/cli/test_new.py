@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ports import free_ports
+from helpers.ports import free_ports
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.cli.checking.batch_sizes import hides_unlike_batches

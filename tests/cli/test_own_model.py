@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from consortium.cards.test_training import write_rows
 from federated.privacy.clinics import site_table
+from helpers.wording import Naming
 from training.trainer.test_at_home import run, site, weights
-from wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.cli.commands import main

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.cli.link_time import transfer_s

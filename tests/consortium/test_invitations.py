@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 from consortium.memberships import config_of, edit, gossip, membership_of
+from helpers.wording import Naming
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
-from wording import Naming
 
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.consortium.list_service import MemberListService

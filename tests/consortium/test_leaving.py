@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from consortium.conftest import TEXT_RUN
 from consortium.memberships import config_of, edit, gossip, membership_of
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.services import FEATURES

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 import tomli_w
-from patience import GENEROUS_S
-from ports import free_ports
+from helpers.patience import GENEROUS_S
+from helpers.ports import free_ports
 
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.telemetry.log import EventTail

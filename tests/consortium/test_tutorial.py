@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from patience import GENEROUS_S
-from tutorials import Reader
+from helpers.patience import GENEROUS_S
+from helpers.tutorials import Reader
 
 PAGE = (Path(__file__).parents[2] / "docs/tutorials/consortium.md").read_text()
 

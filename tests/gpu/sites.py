@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from gpu import hardware
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.assembly import joining as assembled
 from p2pcodistill.assembly.config import GroupSpec

@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import pytest
-import tiny_models
 import torch
 from federated.privacy import wards
 from gpu.pretended import pretended_cuda
+from helpers import tiny_models
 
 from p2pcodistill.training.config import TASKS
 from p2pcodistill.training.tasks.folder import saved_module

@@ -5,9 +5,9 @@ import sys
 from pathlib import Path
 
 import pytest
-import tiny_models
 from federated.privacy import wards
 from gpu.sites import INTERVAL_STEPS, NAMES
+from helpers import tiny_models
 
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.federated.global_model.events import ModelsCompared

@@ -18,9 +18,9 @@ import psutil
 import pytest
 import tomli_w
 from children.fork_server import working_pid
-from living import living_descendants
-from patience import GENEROUS_S
-from ports import free_ports
+from helpers.living import living_descendants
+from helpers.patience import GENEROUS_S
+from helpers.ports import free_ports
 
 from p2pcodistill.core.group.orphans import adopt_orphans
 from p2pcodistill.core.identity import Identity

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
+from helpers.patience import GENEROUS_S
 from integration.conftest import ENDLESS, Site, Sites
 from integration.stores import require_whole_store
-from patience import GENEROUS_S
 
 RING = ("berlin", "tokyo", "lima", "accra")
 PARTS = ("node", "p2pcodistill.core.group.reaper", "p2pcodistill.training.trainer.main")

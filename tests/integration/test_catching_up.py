@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgpack
 import pytest
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.manifest import Manifest

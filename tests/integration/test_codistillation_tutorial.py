@@ -11,8 +11,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from patience import GENEROUS_S
-from ports import free_ports
+from helpers.patience import GENEROUS_S
+from helpers.ports import free_ports
 
 from p2pcodistill.core.telemetry.log import EventTail
 

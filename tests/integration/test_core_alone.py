@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 
 import tomli_w
-from patience import GENEROUS_S
-from ports import free_ports
+from helpers.patience import GENEROUS_S
+from helpers.ports import free_ports
 
 from p2pcodistill.core.identity import Identity
 

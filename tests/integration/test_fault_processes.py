@@ -7,9 +7,9 @@ from pathlib import Path
 
 import psutil
 import pytest
+from helpers.living import living_descendants
+from helpers.patience import GENEROUS_S
 from integration.fault_runs import FaultRun
-from living import living_descendants
-from patience import GENEROUS_S
 
 from p2pcodistill.simulation.faults import impostor_of
 

@@ -17,9 +17,9 @@ from pathlib import Path
 
 import pytest
 from core.transport.proxies import USER, SmallProxy
+from helpers.wording import Naming
 from integration.conftest import CHILDREN, Site, Sites
 from integration.tapped_relay import what_it_holds
-from wording import Naming
 
 from p2pcodistill.core.transport.base import split_address
 from p2pcodistill.errors import NamespaceError

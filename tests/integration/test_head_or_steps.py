@@ -4,8 +4,8 @@ import random
 import tomllib
 
 import pandas as pd
+from helpers.tiny_models import save_sentence_encoder, write_rows
 from safetensors.torch import load_file
-from tiny_models import save_sentence_encoder, write_rows
 
 import p2pcodistill
 from p2pcodistill.federated.sums.events import StepsJudged

@@ -6,9 +6,9 @@ import asyncio
 from dataclasses import replace
 
 import pytest
+from helpers.patience import GENEROUS_S
 from integration.conftest import ENDLESS
 from integration.hostile import HostileTokyo, encode, encode_ruined, hostile, snapshot_of_tiny_model
-from patience import GENEROUS_S
 
 from p2pcodistill.core.checkpoint.manifest import SignedManifest, Version, sign_manifest
 from p2pcodistill.core.gossip.messages import CatchUp, Lane

@@ -15,9 +15,9 @@ from typing import Any
 
 import psutil
 import pytest
+from helpers.patience import GENEROUS_S
+from helpers.wording import Naming
 from integration.conftest import Site, Sites, free_ports
-from patience import GENEROUS_S
-from wording import Naming
 
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.errors import NamespaceError

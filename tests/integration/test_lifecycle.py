@@ -11,8 +11,8 @@ import psutil
 import pytest
 import torch
 import torch.distributed
+from helpers.patience import GENEROUS_S
 from integration.conftest import ENDLESS, free_ports
-from patience import GENEROUS_S
 
 # Guard, torchrun and ranks run each other: the depth of each below the node.
 PARTS = {"rank": 3, "torchrun": 2, "guard": 1}

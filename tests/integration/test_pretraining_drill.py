@@ -21,7 +21,7 @@ import pytest
 from children.fork_server import working_pid
 from consortium.conftest import Desks
 from consortium.test_running_nodes import Nodes
-from ports import free_ports
+from helpers.ports import free_ports
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(3000)]
 

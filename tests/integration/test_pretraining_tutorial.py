@@ -7,8 +7,8 @@ import math
 from pathlib import Path
 
 import pytest
-from patience import GENEROUS_S
-from tutorials import Reader
+from helpers.patience import GENEROUS_S
+from helpers.tutorials import Reader
 
 PAGE = (Path(__file__).parents[2] / "docs/tutorials/pretraining.md").read_text()
 NUM_TOKENS, NUM_IDS = 150_000, 1024

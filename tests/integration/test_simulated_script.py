@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 SCRIPT = """
 import sys

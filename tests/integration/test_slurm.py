@@ -15,8 +15,8 @@ from pathlib import Path
 
 import psutil
 import pytest
+from helpers.patience import GENEROUS_S
 from integration.conftest import ENDLESS
-from patience import GENEROUS_S
 
 SCRIPT = Path(__file__).parents[2] / "nodes" / "services" / "job.sbatch"
 CONFIGURATION = """\

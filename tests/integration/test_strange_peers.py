@@ -10,9 +10,9 @@ import contextlib
 import socket
 import sys
 
+from helpers.patience import GENEROUS_S
 from integration.conftest import ENDLESS, Site, Sites
 from integration.hostile import HostileTokyo, encode, hostile, snapshot_of_tiny_model
-from patience import GENEROUS_S
 
 from p2pcodistill.core.checkpoint.manifest import sign_manifest
 from p2pcodistill.core.gossip.messages import Announce

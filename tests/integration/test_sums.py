@@ -8,10 +8,10 @@ import sys
 import tomllib
 from pathlib import Path
 
-from patience import GENEROUS_S
-from ports import free_ports
-from tiny_models import save_encoder, write_rows
-from wording import Naming
+from helpers.patience import GENEROUS_S
+from helpers.ports import free_ports
+from helpers.tiny_models import save_encoder, write_rows
+from helpers.wording import Naming
 
 from p2pcodistill.cli import commands as cli
 

@@ -10,8 +10,8 @@ import tomllib
 import numpy as np
 import pandas as pd
 import pytest
-from patience import GENEROUS_S
-from ports import free_ports
+from helpers.patience import GENEROUS_S
+from helpers.ports import free_ports
 from safetensors.torch import load_file
 
 from p2pcodistill import load_table_model

@@ -16,7 +16,7 @@ import tokenizers
 import tomli_w
 import torch
 import torch.distributed.checkpoint as dcp
-from ports import free_ports
+from helpers.ports import free_ports
 
 ON_CPU = str(Path(__file__).with_name("titan_on_cpu.py"))
 RECIPE = str(Path(__file__).parents[2] / "examples/titan.py")

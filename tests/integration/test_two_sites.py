@@ -5,10 +5,10 @@ import signal
 import time
 from pathlib import Path
 
-from faults import TcpProxy
+from helpers.faults import TcpProxy
+from helpers.patience import GENEROUS_S
 from integration.conftest import ENDLESS
 from integration.endurance import stop
-from patience import GENEROUS_S
 
 from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
 

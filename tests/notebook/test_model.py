@@ -9,8 +9,8 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from helpers.wording import Naming
 from transformers.utils import logging as library
-from wording import Naming
 
 import p2pcodistill
 from p2pcodistill.cli.commands import main

@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 import psutil
 import pytest
-from patience import GENEROUS_S
-from ports import free_ports
+from helpers.patience import GENEROUS_S
+from helpers.ports import free_ports
 from sklearn.datasets import load_breast_cancer
 from sklearn.linear_model import LogisticRegression
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 import pytest
+from helpers.wording import Naming
 from safetensors.numpy import save_file
-from wording import Naming
 
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.telemetry.event import Event

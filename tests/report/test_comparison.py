@@ -9,8 +9,8 @@ from dataclasses import replace
 from functools import partial
 
 import numpy as np
+from helpers.wording import Naming
 from rich.console import Console
-from wording import Naming
 
 from p2pcodistill.report.reaching import Point
 from p2pcodistill.simulation.report.arm_figures import ArmFigures, Predicted

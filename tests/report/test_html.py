@@ -5,7 +5,7 @@ from dataclasses import replace
 from html.parser import HTMLParser
 
 import pytest
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.report.html.document import write_report
 from p2pcodistill.report.summary import summarise

@@ -10,10 +10,10 @@ from datetime import datetime
 from itertools import takewhile
 
 import pytest
+from helpers.wording import Naming
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from rich.console import Console
-from wording import Naming
 
 from p2pcodistill.assembly.simulation_events import FaultInjected, SyntheticMeasured
 from p2pcodistill.assembly.state import SiteState

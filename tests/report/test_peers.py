@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 
 import pytest
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.assembly.simulation_events import LinkCarried
 from p2pcodistill.assembly.state import SiteState

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.core.runfolder import lock_folder
 from p2pcodistill.core.telemetry.event import Event

@@ -7,7 +7,7 @@ import json
 from pathlib import Path
 
 import pytest
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.node_events import GroupExited

@@ -5,7 +5,7 @@ import math
 from dataclasses import replace
 
 import pytest
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.fetched import Fetched

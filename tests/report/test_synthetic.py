@@ -6,8 +6,8 @@ import json
 from dataclasses import replace
 
 import pytest
+from helpers.wording import Naming
 from rich.console import Console
-from wording import Naming
 
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.report.html.edges import EdgeResult

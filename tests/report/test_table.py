@@ -4,9 +4,9 @@ import io
 from dataclasses import replace
 
 import pytest
+from helpers.wording import Naming
 from rich.console import Console
 from rich.text import Text
-from wording import Naming
 
 from p2pcodistill.report.results import tell
 from p2pcodistill.report.story import story

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-import tiny_models
-from wording import Naming
+from helpers import tiny_models
+from helpers.wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.cli import main

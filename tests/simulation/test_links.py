@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import tomli_w
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.graph import Topology

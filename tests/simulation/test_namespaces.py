@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 import tomli_w
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.errors import ConfigError, GroupError, NamespaceError
 from p2pcodistill.simulation.processes import namespaces

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import tiny_models
+from helpers import tiny_models
 
 from simulations.baselines import baseline, entity_f1
 

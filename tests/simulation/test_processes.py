@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 import tomli_w
-from living import living_descendants
-from patience import GENEROUS_S
+from helpers.living import living_descendants
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.training_events import TrainingEnded

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 import tomli_w
+from helpers.wording import Naming
 from torch import nn
-from wording import Naming
 
 from p2pcodistill import __version__
 from p2pcodistill.assembly.config import NodeConfig

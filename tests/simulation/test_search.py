@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import tomli_w
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, GroupError

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 
 import pytest
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.simulation.processes.shaping import Direction, LinkShape, ShapedLink

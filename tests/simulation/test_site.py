@@ -10,8 +10,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from living import living_descendants
-from patience import GENEROUS_S
+from helpers.living import living_descendants
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.processes.site_process import SiteProcess

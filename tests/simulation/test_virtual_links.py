@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.core.gossip.messages import Lane, Payload
 from p2pcodistill.simulation.link_shape import PACKET_BYTES, LinkShape, count_lost

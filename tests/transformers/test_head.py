@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from ranks import fork_ranks, run_ranks
-from tiny_models import save_encoder
+from helpers.ranks import fork_ranks, run_ranks
+from helpers.tiny_models import save_encoder
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, Trainer, TrainingArguments
 
 from p2pcodistill.errors import ConfigError

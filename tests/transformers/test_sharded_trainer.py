@@ -15,8 +15,8 @@ import pytest
 import torch
 from accelerate import DistributedType, FullyShardedDataParallelPlugin
 from core.codistill.scripted import ScriptedExchange
-from patience import GENEROUS_S
-from ranks import ranks_environment
+from helpers.patience import GENEROUS_S
+from helpers.ranks import ranks_environment
 from torch import Tensor, nn
 from transformers import AutoTokenizer, Trainer, TrainingArguments
 

@@ -15,7 +15,7 @@ import torch
 from accelerate import Accelerator, ParallelismConfig
 from accelerate.state import AcceleratorState
 from core.codistill.scripted import ScriptedExchange
-from ranks import fork_ranks, run_ranks
+from helpers.ranks import fork_ranks, run_ranks
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from transformers import LlamaForCausalLM, Trainer, TrainingArguments

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 from consortium.cards.states import state_of, training_events
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.consortium.cards.advice import Advice, difference_in_words
 from p2pcodistill.consortium.cards.card import full_card

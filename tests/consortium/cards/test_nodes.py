@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 from consortium.cards.states import training_events
 from core.node.worlds import IDENTITIES, KEYS
-from patience import GENEROUS_S
-from ports import free_ports
+from helpers.patience import GENEROUS_S
+from helpers.ports import free_ports
 
 from p2pcodistill.assembly.config import NodeConfig, PeerConfig
 from p2pcodistill.assembly.services import FEATURES

@@ -16,9 +16,9 @@ import tomli_w
 import torch
 from core.codistill.scripted import ScriptedExchange
 from core.node.worlds import IDENTITIES, KEYS
-from lone_sites import spec_of
-from patience import GENEROUS_S
-from ports import free_ports
+from helpers.lone_sites import spec_of
+from helpers.patience import GENEROUS_S
+from helpers.ports import free_ports
 from torch import nn
 
 from p2pcodistill.assembly.codistiller import Codistiller

@@ -7,9 +7,9 @@ import json
 from pathlib import Path
 from typing import Any
 
-import plain_decoder
 import pytest
 import torch
+from helpers import plain_decoder
 from safetensors import safe_open
 from torch import Tensor
 

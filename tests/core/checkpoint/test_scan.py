@@ -7,11 +7,11 @@ import struct
 
 import pytest
 import torch
+from helpers.plain_decoder import checksum_of
 
 from p2pcodistill.core.checkpoint.codec import scan as module
 from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
 from p2pcodistill.core.checkpoint.codec.scan import checksum_tensor, empty_tensor, find_largest, scan_tensor
-from tests.plain_decoder import checksum_of
 
 FLOATS = [torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.float8_e4m3fn, torch.float8_e5m2]
 

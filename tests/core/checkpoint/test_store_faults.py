@@ -31,9 +31,9 @@ from core.checkpoint.stored_frames import (
     read_frame,
     steps_of,
 )
+from helpers.patience import GENEROUS_S
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from patience import GENEROUS_S
 
 from p2pcodistill.core.checkpoint.manifest import (
     MIN_CHUNK_BYTES,

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 import torch
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint import cores, manifest

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from ranks import fork_ranks, run_ranks
+from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

@@ -15,7 +15,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, descend, joined, linear, reference_of
-from ranks import fork_ranks, run_ranks
+from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import psutil
 import pytest
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.transport import streams, wire

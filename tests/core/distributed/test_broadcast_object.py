@@ -5,7 +5,7 @@ from pathlib import Path
 from unittest import mock
 
 import torch.distributed as dist
-from ranks import fork_ranks, run_ranks
+from helpers.ranks import fork_ranks, run_ranks
 
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.federated.global_model.coordinator import Orders

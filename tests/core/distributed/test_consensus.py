@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 import torch
+from helpers.patience import GENEROUS_S
 from hypothesis import given
 from hypothesis import strategies as st
-from patience import GENEROUS_S
 
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer

@@ -16,8 +16,8 @@ import psutil
 import pytest
 import torch
 import torch.distributed as dist
-from patience import GENEROUS_S
-from ranks import run_ranks
+from helpers.patience import GENEROUS_S
+from helpers.ranks import run_ranks
 
 from p2pcodistill.core.distributed import rpc, stalls
 from p2pcodistill.core.distributed.calls import remote

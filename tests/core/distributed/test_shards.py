@@ -6,7 +6,7 @@ from unittest import mock
 
 import torch
 import torch.distributed as dist
-from ranks import fork_ranks, run_ranks
+from helpers.ranks import fork_ranks, run_ranks
 
 from p2pcodistill.core.distributed import shards
 

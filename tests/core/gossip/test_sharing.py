@@ -6,7 +6,7 @@ import itertools
 from typing import Any
 
 import pytest
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.core.checkpoint.manifest import MIN_CHUNK_BYTES, Version
 from p2pcodistill.core.gossip.events import FrameLost, TrainingFinished

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import pytest
 import torch
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.assembly.config import (
     GROUP_SPEC_VARIABLE,

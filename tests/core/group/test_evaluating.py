@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 from torch import Tensor, nn
 
 import p2pcodistill

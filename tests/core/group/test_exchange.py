@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 from torch import nn
 
 import p2pcodistill

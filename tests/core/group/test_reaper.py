@@ -8,8 +8,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from living import survivors
-from patience import GENEROUS_S
+from helpers.living import survivors
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.group.reaper import KILLED_STATUS
 

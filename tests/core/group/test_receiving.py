@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import FramesConfig

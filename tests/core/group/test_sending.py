@@ -10,7 +10,7 @@ from typing import BinaryIO
 
 import pytest
 import torch
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 from torch import nn
 
 from p2pcodistill.assembly.config import FramesConfig

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 
 import pytest
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.node import linger as lingering
 from p2pcodistill.core.node.linger import linger

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 from core.node.worlds import IDENTITIES, KEYS
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.assembly.config import NodeConfig, PeerConfig
 from p2pcodistill.assembly.services import FEATURES

@@ -8,7 +8,7 @@ import socket
 from pathlib import Path
 
 import pytest
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState

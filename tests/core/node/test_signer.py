@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from core.node.worlds import BERLIN, IDENTITIES, Recorder
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, MIN_CHUNK_BYTES, Version
 from p2pcodistill.core.group.link_messages import FrameReady, ReferenceReady

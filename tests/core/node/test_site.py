@@ -6,7 +6,7 @@ import threading
 
 import pytest
 from core.node.worlds import BERLIN, IDENTITIES, Recorder
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.checkpoint.manifest import Manifest, Version, digest_chunks, sign_manifest
 from p2pcodistill.core.gossip import events as gossip

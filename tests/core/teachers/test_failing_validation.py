@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from core.teachers.test_fit import Site, model
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 from torch.utils.data import DataLoader
 
 from p2pcodistill.assembly.joining import check_options

@@ -5,7 +5,7 @@ from threading import Barrier
 
 import pytest
 import torch
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.teachers.repeats import Repeats

@@ -20,7 +20,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, descend
-from ranks import fork_ranks, run_ranks
+from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn import functional
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.ages import MAX_HEARD_VERSIONS, AgeClock

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from ranks import fork_ranks, run_ranks
+from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 
 from benchmarks.large_models.teacher_fragments import EchoExchange, take_echo

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 import torch
+from helpers.wording import Naming
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
-from wording import Naming
 
 from benchmarks.large_models.teacher_fragments import EchoExchange
 from benchmarks.sites.as_if_large import in_fragments

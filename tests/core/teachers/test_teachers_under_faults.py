@@ -16,7 +16,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from core.codistill.scripted import descend, linear, reference_of
-from ranks import fork_ranks, run_ranks
+from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel

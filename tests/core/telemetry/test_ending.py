@@ -3,7 +3,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.event import Event

@@ -18,7 +18,7 @@ from core.transport.zeromq_sites import ANYWHERE, HIGH, LOW, TIMING, expect, nex
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from ports import free_ports
+from helpers.ports import free_ports
 
 from p2pcodistill.core.config.proxy import Proxy
 from p2pcodistill.core.transport.bandwidth import Lane

@@ -34,8 +34,8 @@ from core.transport.zeromq_sites import (
     open_site,
     reached_at,
 )
-from patience import GENEROUS_S
-from ports import free_ports
+from helpers.patience import GENEROUS_S
+from helpers.ports import free_ports
 
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.transport import dialling, lanes, sockets, wire, zeromq

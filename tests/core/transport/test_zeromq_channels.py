@@ -15,8 +15,8 @@ from core.transport.zeromq_sites import (
     reached_at,
     until_received,
 )
-from patience import GENEROUS_S
-from ports import free_ports
+from helpers.patience import GENEROUS_S
+from helpers.ports import free_ports
 
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.transport import channels

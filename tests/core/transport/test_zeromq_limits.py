@@ -14,7 +14,7 @@ from core.transport.zeromq_sites import (
     open_site,
     reached_at,
 )
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.transport import lanes, receipts, sockets, wire
 from p2pcodistill.core.transport.bandwidth import Lane

@@ -21,7 +21,7 @@ from core.transport.zeromq_sites import (
     reached_at,
     until_received,
 )
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 from zmq.utils import z85
 
 from p2pcodistill.core.identity import Identity, excerpt_with

@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 from core.transport.proxies import SmallProxy
 from core.transport.zeromq_sites import ANYWHERE, HIGH, LOW, TIMING, Stranger, expect, open_site, reached_at
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.files import limits
 from p2pcodistill.core.identity import Identity

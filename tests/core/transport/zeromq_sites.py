@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import zmq
 import zmq.asyncio
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 from zmq.utils import z85
 
 from p2pcodistill.core.identity import Identity, PublicIdentity

@@ -12,7 +12,7 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 from federated.global_model.labs import draw, make_model
-from ranks import fork_ranks
+from helpers.ranks import fork_ranks
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn import functional

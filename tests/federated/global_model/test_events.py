@@ -8,7 +8,7 @@ import pytest
 import torch
 from federated.global_model import hospitals
 from federated.global_model.consortia import NUM_STEPS, SIZES, WAIT_S, Consortium, Student
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.core.telemetry.node_events import ContributionSought
 from p2pcodistill.federated.global_model.absence import Partitions

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from patience import GENEROUS_S
-from ranks import fork_ranks, run_ranks
+from helpers.patience import GENEROUS_S
+from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn import functional

@@ -5,7 +5,7 @@ import random
 import pytest
 import torch
 from federated.global_model.consortia import SIZES, Consortium, Student
-from wording import Naming
+from helpers.wording import Naming
 
 MAX_LOSS = 1.15
 """Fresh runs of any two or more of the sites have less than 1.08, and the start has 15."""

@@ -9,7 +9,7 @@ import torch
 from federated.global_model import spread_site
 from federated.global_model.labs import held_out_loss, make_model
 from federated.global_model.spread_site import LAUNCHES, NUM_STEPS
-from ranks import run_ranks
+from helpers.ranks import run_ranks
 
 from p2pcodistill.core.distributed import calls
 from p2pcodistill.errors import ChecksumError

@@ -13,7 +13,7 @@ import torch
 from federated.global_model import labs
 from federated.global_model.hospitals import late_links
 from federated.privacy.clinics import PLAN, Alone, make_ledger
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 from torch.optim import lr_scheduler
 
 from p2pcodistill.assembly.config import CodistillationConfig

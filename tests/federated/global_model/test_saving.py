@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from federated.global_model.spread_site import SAVED_STEP, Loop
-from ranks import fork_ranks, run_ranks
+from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import torch
-from ranks import fork_ranks, run_ranks
+from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.optim import lr_scheduler
 

@@ -13,9 +13,9 @@ import pytest
 import tomli_w
 from federated.privacy.clinics import PLAN, PRIVACY, TABLE, make_ledger, site_table
 from federated.privacy.killed import NUM_KILLS, NUM_STEPS
-from ports import free_ports
-from ranks import ranks_environment
-from wording import Naming
+from helpers.ports import free_ports
+from helpers.ranks import ranks_environment
+from helpers.wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.cli import main

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 from federated.privacy.clinics import PLAN, PRIVACY, site_table
+from helpers.wording import Naming
 from scipy.stats import norm
-from wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.strict import parse_model

@@ -6,8 +6,8 @@ import random
 from pathlib import Path
 from typing import Any
 
-import tiny_models
 from federated.privacy.clinics import TABLE
+from helpers import tiny_models
 from PIL import Image
 
 _CLASSES = {"classes": ["well", "ill"]}

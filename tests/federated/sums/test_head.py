@@ -9,10 +9,16 @@ import pytest
 import tomli_w
 import torch
 from federated.sums.withholding import withhold
-from lone_sites import spec_of
+from helpers.lone_sites import spec_of
+from helpers.tiny_models import (
+    save_causal_model,
+    save_encoder,
+    save_image_model,
+    save_sentence_encoder,
+    write_rows,
+)
 from safetensors.torch import load_file
 from sklearn.discriminant_analysis import LinearDiscriminantAnalysis
-from tiny_models import save_causal_model, save_encoder, save_image_model, save_sentence_encoder, write_rows
 from torch import nn
 from torch.nn import functional
 

@@ -8,8 +8,8 @@ import re
 import numpy as np
 import pytest
 import tomli_w
-from tiny_models import write_rows
-from wording import Naming
+from helpers.tiny_models import write_rows
+from helpers.wording import Naming
 
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import NodeConfig

@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from lockstep import columns_of
+from helpers.lockstep import columns_of
 from training.regression.curious import SITES, Totals, random_table, recovered
 from training.tasks.table.test_exact import LOGISTIC, Sites, patients
 

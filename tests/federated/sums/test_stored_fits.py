@@ -11,10 +11,10 @@ import numpy as np
 import pandas as pd
 import pytest
 import statsmodels.formula.api as smf
-from lockstep import columns_of
-from lone_sites import spec_of
+from helpers.lockstep import columns_of
+from helpers.lone_sites import spec_of
+from helpers.wording import Naming
 from training.tasks.table.test_exact import LOGISTIC, Sites, assert_pooled, further_warnings
-from wording import Naming
 
 from p2pcodistill import load_table_model
 from p2pcodistill.assembly.config import FormerMembers

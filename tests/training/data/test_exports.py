@@ -16,7 +16,7 @@ import pandas as pd
 import pyreadstat
 import pytest
 import rdata
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.table_format import TableFormat

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config import TextClassificationConfig

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config import LanguageModelConfig, TextClassificationConfig

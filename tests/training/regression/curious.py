@@ -9,7 +9,7 @@ from unittest import mock
 
 import numpy as np
 import pandas as pd
-from lockstep import columns_of
+from helpers.lockstep import columns_of
 
 from p2pcodistill.errors import UserError
 from p2pcodistill.training.regression.cohort import describe_cohort

@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 import pytest
+from helpers.lockstep import columns_of, together
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from lockstep import columns_of, together
 
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.regression.cohort import OTHER, Cohort, describe_cohort, describe_site

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 import pytest
-from lockstep import columns_of, studies_of
+from helpers.lockstep import columns_of, studies_of
 from training.regression.test_cohort import table_at
 
 from p2pcodistill.errors import DataError

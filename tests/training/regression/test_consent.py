@@ -7,10 +7,10 @@ import re
 
 import numpy as np
 import pytest
-from lockstep import columns_of, studies_of, together
+from helpers.lockstep import columns_of, studies_of, together
+from helpers.wording import Naming
 from training.regression.test_combinations import boxes
 from training.regression.test_marks import VICTIM, fitted, table
-from wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.cohort import describe_cohort

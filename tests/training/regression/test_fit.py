@@ -8,9 +8,9 @@ import numpy as np
 import pandas as pd
 import pytest
 import statsmodels.api as sm
-from lockstep import columns_of, studies_of
+from helpers.lockstep import columns_of, studies_of
+from helpers.wording import Naming
 from sklearn.linear_model import LogisticRegression, Ridge
-from wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.at_home import OtherSites, fit_alone, needs_own_intercept

@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import statsmodels.formula.api as smf
-from lockstep import columns_of, studies_of, together
+from helpers.lockstep import columns_of, studies_of, together
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.cohort import describe_cohort

@@ -7,7 +7,7 @@ import itertools
 import numpy as np
 import pandas as pd
 import pytest
-from lockstep import columns_of, studies_of, together
+from helpers.lockstep import columns_of, studies_of, together
 from training.regression.curious import random_table, recovered
 
 from p2pcodistill.training.regression.cohort import JOINER, describe_cohort, describe_site

@@ -6,8 +6,8 @@ import gzip
 from pathlib import Path
 
 import pytest
+from helpers.wording import Naming
 from PIL import Image
-from wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config import ClicksConfig, ImagesConfig, LanguageModelConfig

@@ -7,10 +7,10 @@ import inspect
 import re
 from pathlib import Path
 
-import lone_sites
 import pytest
 import torch
 from federated.privacy import wards
+from helpers import lone_sites
 
 from p2pcodistill.training.config import TASKS
 from p2pcodistill.training.tasks import folder

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 from gpu.test_tasks import TABLES
-from lone_sites import spec_of
+from helpers.lone_sites import spec_of
 
 from p2pcodistill.assembly.config import Place
 from p2pcodistill.core.strategies.shared_examples import Shared

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import torch
 from core.codistill.scripted import ScriptedExchange
-from lone_sites import spec_of
-from wording import Naming
+from helpers.lone_sites import spec_of
+from helpers.wording import Naming
 
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig

@@ -14,7 +14,7 @@ import pytest
 import torch
 from consortium.cards.test_training import task_of, write_rows
 from core.codistill.scripted import ScriptedExchange
-from lone_sites import spec_of
+from helpers.lone_sites import spec_of
 from torch import nn
 from torch.nn import functional
 

@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from ranks import fork_ranks, run_ranks
+from helpers.ranks import fork_ranks, run_ranks
 
 from p2pcodistill.errors import GroupError, MachineError
 from p2pcodistill.training.trainer import checkpoints as checkpoints_module

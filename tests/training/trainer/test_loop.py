@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 import torch
-from patience import GENEROUS_S
-from ranks import run_ranks
+from helpers.patience import GENEROUS_S
+from helpers.ranks import run_ranks
+from helpers.wording import Naming
 from safetensors.torch import load_file, load_model
 from torch import Tensor, nn
-from wording import Naming
 
 from p2pcodistill.assembly.config import (
     GROUP_SPEC_VARIABLE,

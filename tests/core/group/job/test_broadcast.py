@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch.distributed as dist
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.group.job import broadcast

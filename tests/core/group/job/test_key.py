@@ -13,8 +13,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
-from patience import GENEROUS_S
-from wording import Naming
+from helpers.patience import GENEROUS_S
+from helpers.wording import Naming
 
 from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.assembly.joining import find_site, join

@@ -20,10 +20,10 @@ from typing import Any
 
 import pytest
 import torch
+from helpers.patience import GENEROUS_S
+from helpers.wording import Naming
 from hypothesis import given
 from hypothesis import strategies as st
-from patience import GENEROUS_S
-from wording import Naming
 
 from p2pcodistill import Codistiller, Shared, evaluate_teachers, join
 from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE, NodeConfig

@@ -3,7 +3,7 @@
 import asyncio
 from unittest.mock import AsyncMock, Mock
 
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.group.link_messages import ChainBroken, Joined, Left
 from p2pcodistill.core.node.workers import NodeHooks, launched

@@ -246,7 +246,7 @@ async def test_a_script_that_is_gone_is_the_machines_fault_if_it_has_run_before(
 
 
 async def test_the_port_of_a_single_rank_is_none_that_the_kernel_gives_to_others_meanwhile(tmp_path):
-    from lone_sites import spec_of
+    from helpers.lone_sites import spec_of
 
     script, log = tmp_path / "train.py", tmp_path / "group.log"
     script.write_text(
@@ -262,7 +262,7 @@ async def test_accelerate_takes_a_model_on_several_devices_from_a_single_rank(tm
     import torch
     from accelerate import Accelerator
     from accelerate.state import AcceleratorState
-    from lone_sites import spec_of
+    from helpers.lone_sites import spec_of
 
     script, log = tmp_path / "train.py", tmp_path / "group.log"
     script.write_text("import json, os; print(json.dumps(dict(os.environ)))")
@@ -351,7 +351,7 @@ async def test_workers_that_begin_again_have_not_crashed_unless_they_come_back_w
 
 
 async def test_workers_share_the_session_of_their_node_but_not_its_interrupts(tmp_path: Path) -> None:
-    from lone_sites import spec_of
+    from helpers.lone_sites import spec_of
 
     script, log = tmp_path / "train.py", tmp_path / "group.log"
     script.write_text("import os; print(os.getsid(0), os.getpgid(0))")

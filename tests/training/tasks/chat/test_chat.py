@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from tiny_models import (
+from helpers.tiny_models import (
     CPU,
     TEMPLATE,
     columns_of,
@@ -18,7 +18,7 @@ from tiny_models import (
     train_and_load,
     write_rows,
 )
-from wording import Naming
+from helpers.wording import Naming
 
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.tasks.base import load_task

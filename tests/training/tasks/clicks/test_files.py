@@ -10,9 +10,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from helpers.wording import Naming
 from hypothesis import given
 from hypothesis import strategies as st
-from wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.tasks.clicks.files import (

@@ -10,8 +10,8 @@ from typing import Any
 import peft
 import pytest
 import transformers
-from tiny_models import CPU, save_encoder, save_image_model, train_and_load
-from wording import Naming
+from helpers.tiny_models import CPU, save_encoder, save_image_model, train_and_load
+from helpers.wording import Naming
 
 from p2pcodistill.cli import main
 from p2pcodistill.errors import ConfigError

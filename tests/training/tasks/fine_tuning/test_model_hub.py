@@ -15,8 +15,8 @@ import huggingface_hub
 import pytest
 import torch
 from consortium.conftest import TEXT_RUN, Desks
+from helpers.tiny_models import CPU, run_card, save_encoder, spec_of
 from huggingface_hub import constants
-from tiny_models import CPU, run_card, save_encoder, spec_of
 
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.settings import merge_settings

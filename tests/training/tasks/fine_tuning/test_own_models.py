@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 import torch
-from lone_sites import spec_of
+from helpers.lone_sites import spec_of
+from helpers.tiny_models import save_causal_model, save_encoder, save_image_model, train_and_load, write_rows
 from PIL import Image
-from tiny_models import save_causal_model, save_encoder, save_image_model, train_and_load, write_rows
 
 from p2pcodistill.cli.commands import main
 from p2pcodistill.training.trainer.home.verdict import measure

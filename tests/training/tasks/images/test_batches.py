@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 from torch import Tensor
 
 from p2pcodistill.errors import DataError

@@ -11,10 +11,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from helpers.wording import Naming
 from hypothesis import given
 from hypothesis import strategies as st
 from PIL import ExifTags, Image, ImageOps
-from wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.tasks.images.pictures import (

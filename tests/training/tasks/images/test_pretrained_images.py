@@ -10,8 +10,16 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from helpers.tiny_models import (
+    CPU,
+    columns_of,
+    run_card,
+    save_image_model,
+    spec_of,
+    train_and_load,
+    write_rows,
+)
 from PIL import Image
-from tiny_models import CPU, columns_of, run_card, save_image_model, spec_of, train_and_load, write_rows
 
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError, DataError

@@ -9,8 +9,8 @@ from pathlib import Path
 import datasets
 import numpy as np
 import pytest
+from helpers.wording import Naming
 from training.tasks.language_model.test_token_shards import IDS, SIZES, read, write
-from wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config import LanguageModelConfig

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from helpers.patience import GENEROUS_S
 from hypothesis import given
 from hypothesis import strategies as st
-from patience import GENEROUS_S
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.tasks.language_model.vocabulary import (

@@ -10,11 +10,11 @@ import pandas as pd
 import pytest
 import statsmodels.formula.api as smf
 from federated.sums.test_repeats import run_again
-from lockstep import columns_of, studies_of, together
+from helpers.lockstep import columns_of, studies_of, together
+from helpers.wording import Naming
 from training.regression.test_codings import wards
 from training.tasks.table.test_exact import LOGISTIC, Sites, fit, patients
 from training.tasks.table.test_for_a_paper import NEW, assert_like, visits_of_patients
-from wording import Naming
 
 from p2pcodistill import load_table_model
 from p2pcodistill.cli.commands import main

@@ -13,8 +13,8 @@ import pandas as pd
 import pyreadstat
 import pytest
 import torch
-from lone_sites import spec_of, train_alone
-from wording import Naming
+from helpers.lone_sites import spec_of, train_alone
+from helpers.wording import Naming
 
 from p2pcodistill import load_table_model
 from p2pcodistill.cli import main

@@ -15,8 +15,8 @@ import pytest
 import statsmodels.api as sm
 import statsmodels.formula.api as smf
 import torch
-from lone_sites import spec_of, train_alone
-from wording import Naming
+from helpers.lone_sites import spec_of, train_alone
+from helpers.wording import Naming
 
 from p2pcodistill import load_table_model
 from p2pcodistill.assembly.config import FormerMembers, NodeConfig

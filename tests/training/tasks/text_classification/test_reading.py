@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
-import tiny_models
 import torch
 import transformers
+from helpers import tiny_models
+from helpers.tiny_models import CPU, save_encoder, save_sentence_encoder, spec_of, write_rows
 from peft import AutoPeftModelForFeatureExtraction, AutoPeftModelForSequenceClassification
 from safetensors.torch import load_file
-from tiny_models import CPU, save_encoder, save_sentence_encoder, spec_of, write_rows
 from torch.nn import functional
 
 import p2pcodistill

@@ -9,8 +9,8 @@ from pathlib import Path
 import pandas as pd
 import pytest
 import torch
-from lone_sites import train_alone
-from tiny_models import run_card, save_encoder
+from helpers.lone_sites import train_alone
+from helpers.tiny_models import run_card, save_encoder
 from transformers import BertConfig, BertModel
 
 from p2pcodistill.cli import main

@@ -7,7 +7,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.cli import main
 from p2pcodistill.core.identity import Identity

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import tiny_models
 import torch
+from helpers import tiny_models
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.codistiller import Codistiller

@@ -7,15 +7,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
-import forking
-from patience import GENEROUS_S
+from helpers import forking
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.group.orphans import die_with_parent
 
 
 def ranks_environment() -> dict[str, str]:
     """Return an environment in which a rank imports what tests import, and meets the others on loopback."""
-    tests = Path(__file__).parent
+    tests = Path(__file__).parents[1]
     path = os.pathsep.join([os.environ["PYTHONPATH"], str(tests), str(tests.parent)])
     return os.environ | {"PYTHONPATH": path, "GLOO_SOCKET_IFNAME": "lo"}
 

@@ -8,11 +8,11 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-import lone_sites
 import tokenizers
 import torch
 import transformers
-from lone_sites import spec_of as spec_of
+from helpers import lone_sites
+from helpers.lone_sites import spec_of as spec_of
 from torch import nn
 
 from p2pcodistill.training.tasks.folder import saved_module

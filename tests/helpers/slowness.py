@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-LIST = Path(__file__).with_name("slow.txt")
+LIST = Path(__file__).parents[1] / "slow.txt"
 FOLDER = "tests/integration/"
 LIMIT_S = 1.0
 _HEAD = "# Left out by `make quick`. Written by `make test ARGS=--record-slow`; see slowness.py.\n"

@@ -3,7 +3,7 @@
 import contextlib
 
 import psutil
-from patience import GENEROUS_S
+from helpers.patience import GENEROUS_S
 
 
 def is_alive(process: psutil.Process) -> bool:

@@ -39,7 +39,7 @@ def start_server(config: pytest.Config) -> None:
     if sys.platform != "linux":
         return
     folder = tempfile.mkdtemp(prefix="forks-")
-    command = [sys.executable, "-u", Path(__file__).with_name("children") / "fork_server.py", folder]
+    command = [sys.executable, "-u", Path(__file__).parents[1] / "children" / "fork_server.py", folder]
     starter = subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True
     )

@@ -12,8 +12,8 @@ import sys
 import time
 from pathlib import Path
 
-from patience import GENEROUS_S
-from ports import free_ports
+from helpers.patience import GENEROUS_S
+from helpers.ports import free_ports
 
 from p2pcodistill.cli.commands import main
 from p2pcodistill.core.telemetry.log import EventTail
