@@ -80,7 +80,7 @@ def _is_free(piece: Tensor) -> bool:
     and no longer follows its vector."""
     storage = piece.untyped_storage()
     num_holders = torch._C._storage_Use_Count(storage._cdata)  # `piece` and `storage` are two of them
-    return num_holders <= 2 and not piece.is_shared()
+    return num_holders <= 2 and not storage.is_shared()
 
 
 def _identity(vector_N: Tensor | StoredVector) -> int | StoredVector:
