@@ -98,7 +98,7 @@ def draw(arms: Arms) -> None:
             seeds = [run["test"] for run in line["runs"]]
             axes.plot(sent_mb, loss, "o", color=colour, markersize=8)
             axes.plot([sent_mb, sent_mb], [min(seeds), max(seeds)], color="black", linewidth=1)
-            offset = (0, 13) if alignment == "center" else (9, -3)
+            offset = (0, 17) if alignment == "center" else (9, -3)
             axes.annotate(f"{label}: {loss:.3f}", (sent_mb, loss), offset, ha=alignment, **style)
     axes.set_xscale("log")
     axes.margins(x=0.15, y=0.08)

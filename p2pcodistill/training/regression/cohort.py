@@ -37,7 +37,7 @@ from p2pcodistill.training.regression.common_values import (
     require_short_names,
 )
 from p2pcodistill.training.regression.grids import DECIMALS, Grid
-from p2pcodistill.training.regression.marks import find_extreme_values, round_odd_values
+from p2pcodistill.training.regression.marks import SLIGHT_SHARE, find_extreme_values, round_odd_values
 from p2pcodistill.training.regression.merging import Meaning, joined, neighbours, taken_together
 from p2pcodistill.training.regression.scales import MAX_STEPS, Declared
 from p2pcodistill.training.regression.summing import Array, SumAnewError, Summing, add_up
@@ -164,6 +164,8 @@ class Cohort:
     """Why columns are `withheld`, if it is not for a combination."""
     grids: dict[str, Grid | None] = field(default_factory=dict)
     """The columns in which a few values are rounded, each with its grid if these are this site's."""
+    rounding_steps: dict[str, float] = field(default_factory=dict)
+    """The coarsest step in each of these columns, unless this site has rounded by itself, of which no other knows."""
     history: History = field(default_factory=History)
 
     @property
@@ -187,6 +189,11 @@ class Cohort:
         places |= {name: places[joint] for name, joint in self.joints.get(column, {}).items()}
         rest = places[self.hosts.get(column, OTHER)]
         return np.array([places.get(name, rest) for name in coded.names], np.int64)[coded.index_N]
+
+    def is_rounded_coarsely(self, column: str) -> bool:
+        """Whether one of the `rounding_steps` changes the model."""
+        deviation = self.numbers[column].mean_and_deviation()[1][0]
+        return not self.rounding_steps[column] <= SLIGHT_SHARE * deviation  # a withheld one is NaN
 
     def members_of(self, column: str, level: str) -> list[str]:
         """The names in the data that one of the `categories` of `column` has."""
@@ -339,7 +346,7 @@ def describe_cohort(
     thresholds = yield from agree_on_thresholds(
         len(own) > 0, settings, min_rows, secret or os.urandom(32), RELEASE, rule, tells_precision
     )
-    grids, still_odd = yield from round_odd_values(own, thresholds)
+    grids, steps, still_odd = yield from round_odd_values(own, thresholds)
     rounded = own.rounded(grids)
     common = yield from find_common_values(rounded, thresholds, declared or {})
     screening = _Screening(rounded, common, thresholds, history or History())
@@ -355,7 +362,9 @@ def describe_cohort(
         yield from _screen_classes(screening)
     cohort = yield from _sum_columns(screening, has_classes=has_classes)
     cohort.numbers.update((yield from _centred(rounded, cohort.numbers)))
-    cohort = replace(cohort, grids=grids, reasons=screening.reasons, history=screening.history)
+    cohort = replace(
+        cohort, grids=grids, rounding_steps=steps, reasons=screening.reasons, history=screening.history
+    )
     return replace(cohort, rare_classes=(*np.flatnonzero(classes.is_few_C | classes.is_empty_C).tolist(),))
 
 

@@ -319,8 +319,9 @@ def _change_of_numbers(name: str, cohort: Cohort, terms: Terms, scale: Scale) ->
             f"its gaps counted as {'the mean, about ' if column.fill is None else ''}{scale.fill:.8g}"
         )
         needs_consent |= column.fill is not None or not column.has_few_gaps
-    if name in cohort.grids:
-        return Change(f"has {', and '.join([*done, ROUNDED])}", ODD)
+    if name in cohort.rounding_steps:
+        needs_consent |= cohort.is_rounded_coarsely(name)
+        return Change(f"has {', and '.join([*done, ROUNDED])}", ODD, needs_consent)
     return Change(f"has {', and '.join(done)}", _why(name, cohort, terms), needs_consent) if done else None
 
 

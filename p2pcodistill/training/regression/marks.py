@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -23,29 +24,60 @@ from p2pcodistill.training.regression.thresholds import Thresholds
 _MIN_ON_GRID = 20
 """Fewer values may be even, say, by chance. For a number of decimals, `min_rows` are enough."""
 _MAX_ROUNDINGS = 4
+SLIGHT_SHARE = 1e-3
+"""Rounding a few values to this share of their column's spread leaves the model as it was asked for. Any column with a fixed
+number of significant digits needs that for its smallest values."""
 _DOMINANCE = 9
 """An extreme value's squared distance from the median is so many times the sum of all the others' at a site."""
 _SQUARES_R = 2.0 ** np.arange(-80, 160)
 
 
-def round_odd_values(
-    own: Columns, thresholds: Thresholds
-) -> Summing[tuple[dict[str, Grid | None], list[str]]]:
-    """The columns in which a few values have to be rounded, each with the grid for this site's; and those of them in which
-    that does not help. Rounding to fives may leave a few values that are no tens, so it is repeated."""
+class Rounding(NamedTuple):
+    """The `grids` to which this site rounds a few values. All sites know the coarsest `steps` to which any of them does so
+    after a common check, and the columns that are `still_odd` after that."""
+
+    grids: dict[str, Grid | None]
+    steps: dict[str, float]
+    still_odd: list[str]
+
+
+def round_odd_values(own: Columns, thresholds: Thresholds) -> Summing[Rounding]:
+    """Rounding to fives may leave a few values that are no tens, so it is repeated."""
     grids: dict[str, Grid | None] = {}
+    steps: dict[str, float] = {}
     columns = [*own.numbers] if thresholds.has_readers else []
+    if not thresholds.tells_precision:
+        grids = {
+            column: grid for column in columns if (grid := _slight_grid(own, column, thresholds.min_rows))
+        }
     for number in range(_MAX_ROUNDINGS):
         found = yield from _find_odd_values(f"decimals-{number}", own.rounded(grids), columns, thresholds)
-        grids |= {column: grid or grids.get(column) for column, grid in found.items()}
+        for column, (grid, step) in found.items():
+            grids[column] = grid or grids.get(column)
+            steps[column] = max(step, steps.get(column, 0.0))
         columns = [*found]
-    return grids, columns
+    return Rounding(grids, steps, columns)
+
+
+def _slight_grid(own: Columns, column: str, min_rows: int) -> Grid | None:
+    """The grid to which a site rounds by itself, if a few of its values are off one that is fine enough for that."""
+    chosen = None
+    for _ in range(_MAX_ROUNDINGS):
+        off_R, on_R = _count_on_grids(own.rounded({column: chosen}), column, min_rows)
+        grid = next(
+            itertools.compress(COMMON_GRIDS, (off_R > 0) & (off_R < min_rows) & (on_R >= min_rows)), None
+        )
+        if grid is None or grid.step > SLIGHT_SHARE * np.nanstd(own.numbers[column]):
+            break
+        chosen = grid
+    return chosen
 
 
 def _find_odd_values(
     name: str, own: Columns, columns: Sequence[str], thresholds: Thresholds
-) -> Summing[dict[str, Grid | None]]:
-    """Those of the `columns` in which a few people are off a grid, each with that grid if they are at this site."""
+) -> Summing[dict[str, tuple[Grid | None, float]]]:
+    """Those of the `columns` in which a few people are off a grid, each with that grid if they are at this site, and with
+    the coarsest such step of any site."""
     least = thresholds.min_rows
     counts = {column: _count_on_grids(own, column, least) for column in columns}
     suspects = {column: off_R for column, (off_R, _) in counts.items()}
@@ -61,9 +93,8 @@ def _find_odd_values(
     for column, is_few_R in zip(columns, is_few.reshape(len(columns), -1), strict=True):
         if is_few_R.any():
             off_R = counts[column][0]
-            found[column] = next(
-                itertools.compress(COMMON_GRIDS, is_few_R & (off_R > 0) & (off_R < least)), None
-            )
+            grid = next(itertools.compress(COMMON_GRIDS, is_few_R & (off_R > 0) & (off_R < least)), None)
+            found[column] = grid, COMMON_GRIDS[is_few_R.argmax()].step
     return found
 
 

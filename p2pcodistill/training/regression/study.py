@@ -278,7 +278,9 @@ def _allowed_design(cohort: Cohort, question: Question, terms: Terms) -> tuple[D
         cohort, question.family, question.numbers, question.label, question.references, terms
     )
     changes |= {
-        name: Change(f"has {ROUNDED}", ODD) for name in question.outcome_columns if name in cohort.grids
+        name: Change(f"has {ROUNDED}", ODD, cohort.is_rounded_coarsely(name))
+        for name in question.outcome_columns
+        if name in cohort.rounding_steps
     }
     allowed = {*map(str.lower, question.may_change)}
     refused = [name for name, each in changes.items() if each.needs_consent and name.lower() not in allowed]

@@ -103,6 +103,18 @@ def test_a_more_precise_value_stops_the_fit_or_is_rounded(step: float, origin: f
     assert_like(found, smf.logit("y ~ x + hiv", table(step, origin)))
 
 
+@pytest.mark.parametrize("tells_precision", [True, False])
+def test_slight_rounding_needs_no_consent(tells_precision: bool) -> None:
+    frame = table()
+    frame["x"] = np.random.default_rng(0).integers(1, 9999, len(frame)).astype(float)
+    expected = smf.logit("y ~ x + hiv", frame.copy())
+    frame.loc[VICTIM, "x"] += 0.3
+    found, total = fitted_and_read(frame, tells_precision=tells_precision)
+    assert is_on_grid(total, frame, 1, 0)
+    assert_like(found, expected)
+    assert ("x" in found.changes) == tells_precision
+
+
 @pytest.mark.parametrize(("dtype", "excess"), [("float32", 0.03), ("float64", 1e-8)])
 def test_table_one_has_the_rounded_value(dtype: str, excess: float) -> None:
     frame = table(0.1)

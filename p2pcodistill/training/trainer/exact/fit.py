@@ -125,6 +125,9 @@ class ExactFit:
         if self._training.is_rank_zero:
             for _ in ExactEnding(self._training, rows, summed, left_out, self._labels).save():
                 self._training.codistiller.hears_stop()  # a sign of life
+        cohort = summed.result[0]
+        for name in sorted(cohort.grids.keys() - cohort.rounding_steps.keys()):
+            report(WorkerWarned(f"{rows.name_of(name)!r} has {ROUNDED} slightly at this site, since {ODD}"))
         self._warn_of_rows(summed)
         self._has_finished = True
         return True
