@@ -129,7 +129,7 @@ def test_no_task_is_left_out():
     "case", [*TABLES, *(pytest.param(name, marks=pytest.mark.soak) for name in VARIANTS)]
 )
 def test_two_sites_codistil(case, sites, tmp_path, monkeypatch):
-    for threshold in ("fit.MIN_SHARE", "class_balance._MIN_SKILL"):  # so that no teacher rests
+    for threshold in ("weighing.MIN_SHARE", "class_balance._MIN_SKILL"):  # so that no teacher rests
         monkeypatch.setattr(f"p2pcodistill.core.teachers.{threshold}", 0.0)
     for last in train(sites, tmp_path, case, codistillation={"gate_margin": 100.0}):
         assert last["StepMeasured"].distillation_loss > 0
@@ -217,8 +217,8 @@ def train(sites, folder, case, **tables):
         assert list((folder / site).glob("model*"))
     assert sites.num_plain_steps >= NUM_STEPS
     waits = [wait for wait in sites.waits_in_plain_steps if not any(place in wait for place in NOT_OURS)]
-    # The fit tries out a task's own loss once after each start.
-    assert not [wait for wait in waits if not (name == "custom" and "teachers/criterion.py" in wait)]
+    # The fit reads a task's own loss on the batches that it measures.
+    assert not [wait for wait in waits if not (name == "custom" and "teachers/measurements.py" in wait)]
     return [{type(event).__name__: event for event in sites.wires[site].events} for site in NAMES]
 
 

@@ -76,10 +76,11 @@ class Repeats:
         if not self._num_shared:
             return
         own = self._marks[: self._num_shared].cpu()
-        self._marks = torch.zeros_like(own)
-        self._marks[ranks.rank :: ranks.world_size] = own[ranks.rank :: ranks.world_size]
-        ranks.all_reduce(self._marks)
-        self._counts = self._counts[: self._num_shared].cpu() * (own == self._marks)
+        shared = torch.zeros_like(own)
+        shared[ranks.rank :: ranks.world_size] = own[ranks.rank :: ranks.world_size]
+        ranks.all_reduce(shared)
+        self._marks = shared.to(self._marks.device)
+        self._counts = self._counts[: self._num_shared] * (own == shared).to(self._counts.device)
 
     def are_fresh(self) -> bool:
         """On every rank: whether batches are known to be mostly new to the student."""
@@ -90,9 +91,10 @@ class Repeats:
         if not self._ranks.min_max(len(self._marks))[0]:
             return False
         # Each rank keeps what all have seen, because any rank's state may be the one that is saved.
-        self._counts = self._counts.cpu().clamp_max(1)
-        self._ranks.all_reduce(self._counts)
-        return int(self._counts.count_nonzero()) < 0.6 * len(self._marks)
+        counts = self._counts.cpu().clamp_max(1)
+        self._ranks.all_reduce(counts)
+        self._counts = counts.to(self._counts.device)  # now, so that no later step waits for the copy
+        return int(counts.count_nonzero()) < 0.6 * len(self._marks)
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data."""
