@@ -99,7 +99,8 @@ def test_it_ends_once_the_last_checkpoints_of_finished_teachers_are_published_or
     stub_node.send(FrameOffered(offer_of("tokyo", nn.Linear(3, 2), tmp_path)))
     site.join(GENEROUS_S)
     assert not site.is_alive()
-    assert len({frame.step for frame in stub_node.frames}) == 2
+    # The stub answers a frame before it records it, so the site may have ended first.
+    stub_node.wait_for(lambda: len({frame.step for frame in stub_node.frames}) == 2)
 
 
 def test_without_a_node_there_is_nobody_to_evaluate(
