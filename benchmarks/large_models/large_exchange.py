@@ -1,11 +1,15 @@
 """`large_exchange`: what an exchange of all weights costs a member of a global model, in time and in host memory.
 
     python -m benchmarks large_exchange [CHECKOUT]      # also against the package in that checkout of 0.3.0 or later
+    python -m benchmarks large_exchange [CHECKOUT] --sparse 2 4 16 --dense 2 4 16 [--million-weights 100]
+
+The second form compares sparse and dense steps of `nesterov`, with these numbers of members. The checkout, of 0.4.0 or
+later, takes the dense steps, too. All of these members also store the global model, as they do beside a node.
 
 One member with 100 million weights runs in a process of its own, with the real fragments and the threads that encode and
 decode them. Its weights take a random walk in place of training, and it pauses after each step until its other threads are
 idle, as if a GPU were at work. The other members' frames are its own, which arrive under their names at different steps.
-There is no node, so sending and storing them does not count.
+There is no node, so sending and storing them does not count. All members' sparse steps change the same places.
 
 Times are processor times for an interval, without the first. Memory is the peak from before the site joins until it has the
 global model.
@@ -13,6 +17,7 @@ global model.
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import json
 import resource
@@ -21,10 +26,10 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple, dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Any
 
 import psutil
 import torch
@@ -34,14 +39,20 @@ from benchmarks.figure import print_figure
 from benchmarks.large_models.echo_exchange import EchoExchange
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.config import MAX_MEMBERS, GlobalModelConfig
 
 WIDTH = 2000
 NUM_LAYERS = 25
 INTERVAL_STEPS = 48
 NUM_INTERVALS = 3
 """Those that are timed: a member tells its importance once in so many."""
+NUM_SPARSE_INTERVALS = 16
+"""More, to include the work that is only done now and then."""
 MANY_MEMBERS = 4
+_DENSE = {"outer_optimizer": "nesterov", "stores_model": True}
+_SPARSE = _DENSE | {"density": 0.03, "num_intervals": NUM_SPARSE_INTERVALS}
+_MAX_ARRIVAL_STEPS = 3
+"""All frames of a turn arrive within so many steps, and so before the next turn."""
 _MOVE_RMS = 2e-4
 _IDLE_S = 0.02
 _ROOT = Path(__file__).parents[2]
@@ -56,6 +67,13 @@ class Cost:
     training_s: float
     all_s: float
     num_bytes: float
+
+    def over(self, other: Cost) -> dict[str, float]:
+        """The ratios of the time on all threads, and of the memory."""
+        return {
+            "time": round(self.all_s / other.all_s, 2),
+            "memory": round(self.num_bytes / other.num_bytes, 2),
+        }
 
 
 def make_model(num_layers: int, width: int) -> nn.Module:
@@ -114,9 +132,12 @@ def measure(
     width: int,
     num_members: int,
     device: torch.device,
-    outer_optimizer: Literal["none", "nesterov"] = "none",
+    *,
+    num_intervals: int = NUM_INTERVALS,
+    stores_model: bool = False,
+    **settings: Any,
 ) -> Cost:
-    """Train, with the frames in `folder`. The memory is only right in a new process."""
+    """Train, with the frames in `folder` and `settings` in `[global_model]`. The memory is only right in a new process."""
     model, noise = make_model(num_layers, width).to(device), _Noise(width * width, 2, device)
     weights = [each.detach() for each in model.parameters()]
     optimizer = torch.optim.Adam(model.parameters())
@@ -136,23 +157,29 @@ def measure(
         state["exp_avg_sq"].zero_()
     copies_s = [_seconds_of(copy, device) for _ in range(3)]
     before_bytes = psutil.Process().memory_info().rss
-    num_steps = (NUM_INTERVALS + 1) * INTERVAL_STEPS
+    num_steps = (num_intervals + 1) * INTERVAL_STEPS
     others = [f"other{index}" for index in range(1, num_members)]
     exchange = EchoExchange(folder, 0, [], others)
+    storage = {}
+    if stores_model:
+        storage["checkpoint_folder"] = folder / "checkpoints"
+        storage["checkpoint_folder"].mkdir()
     codistiller = make_codistiller(
         model,
         CodistillationConfig(exchange_interval_steps=INTERVAL_STEPS),
         exchange=exchange,
         teachers=[dict.fromkeys(others, 1.0)],
         site="site",
-        global_model=GlobalModelConfig(max_lead_intervals=1.0, wait_s=60.0, outer_optimizer=outer_optimizer),
+        global_model=GlobalModelConfig(max_lead_intervals=1.0, wait_s=60.0, **settings),
         outputs="none",
         optimizer=optimizer,
         weight=1000,
         num_steps=num_steps,
+        **storage,
     )
     codistiller.wait()
     exchange.others = []
+    arrival_steps = min(len(others), _MAX_ARRIVAL_STEPS)
     training_s = beside_s = 0.0
     for step in range(num_steps):
         if step % INTERVAL_STEPS == 0:
@@ -162,7 +189,8 @@ def measure(
         step_s = _seconds_of(codistiller.step, device)
         training_s += step_s * (INTERVAL_STEPS - 1 <= step < num_steps - 1)
         _wait_until_idle()
-        exchange.offer(others[step % len(others)])
+        for name in others[step % arrival_steps :: arrival_steps]:
+            exchange.offer(name)
     exchange.others = others
     codistiller.finish()
     codistiller.close()
@@ -172,45 +200,74 @@ def measure(
     peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 - before_bytes
     copies_s += [_seconds_of(copy, device) for _ in range(4)]
     num_bytes, all_s = peak_bytes / (num_layers * width * width), training_s + beside_s
-    return Cost(statistics.median(copies_s), training_s / NUM_INTERVALS, all_s / NUM_INTERVALS, num_bytes)
+    return Cost(statistics.median(copies_s), training_s / num_intervals, all_s / num_intervals, num_bytes)
 
 
-def print_cost(num_members: int, outer_optimizer: Literal["none", "nesterov"]) -> None:
+def print_cost(num_layers: int, num_members: int, options: Mapping[str, Any]) -> None:
     """In a new process: print the fields of the `Cost`."""
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder:
-        cost = measure(Path(folder), NUM_LAYERS, WIDTH, num_members, torch.device("cpu"), outer_optimizer)
+        cost = measure(Path(folder), num_layers, WIDTH, num_members, torch.device("cpu"), **options)
     print(json.dumps(astuple(cost)))
 
 
-def _measure_apart(checkout: Path, num_members: int, outer_optimizer: str) -> Cost:
+def _measure_apart(checkout: Path, num_layers: int, num_members: int, **options: Any) -> Cost:
     """With this benchmark, and the package in `checkout`."""
     program = (
         f"import sys, p2pcodistill; sys.path.insert(0, {str(_ROOT)!r}); from benchmarks.large_models import large_exchange; "
-        f"large_exchange.print_cost({num_members}, {outer_optimizer!r})"
+        f"large_exchange.print_cost({num_layers}, {num_members}, {options!r})"
     )
     return Cost(*json.loads(subprocess.check_output([sys.executable, "-c", program], cwd=checkout)))
 
 
-def main(arguments: Sequence[str]) -> None:
-    """Print the figures."""
-    if len(arguments) > 1 or not all(Path(each, "p2pcodistill", "core").is_dir() for each in arguments):
-        sys.exit("give nothing, or the folder of a checkout of 0.3.0 or later")
+def compare_steps(
+    num_layers: int, checkout: Path | None, sparse: Sequence[int], dense: Sequence[int]
+) -> None:
+    """Print the cost of `sparse` and `dense` steps with these numbers of members, each with its ratios to those before."""
+    num_weights = num_layers * WIDTH**2
+    arms = {"dense": (_ROOT, dense, _DENSE), "sparse": (_ROOT, sparse, _SPARSE)}
+    if checkout is not None:
+        arms = {"checkout": (checkout, dense, _DENSE)} | arms
+    costs: dict[tuple[str, int], Cost] = {}
+    for num_members in sorted({*sparse, *dense}):
+        for arm, (package, wanted, options) in arms.items():
+            if num_members not in wanted:
+                continue
+            cost = _measure_apart(package, num_layers, num_members, **options)
+            baselines = {other: (other, num_members) for other in arms} | {"two": (arm, 2)}
+            ratios = {
+                f"against_{name}": cost.over(costs[key]) for name, key in baselines.items() if key in costs
+            }
+            costs[arm, num_members] = cost
+            print_figure(
+                "outer_step_cost",
+                round(1e9 * cost.all_s / num_weights, 1),
+                "ns for each weight",
+                on=f"{num_weights // 10**6} million weights",
+                case=f"{num_weights // 10**6}m {arm} {num_members}",
+                training_thread_ns=round(1e9 * cost.training_s / num_weights, 1),
+                bytes_per_weight=round(cost.num_bytes, 1),
+                **ratios,
+            )
+
+
+def compare_with_copies(checkout: Path | None) -> None:
+    """Print the cost of dense exchanges, also in copies of the weights."""
     num_weights = NUM_LAYERS * WIDTH**2
     on = f"{num_weights // 10**6} million weights"
     many = {}
     for case in ("none", "nesterov"):
-        cost = many[case] = _measure_apart(_ROOT, MANY_MEMBERS, case)
-        ratio = (
-            round(cost.all_s / _measure_apart(Path(*arguments), MANY_MEMBERS, case).all_s, 2)
-            if arguments
-            else None
-        )
+        cost = many[case] = _measure_apart(_ROOT, NUM_LAYERS, MANY_MEMBERS, outer_optimizer=case)
+        ratio = None
+        if checkout is not None:
+            ratio = cost.over(_measure_apart(checkout, NUM_LAYERS, MANY_MEMBERS, outer_optimizer=case))[
+                "time"
+            ]
         time_ns = round(1e9 * cost.all_s / num_weights, 1)
         print_figure(
             "large_host_time", time_ns, "ns for each weight", on=on, case=case, against_checkout=ratio
         )
-    two = _measure_apart(_ROOT, 2, "none")
+    two = _measure_apart(_ROOT, NUM_LAYERS, 2)
     figures: dict[str, tuple[Callable[[Cost], float], str]] = {
         "training_thread": (lambda cost: cost.training_s / two.copy_s, "copies of the weights"),
         "all_threads": (lambda cost: cost.all_s / two.copy_s, "copies of the weights"),
@@ -227,6 +284,30 @@ def main(arguments: Sequence[str]) -> None:
             further_member=further,
             copy_s=round(two.copy_s, 4),
         )
+
+
+def main(arguments: Sequence[str]) -> None:
+    """Print the figures."""
+    parser = argparse.ArgumentParser("large_exchange")
+    parser.add_argument("checkout", nargs="?", type=Path)
+    for flag in ("--sparse", "--dense"):
+        parser.add_argument(flag, nargs="+", type=int, default=[], metavar="MEMBERS")
+    parser.add_argument("--million-weights", type=int, default=NUM_LAYERS * WIDTH**2 // 10**6)
+    options = parser.parse_args(arguments)
+    num_layers, rest = divmod(options.million_weights * 10**6, WIDTH**2)
+    members = options.sparse + options.dense
+    if options.checkout and not (options.checkout / "p2pcodistill" / "core").is_dir():
+        parser.error(f"{options.checkout} is no checkout of 0.3.0 or later")
+    if rest or num_layers < 1:
+        parser.error(f"--million-weights takes a positive multiple of {WIDTH**2 // 10**6}")
+    if not all(2 <= each <= MAX_MEMBERS for each in members):
+        parser.error(f"give 2 to {MAX_MEMBERS} members")
+    if members:
+        compare_steps(num_layers, options.checkout, options.sparse, options.dense)
+    elif num_layers == NUM_LAYERS:
+        compare_with_copies(options.checkout)
+    else:
+        parser.error("--million-weights needs --sparse or --dense")
 
 
 if __name__ == "__main__":
