@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING
 from p2pcodistill._moved import MOVED, MovedModules
 
 if TYPE_CHECKING:
-    from p2pcodistill.assembly.codistiller import Codistiller as Codistiller
     from p2pcodistill.assembly.config import CodistillationConfig as CodistillationConfig
     from p2pcodistill.assembly.evaluating import evaluate_teachers as evaluate_teachers
     from p2pcodistill.assembly.joining import join as join
@@ -29,6 +28,7 @@ if TYPE_CHECKING:
     from p2pcodistill.core.strategies.base import Strategy as Strategy
     from p2pcodistill.core.strategies.shared_examples.predictions import Shared as Shared
     from p2pcodistill.core.teachers.head_logits import HeadLogits as HeadLogits
+    from p2pcodistill.federated.codistiller import Codistiller as Codistiller
     from p2pcodistill.federated.own_model.own_model import OwnModel as OwnModel
     from p2pcodistill.federated.privacy.training import PrivateTraining as PrivateTraining
     from p2pcodistill.notebook.comparison import compare as compare
@@ -42,7 +42,7 @@ sys.meta_path.insert(0, MovedModules())
 
 _HOMES = {
     "CodistillationConfig": "p2pcodistill.assembly.config",
-    "Codistiller": "p2pcodistill.assembly.codistiller",
+    "Codistiller": "p2pcodistill.federated.codistiller",
     "HeadLogits": "p2pcodistill.core.teachers.head_logits",
     "OwnModel": "p2pcodistill.federated.own_model.own_model",
     "PrivateTraining": "p2pcodistill.federated.privacy.training",

@@ -13,9 +13,10 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 MOVED = {
+    "assembly.codistiller": "federated.codistiller",
     "checkpoint": "core.checkpoint",
     "codistill": "core.codistill",
-    "codistill.codistiller": "assembly.codistiller",
+    "codistill.codistiller": "federated.codistiller",
     "codistill.criterion": "core.teachers.criterion",
     "codistill.outside": "core.codistill.exchange",
     "codistill.own_model": "federated.own_model.own_model",
@@ -29,7 +30,7 @@ MOVED = {
     "config.site": "assembly.config",
     "config.strict": "core.config.strict",
     "config.sums": "federated.sums.config",
-    "config.tasks": "training.config",
+    "config.tasks": "assembly.config.tasks",
     "core.codistill.preemption": "core.distributed.preemption",
     "core.codistill.transfers": "core.distributed.transfers",
     "data": "training.data",
@@ -40,7 +41,7 @@ MOVED = {
     "group.task": "training.tasks.base",
     "group.training": "training.trainer.loop",
     "identity": "core.identity",
-    "metrics": "training.metrics",
+    "metrics.choice": "federated.own_model.choice",
     "node": "core.node",
     "privacy": "federated.privacy",
     "regression": "training.regression",
@@ -51,12 +52,16 @@ MOVED = {
     "strategies.global_model": "federated.global_model",
     "strict": "core.config.strict",
     "sums": "federated.sums",
-    "task_configs": "training.config",
+    "task_configs": "assembly.config.tasks",
     "tasks": "training.tasks",
     "teachers": "core.teachers",
     "telemetry": "core.telemetry",
     "topology": "core.topology",
     "trainer": "training.trainer",
+    "training.config": "assembly.config.tasks",
+    "training.config.loop": "assembly.config.training",
+    "training.metrics": "metrics",
+    "training.metrics.choice": "federated.own_model.choice",
     "transport": "core.transport",
 }
 """A package takes its modules along, unless they have entries of their own."""

@@ -29,18 +29,18 @@ import torch
 
 from p2pcodistill import __version__, load_table_model
 from p2pcodistill.assembly.config import GroupSpec, NodeConfig
+from p2pcodistill.assembly.config.sums import is_exact, is_of_use
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.own_model.own_training import Measured
-from p2pcodistill.federated.sums.config import is_exact, is_of_use
+from p2pcodistill.metrics.paired import RowLosses, paired_loss_difference
 from p2pcodistill.simulation.comparison.units import Columns, read_units, write_rows
 from p2pcodistill.simulation.copies import Copies, Student
 from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.virtual.exact_student import ExactStudent
 from p2pcodistill.simulation.virtual.specs import spec_of
-from p2pcodistill.training.config.table_format import TableFormat
-from p2pcodistill.training.metrics.paired import RowLosses, paired_loss_difference
 from p2pcodistill.training.trainer.home.after_run import codistil_own_model, finish_at_home
 from p2pcodistill.training.trainer.home.baseline import lone_training
 from p2pcodistill.training.trainer.home.loading import load_weights

@@ -23,7 +23,7 @@ from scipy.optimize import brentq
 from scipy.special import expit
 
 from p2pcodistill import __version__
-from p2pcodistill.training.metrics.choice import GLOBAL, LONE, OWN, compare_models
+from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN, compare_models
 from p2pcodistill.training.regression.at_home import OtherSites, fit_alone
 from p2pcodistill.training.regression.design import Design, Scale
 from p2pcodistill.training.regression.likelihood import Sample

@@ -38,4 +38,7 @@ from p2pcodistill.tasks.base import Evaluation, FineTuning, Predictions, Task
 from p2pcodistill.tasks.offers import Offers
 from p2pcodistill.tasks.saved import SavedModel
 from p2pcodistill.tasks.table.saved import TableModel
+from p2pcodistill.training.config import TASKS
+from p2pcodistill.training.config.base import DataSource
+from p2pcodistill.training.metrics.scores import Scores
 from p2pcodistill.transformers import codistil

@@ -17,9 +17,9 @@ from core.codistill.scripted import EACH_STEP
 from torch import nn
 from transformers import AutoModelForSequenceClassification
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
 

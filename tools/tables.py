@@ -19,8 +19,10 @@ from typing import Any, Literal, get_args, get_origin
 
 import p2pcodistill
 from p2pcodistill.assembly import config
+from p2pcodistill.assembly.config import tasks as task_configs
+from p2pcodistill.assembly.config.cards import CardsConfig
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.cli import commands as cli
-from p2pcodistill.consortium.cards.config import CardsConfig
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.privacy.config import PrivacyConfig
@@ -33,8 +35,6 @@ from p2pcodistill.simulation.scenario import model as scenario
 from p2pcodistill.simulation.scenario import search as search_config
 from p2pcodistill.simulation.scenario import synthetic as synthetic_config
 from p2pcodistill.simulation.scenario import tables as scenario_tables
-from p2pcodistill.training import config as task_configs
-from p2pcodistill.training.config.table_format import TableFormat
 
 ROOT = Path(__file__).parent.parent
 CONFIGURATION = "docs/reference/configuration.md"

@@ -18,13 +18,13 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.figure import print_figure
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.core.strategies.shared_examples import Shared, SharedPredictions
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import FramePublished
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.language_model.task import make_language_model
 from p2pcodistill.training.tasks.language_model.vocabulary import load_vocabulary
 from p2pcodistill.training.tasks.pretrained import add_adapters, load_network

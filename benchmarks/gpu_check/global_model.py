@@ -9,9 +9,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.gpu_check.student import Finding, Scale, find_waits
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.copies import Copies
 

@@ -12,12 +12,12 @@ from torch.nn import functional
 
 from benchmarks.gpu_check import ranks
 from benchmarks.gpu_check.student import Finding, Scale
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.teachers.device_memory import spare_bytes
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
 

@@ -27,7 +27,6 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill import HeadLogits
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
@@ -42,6 +41,7 @@ from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
 

@@ -15,8 +15,8 @@ from torch.distributed import ProcessGroup
 from torch.nn import functional
 from torch.profiler import record_function
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.codistill.exchange import Exchange, Inbox
@@ -25,8 +25,8 @@ from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TeacherRefused
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.language_model.transformer import TransformerModel
 
 MAX_FRAME_BYTES = 1 << 34

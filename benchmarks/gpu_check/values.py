@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding, Scale, Student, find_waits
 from p2pcodistill.assembly.config import FramesConfig, GroupConfig, NodeConfig, TrainingConfig
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
@@ -36,7 +37,6 @@ from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.scenario.tables import VirtualConfig
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.step_time import StepTimes
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.base import load_task
 from p2pcodistill.training.tasks.device import choose_device, choose_precision
 from p2pcodistill.training.tasks.images.models import SmallCNN

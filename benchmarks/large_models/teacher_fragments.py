@@ -32,7 +32,6 @@ from benchmarks.large_models.forked_ranks import (
     run_ranks,
 )
 from benchmarks.sites.as_if_large import in_fragments
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
@@ -42,6 +41,7 @@ from p2pcodistill.core.group.link_messages import FrameOffered, FrameReady, Fram
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.federated.codistiller import Codistiller
 
 NUM_EXCHANGES = 3
 _MOVE_RMS = 2e-4

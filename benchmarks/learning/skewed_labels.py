@@ -22,11 +22,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.figure import print_figure
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.assembly.config.tasks import TextClassificationConfig
 from p2pcodistill.core.strategies.shared_examples import Shared, SharedPredictions
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.training.config import TextClassificationConfig
 from p2pcodistill.training.data.docstrings import read_docstrings
 from p2pcodistill.training.data.labelled_texts import LabelledTexts, read_labelled_texts
 from p2pcodistill.training.tasks.pretrained import load_network, load_tokenizer

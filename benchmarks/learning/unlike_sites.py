@@ -24,10 +24,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.figure import print_figure
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.language_model.transformer import TransformerModel
 
 NUM_STEPS = 600

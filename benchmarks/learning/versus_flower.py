@@ -42,6 +42,7 @@ from sklearn.preprocessing import normalize
 
 from benchmarks.figure import print_figure
 from benchmarks.sites.site_pair import write_node_files
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.simulation.comparison.dealing import Dealing, deal
@@ -50,7 +51,6 @@ from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.lockstep_sums import sum_in_lockstep
 from p2pcodistill.simulation.scenario.file import load_scenario_table
 from p2pcodistill.simulation.virtual.specs import spec_of_node
-from p2pcodistill.training.config.table_format import TableFormat
 from p2pcodistill.training.tasks.model_folder import find_model
 from p2pcodistill.training.tasks.text_classification.saved import load
 from p2pcodistill.training.trainer.from_sums.head import HeadStart

@@ -16,19 +16,19 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.traffic.letters import LettersTask
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig, GroupSpec, TrainingConfig
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.core.codistill.exchange import Exchange
 from p2pcodistill.core.teachers.bank import map_tensors
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.telemetry.training_events import SnapshotSkipped, TeacherRefused
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.data import split_scenario_text
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.base import Task
 from p2pcodistill.training.tasks.device import choose_precision
 from p2pcodistill.training.tasks.language_model.task import LanguageModelTask

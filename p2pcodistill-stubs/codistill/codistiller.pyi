@@ -1,1 +1,1 @@
-from p2pcodistill.assembly.codistiller import *
+from p2pcodistill.federated.codistiller import *

@@ -18,7 +18,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import ExchangeSpec
 from p2pcodistill.assembly.joining import read_group_spec
 from p2pcodistill.core.checkpoint.manifest import Version
@@ -29,6 +28,7 @@ from p2pcodistill.core.teachers.bank import Forward, forward_stateless
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.telemetry.training_events import EvaluatingStarted
 from p2pcodistill.errors import GroupError
+from p2pcodistill.federated.codistiller import Codistiller
 
 _logger = logging.getLogger("p2pcodistill")
 POLL_INTERVAL_S = 0.2

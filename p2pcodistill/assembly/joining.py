@@ -13,7 +13,6 @@ from typing import Any, TypeAlias, cast
 import torch
 from torch import nn
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import (
     CodistillationConfig,
     ExchangeSpec,
@@ -40,6 +39,7 @@ from p2pcodistill.core.teachers.own_validation import Validate, check_validate
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.training_events import RowsCounted
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.member import Roster

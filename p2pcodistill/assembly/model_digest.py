@@ -11,8 +11,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.assembly.config.tasks import TaskConfig
 from p2pcodistill.core.gossip.messages import MODEL_DIGEST_BYTES
-from p2pcodistill.training.config import TaskConfig
 
 _SAMPLE_BYTES = 1 << 20
 

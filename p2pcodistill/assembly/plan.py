@@ -21,6 +21,10 @@ from p2pcodistill.assembly.config import (
     identity_file_of,
     run_folder_of,
 )
+from p2pcodistill.assembly.config.privacy import privacy_spec_of
+from p2pcodistill.assembly.config.sums import has_head
+from p2pcodistill.assembly.config.tasks import TaskConfig
+from p2pcodistill.assembly.config.tasks.language_model import KEYS_OF_THE_TEXT
 from p2pcodistill.assembly.model_digest import digest_model
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.config.strict import StrictModel, defaults_of, parse_model
@@ -31,11 +35,9 @@ from p2pcodistill.core.topology.flooded import FloodedTopology
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig, Rollback
-from p2pcodistill.federated.privacy.config import ledger_of, privacy_spec_of
+from p2pcodistill.federated.privacy.config import ledger_of
 from p2pcodistill.federated.privacy.ledger import read_current, require_plan
-from p2pcodistill.federated.sums.config import has_head, with_sums
-from p2pcodistill.training.config import TaskConfig
-from p2pcodistill.training.config.language_model import KEYS_OF_THE_TEXT
+from p2pcodistill.federated.sums.config import with_sums
 
 _INTERVALS = (
     "report_interval_steps",

@@ -9,12 +9,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.this_site import Simulation
 from p2pcodistill.core.codistill.codistiller import POLL_S
 from p2pcodistill.core.teachers.bank import map_tensors
 from p2pcodistill.core.teachers.head_logits import HeadLogits
-from p2pcodistill.training.events import StartFingerprinted
+from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.federated.own_model.events import StartFingerprinted
 
 _NUM_SAMPLED = 1 << 14
 

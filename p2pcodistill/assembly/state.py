@@ -11,9 +11,9 @@ from p2pcodistill.assembly.simulation_status import SimulationStatus
 from p2pcodistill.core.telemetry.records import EventTypes
 from p2pcodistill.core.telemetry.state.saving import read_state_of
 from p2pcodistill.federated.global_model.status import GlobalModelStatus
+from p2pcodistill.federated.own_model.status import ComparisonStatus
 from p2pcodistill.federated.privacy.status import PrivacyStatus
 from p2pcodistill.federated.sums.status import SumsStatus
-from p2pcodistill.training.status import ComparisonStatus
 
 
 @dataclass

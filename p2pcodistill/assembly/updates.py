@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.federated.codistiller import Codistiller
 
 _logger = logging.getLogger("p2pcodistill")
 

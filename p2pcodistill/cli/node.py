@@ -127,7 +127,6 @@ def _node(options: argparse.Namespace) -> int:
     with _importing_quickly():
         import asyncio
 
-        from p2pcodistill.assembly.services import FEATURES
         from p2pcodistill.cli.checking import batch_sizes
         from p2pcodistill.cli.describe import describing, print_table_one, require_describable
         from p2pcodistill.cli.models.evaluate_together import evaluating, print_evaluation, require_evaluable
@@ -136,6 +135,7 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.core.telemetry.state.ending import tell_endings, tell_teaching
         from p2pcodistill.report.convergence import convergence_in_words
         from p2pcodistill.report.terminal.view import make_view
+        from p2pcodistill.services.features import FEATURES
         from p2pcodistill.training.tasks.data_summary import overview_of
         from p2pcodistill.training.tasks.preflight import require_own_data
 
@@ -281,10 +281,10 @@ def _flags_of(options: argparse.Namespace) -> Flags:
 def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]:
     """All settings of a site, the folder from which their paths start, and what to call them in messages."""
     from p2pcodistill.assembly.config import parse_peer
+    from p2pcodistill.assembly.config.tasks import entry_in
     from p2pcodistill.consortium.membership import with_run_file
     from p2pcodistill.core.config.strict import load_toml, override
     from p2pcodistill.core.topology.build import map_files
-    from p2pcodistill.training.config import entry_in
 
     require_file_first(options.file, options.peers, options.data)
     table: dict[str, Any] = load_toml(options.file) if options.file else {}

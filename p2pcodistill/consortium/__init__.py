@@ -1,4 +1,4 @@
 """A run that one site leads: its signed file, invitations, and the list of members. Begin with `run_file`.
 
-`cards` are what members publish about themselves, with or without a lead. The modules named `service` extend the node.
+`cards` are what members publish about themselves, with or without a lead.
 """

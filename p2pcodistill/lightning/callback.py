@@ -11,7 +11,6 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.utilities import CombinedLoader
 from torch.utils.data import SubsetRandomSampler
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE
 from p2pcodistill.assembly.joining import check_options, join
 from p2pcodistill.assembly.this_site import read_simulation
@@ -19,6 +18,7 @@ from p2pcodistill.assembly.updates import Updates, describe_site
 from p2pcodistill.core.teachers.part import Published
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, GroupError
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.lightning.budget import Budget
 from p2pcodistill.lightning.ending import (
     end_training,

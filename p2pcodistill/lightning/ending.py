@@ -15,10 +15,11 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.utilities import CombinedLoader
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.description import describe_global_model
+from p2pcodistill.federated.own_model.choice import GLOBAL, OWN
 from p2pcodistill.federated.own_model.own_model import OwnModel
 from p2pcodistill.federated.own_model.own_training import (
     Measured,
@@ -29,7 +30,6 @@ from p2pcodistill.federated.own_model.own_training import (
     student_of,
 )
 from p2pcodistill.federated.own_model.recommendation import forget_unless_for
-from p2pcodistill.training.metrics.choice import GLOBAL, OWN
 
 OWN_MODEL_NAME = "own-model"
 

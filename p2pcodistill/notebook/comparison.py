@@ -14,6 +14,7 @@ from pydantic import BaseModel, ValidationError
 from p2pcodistill.core.config.strict import StrictModel, load_toml, parse_model
 from p2pcodistill.errors import ConfigError, DataError, RunFolderError
 from p2pcodistill.federated.own_model.recommendation import forget
+from p2pcodistill.metrics.scores import few_rows_caveat
 from p2pcodistill.notebook.command import run_command
 from p2pcodistill.notebook.frames import Data
 from p2pcodistill.notebook.grid import Grid
@@ -29,7 +30,6 @@ from p2pcodistill.simulation.comparison.layout import (
 from p2pcodistill.simulation.files import create_run_folder
 from p2pcodistill.training.data.columns import listed
 from p2pcodistill.training.data.formats.data_frames import plain
-from p2pcodistill.training.metrics.scores import few_rows_caveat
 
 _FLAGS = re.compile(r"--(site-column|split-column|dirichlet|sizes|sites|sample|seeds|test)\b")
 _FRAMES = "data-frames"

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.assembly.config.tasks import entry_in
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config import entry_in
 from p2pcodistill.training.data.columns import ColumnNames
 from p2pcodistill.training.data.formats.data_frames import (
     columns_of,

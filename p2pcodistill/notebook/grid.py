@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.errors import ConfigError, escaped
+from p2pcodistill.metrics.scores import show
 from p2pcodistill.report.columns import aligned_lines
-from p2pcodistill.training.metrics.scores import show
 
 
 def import_pandas() -> Any:

@@ -45,8 +45,8 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingEnded,
     TrainingStarted,
 )
+from p2pcodistill.federated.own_model.events import StartFingerprinted
 from p2pcodistill.report.peers import PeerHistory, note_peers
-from p2pcodistill.training.events import StartFingerprinted
 
 Curve: TypeAlias = list[tuple[int, float]]
 """(step, value), steps strictly increasing. A value that was not finite is NaN."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAIN_METRICS
-from p2pcodistill.training.metrics.scores import show
+from p2pcodistill.metrics.scores import show
 
 _LOSSES = (LOSS, "bits_per_byte")
 LOG_LOSS, SQUARED_ERROR = NAMED_LOSSES = "log loss", "squared error"

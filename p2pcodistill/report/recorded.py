@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
+from p2pcodistill.assembly.config.tasks import CustomTaskConfig, LanguageModelConfig, TaskConfig
+from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.core.runfolder import flatten
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.main_metric import LOG_LOSS, SQUARED_ERROR
-from p2pcodistill.training.config import CustomTaskConfig, LanguageModelConfig, TaskConfig
-from p2pcodistill.training.config.table import TableConfig
 
 Clock: TypeAlias = Literal["wall clock", "virtual"]
 """The kind of seconds that a run is measured in."""

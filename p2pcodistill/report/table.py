@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from p2pcodistill.consortium.cards.overview import metric_in_words
+from p2pcodistill.metrics.scores import few_rows_caveat
 from p2pcodistill.report.against_alone import verdict_lines
 from p2pcodistill.report.arms import KINDS, Kind
 from p2pcodistill.report.columns import Column, FittedTable
@@ -25,7 +26,6 @@ from p2pcodistill.report.figure_words import (
 from p2pcodistill.report.main_metric import NAMED_LOSSES, loss_in_words
 from p2pcodistill.report.notes import of_seed, seeds_without_gap, step_in_words
 from p2pcodistill.report.summary import Summary
-from p2pcodistill.training.metrics.scores import few_rows_caveat
 
 
 def headline(summary: Summary) -> str:

@@ -32,7 +32,6 @@ import numpy as np
 import torch
 from torch import nn
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, FormerMembers, FramesConfig
 from p2pcodistill.assembly.joining import Join, make_codistiller
 from p2pcodistill.core.checkpoint.offer import Offer
@@ -40,6 +39,7 @@ from p2pcodistill.core.group.link_messages import NodeOrder, StopRequested
 from p2pcodistill.core.topology.flooded import FloodedTopology
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.errors import BeginAgainError, GroupError, UserError
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.link import connect_sums

@@ -12,12 +12,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig, TaskConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.search import trial_arms
-from p2pcodistill.training.config import LanguageModelConfig, TaskConfig
 from p2pcodistill.training.data.entries import distinct_entries
 from p2pcodistill.training.tasks.language_model.site_text import (
     comes_from_hub,

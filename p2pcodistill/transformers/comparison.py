@@ -20,7 +20,6 @@ from typing import Any, NamedTuple, TypeAlias, cast
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import unwrap
 from p2pcodistill.core.teachers.bank import State
 from p2pcodistill.core.teachers.copying import in_eval_mode
@@ -28,6 +27,7 @@ from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.core.teachers.outputs import CHOICES, OutputKind, Outputs
 from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.transformers.fused import has_plain_head, teach
 from p2pcodistill.transformers.logits import (
     Call,

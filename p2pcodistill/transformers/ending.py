@@ -9,11 +9,12 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.description import describe_global_model
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
+from p2pcodistill.federated.own_model.choice import OWN
 from p2pcodistill.federated.own_model.own_model import OwnModel
 from p2pcodistill.federated.own_model.own_training import (
     Measured,
@@ -24,7 +25,6 @@ from p2pcodistill.federated.own_model.own_training import (
     student_of,
 )
 from p2pcodistill.federated.own_model.recommendation import forget, forget_unless_for
-from p2pcodistill.training.metrics.choice import OWN
 from p2pcodistill.transformers.logits import fit_to_copy
 
 OWN_MODEL_FOLDER, GLOBAL_MODEL_FOLDER = "own-model", "global-model"

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.nn import functional
 from transformers import Trainer
 
-from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.transformers.logits import head_of, inner_model
 
 MAX_LOADED_EXAMPLES = 20_000

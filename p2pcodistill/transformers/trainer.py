@@ -21,7 +21,6 @@ import torch
 from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.joining import check_options, find_site, join
 from p2pcodistill.assembly.updates import Updates, describe_site
 from p2pcodistill.assembly.validation_sample import ValidationSample, mean_loss
@@ -30,6 +29,7 @@ from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.core.teachers.part import Published
 from p2pcodistill.errors import ConfigError, GroupError
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.description import describe_global_model
 from p2pcodistill.federated.own_model.own_model import OwnModel
 from p2pcodistill.transformers.budget import ENDLESS, Budget, TokenCount

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.training.config import LanguageModelConfig
 
 
 def test_the_teachers_of_a_group_follow_the_schedule(tmp_path: Path) -> None:

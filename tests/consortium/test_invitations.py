@@ -13,7 +13,6 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from p2pcodistill.assembly.plan import SitePlan
-from p2pcodistill.consortium.list_service import MemberListService
 from p2pcodistill.consortium.members import MAX_MEMBERS, MemberList, fingerprint
 from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.consortium.request import PREFIX, Request, parse_requests, terms_of
@@ -23,6 +22,7 @@ from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.transport.base import Rejected, Stranger
 from p2pcodistill.errors import ConfigError, MalformedError
+from p2pcodistill.services.member_list import MemberListService
 
 pytestmark = pytest.mark.usefixtures("nobody_answers")
 

@@ -17,7 +17,7 @@ PAGE = (Path(__file__).parents[2] / "docs/tutorials/consortium.md").read_text()
 @pytest.fixture
 def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Reader]:
     monkeypatch.setattr(
-        "p2pcodistill.consortium.list_service.DELIVERY_TIMEOUT_S", 0.1
+        "p2pcodistill.services.member_list.DELIVERY_TIMEOUT_S", 0.1
     )  # if no node runs, nobody can answer
     with contextlib.closing(Reader(PAGE, tmp_path, run="trial", lead="berlin")) as reader:
         yield reader

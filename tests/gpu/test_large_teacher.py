@@ -8,8 +8,8 @@ from torch import nn
 
 from benchmarks.large_models.teacher_fragments import EchoExchange, take_echo
 from benchmarks.sites.as_if_large import in_fragments
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
+from p2pcodistill.federated.codistiller import Codistiller
 
 
 @pytest.mark.parametrize("on_device", [False, True], ids=["host", "device"])

@@ -9,10 +9,10 @@ from federated.privacy import wards
 from gpu.sites import INTERVAL_STEPS, NAMES
 from helpers import tiny_models
 
+from p2pcodistill.assembly.config.tasks import TASKS
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.federated.global_model.events import ModelsCompared
 from p2pcodistill.federated.privacy.ledger import write_ledger
-from p2pcodistill.training.config import TASKS
 from p2pcodistill.training.tasks.device import choose_device
 from p2pcodistill.training.trainer.home.after_run import finish_at_home
 from p2pcodistill.training.trainer.home.loading import load_weights

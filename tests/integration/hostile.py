@@ -11,6 +11,7 @@ from unittest import mock
 import torch
 
 from p2pcodistill.assembly.config import FramesConfig
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.core.checkpoint.codec import encoder
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.manifest import Manifest, SignedManifest, Version, digest_chunks
@@ -22,7 +23,6 @@ from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.transport.base import Opened, Received
 from p2pcodistill.core.transport.zeromq import PeerEndpoint, ZeroMQTransport
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.language_model.recurrent import LSTMModel
 
 CHUNK_BYTES = 16 * 1024

@@ -18,7 +18,7 @@ NUM_TOKENS, NUM_IDS = 150_000, 1024
 def test_from_shards_to_a_model_that_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("p2pcodistill.consortium.list_service.DELIVERY_TIMEOUT_S", 0.1)  # no node runs yet
+    monkeypatch.setattr("p2pcodistill.services.member_list.DELIVERY_TIMEOUT_S", 0.1)  # no node runs yet
     page = PAGE.replace("num_tokens=1500000", f"num_tokens={NUM_TOKENS}").replace('"*.py"', '"[a-c]*.py"')
     with contextlib.closing(Reader(page, tmp_path, run="llama", lead="north")) as reader:
         assert reader.follow("North begins the run", "South accepts", "Train") == 5

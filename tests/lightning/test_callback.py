@@ -16,7 +16,6 @@ from torch.nn import functional
 from torch.utils.data import DataLoader
 from torchmetrics import SumMetric
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.initial_weights import Start
@@ -24,6 +23,7 @@ from p2pcodistill.core.group import joining
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.training_events import Evaluated, FinalMeanTried, StepMeasured, TrainingEnded
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.lightning import callback as integration
 from p2pcodistill.simulation.board import MemoryBoard
 

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pcodistill.metrics.calibration import calibration_error
 from p2pcodistill.simulation.report.measures import Probabilities, churn, diversity
-from p2pcodistill.training.metrics.calibration import calibration_error
 
 
 def binary(*clicks: float) -> Probabilities:

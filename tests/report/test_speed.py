@@ -9,10 +9,10 @@ import torch
 from core.codistill.scripted import EACH_STEP, ScriptedExchange
 from torch import nn
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import StepMeasured
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.report.terminal.progress import describe
 from p2pcodistill.report.terminal.screen import _lay_out
 

@@ -14,6 +14,7 @@ from helpers import tiny_models
 from helpers.wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.cli import main
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.errors import UserError
@@ -22,7 +23,6 @@ from p2pcodistill.simulation.comparison.run import Comparison, compare
 from p2pcodistill.simulation.comparison.units import Columns, read_units
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.training.config.table_format import TableFormat
 
 UNITS = [Unit([{"id": index, "label": index % 10}], label=str(index % 10)) for index in range(1000)]
 

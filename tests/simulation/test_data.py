@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 import tomli_w
 
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.simulation.data import ScenarioText, prepare_data, task_of_site
 from p2pcodistill.simulation.outcome import loss_unit_of
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.language_model.site_text import load_site_text
 from p2pcodistill.training.tasks.language_model.vocabulary import load_vocabulary
 from p2pcodistill.training.tasks.language_model.vocabulary_training import train_word_pieces

@@ -11,6 +11,7 @@ import pytest
 import tomli_w
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.topology.build import build_topology
@@ -29,7 +30,6 @@ from p2pcodistill.simulation.files import (
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.language_model.site_text import load_site_text
 
 NOON = datetime(2030, 1, 2, 12, 0, 0)

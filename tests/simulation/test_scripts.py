@@ -25,6 +25,7 @@ from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated
 from p2pcodistill.errors import ConfigError, GroupError
+from p2pcodistill.federated.own_model.events import StartFingerprinted
 from p2pcodistill.report.against_alone import verdict
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
@@ -37,7 +38,6 @@ from p2pcodistill.simulation.scripts.doubts import doubts
 from p2pcodistill.simulation.scripts.folders import own_folder, shared_files
 from p2pcodistill.simulation.scripts.gpus import Gpus
 from p2pcodistill.simulation.scripts.job import ScriptJob, require_result
-from p2pcodistill.training.events import StartFingerprinted
 
 RUN = Path("runs/latest")
 

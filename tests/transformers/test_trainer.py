@@ -35,7 +35,6 @@ from transformers import (
     default_data_collator,
 )
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.initial_weights import Start
@@ -55,6 +54,7 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsKept,
 )
 from p2pcodistill.errors import ConfigError, GroupError
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.transformers import trainer as integration
 

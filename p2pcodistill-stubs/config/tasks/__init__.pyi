@@ -1,1 +1,1 @@
-from p2pcodistill.training.config import *
+from p2pcodistill.assembly.config.tasks import *

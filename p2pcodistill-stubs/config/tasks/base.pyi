@@ -1,1 +1,1 @@
-from p2pcodistill.training.config.base import *
+from p2pcodistill.assembly.config.tasks.base import *

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.federated.sums.config import fits_exactly
+from p2pcodistill.assembly.config.sums import fits_exactly
 
 ADVICE = (
     "batches that are far larger or smaller than those of another member distort the shares in the global model, and would "

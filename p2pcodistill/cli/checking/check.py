@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig, PeerConfig, identity_file_of, run_folder_of
+from p2pcodistill.assembly.config.sums import fits_exactly
+from p2pcodistill.assembly.config.tasks.common_keys import pretrained_of, trains_adapters
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.checking import batch_sizes
 from p2pcodistill.cli.checking.memory import ModelSize, needed_bytes
@@ -31,8 +33,6 @@ from p2pcodistill.core.transport.base import check_address, split_address
 from p2pcodistill.core.transport.sockets import explain_bind_error
 from p2pcodistill.errors import AddressError, ConfigError, RunFolderError, UserError
 from p2pcodistill.federated.privacy.ledger import require_ledger
-from p2pcodistill.federated.sums.config import fits_exactly
-from p2pcodistill.training.config.common_keys import pretrained_of, trains_adapters
 from p2pcodistill.training.tasks.data_summary import ColumnOverview, example_of, overview_of, summarise_data
 from p2pcodistill.training.tasks.fine_tuning.hub import require_library
 from p2pcodistill.training.tasks.preflight import is_read_early, rehearse, require_own_data

@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
+from p2pcodistill.assembly.config.cards import FIELDS, FIGURES
+from p2pcodistill.assembly.config.consortium import ConsortiumConfig
+from p2pcodistill.assembly.config.tasks.base import DATA_FRAME
 from p2pcodistill.cli.output import tell
-from p2pcodistill.consortium.cards.config import FIELDS, FIGURES
-from p2pcodistill.consortium.config import ConsortiumConfig
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.members import Member, MemberList, fingerprint
 from p2pcodistill.consortium.membership import (
@@ -34,7 +35,6 @@ from p2pcodistill.core.identity import Identity, check_site_name
 from p2pcodistill.core.runfolder import is_locked
 from p2pcodistill.core.transport.base import check_address
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.training.config.base import DATA_FRAME
 from p2pcodistill.training.tasks.data_summary import overview_of
 from p2pcodistill.training.tasks.preflight import rehearse, require_own_data
 

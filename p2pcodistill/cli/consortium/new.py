@@ -13,6 +13,9 @@ from typing import Any
 import tomli_w
 
 from p2pcodistill.assembly.config import NodeConfig, identity_file_of
+from p2pcodistill.assembly.config.sums import is_of_use, is_regression
+from p2pcodistill.assembly.config.tasks import TASKS
+from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.cli.checking.batch_sizes import hides_unlike_batches
 from p2pcodistill.cli.consortium.accept import (
     OWN_FLAGS,
@@ -33,9 +36,7 @@ from p2pcodistill.core.config.strict import override, parse_model
 from p2pcodistill.core.identity import Identity, check_site_name, is_site_name
 from p2pcodistill.core.topology.build import default_members
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.sums.config import SumsConfig, is_of_use, is_regression
-from p2pcodistill.training.config import TASKS
-from p2pcodistill.training.config.table import TableConfig
+from p2pcodistill.federated.sums.config import SumsConfig
 
 _HEAD = """\
 # The site "{name}" of the run "{run}". In the folder of this file:

@@ -14,7 +14,7 @@ from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.errors import escaped
 
 if TYPE_CHECKING:
-    from p2pcodistill.training.metrics.scores import Estimate, Scores
+    from p2pcodistill.metrics.scores import Estimate, Scores
 
 _MAX_MATRIX_CLASSES = 12
 _MAX_CONFUSIONS = 10
@@ -60,7 +60,7 @@ def _evaluate(options: argparse.Namespace) -> int:
 
 def describe_scores(scores: Scores) -> Iterator[str]:
     """The lines that the command prints."""
-    from p2pcodistill.training.metrics.scores import few_rows_caveat, show
+    from p2pcodistill.metrics.scores import few_rows_caveat, show
 
     few = ": too few for reliable figures" if few_rows_caveat(scores.num_rows) else ""
     noun = "row" if scores.num_rows == 1 else "rows"

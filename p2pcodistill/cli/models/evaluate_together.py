@@ -13,7 +13,7 @@ from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.cli.models.evaluate import aligned, name_of
 from p2pcodistill.errors import ConfigError, DataError, escaped
 from p2pcodistill.federated.sums.config import EVALUATE_VARIABLE, EVALUATION_FILE
-from p2pcodistill.training.metrics.scores import Estimate
+from p2pcodistill.metrics.scores import Estimate
 
 
 def require_evaluable(config: NodeConfig, paths: Sequence[Path]) -> None:

@@ -18,8 +18,8 @@ from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import GroupSpec
+    from p2pcodistill.assembly.config.tasks import TaskConfig
     from p2pcodistill.core.telemetry.event import Event
-    from p2pcodistill.training.config import TaskConfig
 
 _EPILOG = """\
 examples:
@@ -177,7 +177,7 @@ def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path, *, is_e
 def _own_files(task: TaskConfig, model: Path) -> dict[str, str]:
     """The keys by which `task` reads no more than `predict` would: the folder `model`, and for adapters, their base at the
     commit that they record."""
-    from p2pcodistill.training.config.common_keys import pretrained_of
+    from p2pcodistill.assembly.config.tasks.common_keys import pretrained_of
     from p2pcodistill.training.tasks.model_folder import read_json
 
     if not pretrained_of(task):
@@ -219,9 +219,9 @@ def _codistil(
     options: argparse.Namespace, spec: GroupSpec, model: Path, report: Callable[[Event], None]
 ) -> int:
     from p2pcodistill.federated.global_model.config import GlobalModelConfig
+    from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN
     from p2pcodistill.federated.own_model.own_training import own_steps
     from p2pcodistill.federated.own_model.recommendation import digest_in
-    from p2pcodistill.training.metrics.choice import GLOBAL, LONE, OWN
     from p2pcodistill.training.trainer.home.baseline import finished_baseline
     from p2pcodistill.training.trainer.home.later import codistil_saved, has_open_length, with_its_length
     from p2pcodistill.training.trainer.home.verdict import announce, choose, measure

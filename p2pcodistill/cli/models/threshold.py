@@ -10,7 +10,7 @@ from p2pcodistill.core.runfolder import OWN_MODEL_FILE, PREDICTIONS_FILE, RunPat
 from p2pcodistill.errors import ConfigError, DataError
 
 if TYPE_CHECKING:
-    from p2pcodistill.training.metrics.intervals import Array
+    from p2pcodistill.metrics.intervals import Array
     from p2pcodistill.training.tasks.saved import SavedModel
 
 
@@ -45,7 +45,7 @@ def apply_threshold(options: argparse.Namespace, model: SavedModel) -> tuple[flo
         raise ConfigError("--validation is for --sensitivity: add that, or leave it out")
     if options.threshold is None and options.sensitivity is None:
         return None, []
-    from p2pcodistill.training.metrics.thresholds import threshold_for
+    from p2pcodistill.metrics.thresholds import threshold_for
     from p2pcodistill.training.tasks.data_summary import noted_warnings
     from p2pcodistill.training.tasks.table.saved import SavedTableModel
 

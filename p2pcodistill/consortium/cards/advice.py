@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.federated.global_model.events import ModelsCompared
-from p2pcodistill.training.metrics.scores import few_rows_caveat, show
+from p2pcodistill.metrics.scores import few_rows_caveat, show
 
 _ORDER = ("own", "global", "lone")
 _TINY = 0.0005

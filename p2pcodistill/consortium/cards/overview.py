@@ -13,8 +13,8 @@ from p2pcodistill.core.telemetry.state.ending import ending_of, tell_idle_teache
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.federated.global_model.status import wait_in_words
-from p2pcodistill.training.events import BaselineAdvanced
-from p2pcodistill.training.metrics.scores import Estimate, few_rows_caveat, proportion, show
+from p2pcodistill.federated.own_model.events import BaselineAdvanced
+from p2pcodistill.metrics.scores import Estimate, few_rows_caveat, proportion, show
 
 OLD_CARD_S = 180.0
 """A site that runs renews its card more often than this, so that its age is only shown from then on."""

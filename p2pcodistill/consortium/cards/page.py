@@ -10,7 +10,7 @@ from markupsafe import Markup
 
 from p2pcodistill.consortium.cards import drawing
 from p2pcodistill.consortium.cards.overview import Overview
-from p2pcodistill.training.metrics.scores import show
+from p2pcodistill.metrics.scores import show
 
 REFRESH_S = 5
 

@@ -1,6 +1,6 @@
 """Strict, frozen models of files that users write, with a clear one-line error for every mistake in them.
 
-Errors about unknown keys name the nearest valid one. The models themselves are in `assembly/config.py` and
+Errors about unknown keys name the nearest valid one. The models themselves are in `assembly/config/` and
 `simulation/scenario/model.py`.
 """
 

@@ -1,1 +1,1 @@
-"""A site's own model, which is codistilled from the global one, and the recommendation which of the two to use."""
+"""A site's own model, which is codistilled from the global one, and how both compare with training alone."""

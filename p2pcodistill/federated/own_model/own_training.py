@@ -15,16 +15,16 @@ from typing import Any, Protocol
 
 import torch
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.teachers.copying import copy_into, on_host
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.events import OwnModelAdvanced
+from p2pcodistill.federated.own_model.choice import GLOBAL, OWN, RowLosses, compare_models
 from p2pcodistill.federated.own_model.own_model import OwnModel
 from p2pcodistill.federated.own_model.recommendation import recommend
-from p2pcodistill.training.metrics.choice import GLOBAL, OWN, RowLosses, compare_models
 
 SAVING_INTERVAL_S = 30.0
 _MAX_SAVING_RATIO = 0.05

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Hashable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from p2pcodistill.core.strategies.checks.opacus import refuse_opacus
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.member import Roster
 from p2pcodistill.federated.privacy.accounting import epsilon_of
@@ -30,9 +31,6 @@ from p2pcodistill.federated.privacy.config import PrivacySpec
 from p2pcodistill.federated.privacy.gradients import Losses, RowGradients
 from p2pcodistill.federated.privacy.guard import GuardedGlobalModel
 from p2pcodistill.federated.privacy.ledger import Balance, charge, require_ledger
-
-if TYPE_CHECKING:
-    from p2pcodistill.assembly.codistiller import Codistiller
 
 _MAX_REPORTS = 100
 _MAX_UNITS_RATIO = 2.0

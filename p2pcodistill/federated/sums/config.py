@@ -3,21 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 from pydantic import Field
 
 from p2pcodistill.core.config.strict import PositiveInt, StrictModel
-from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import MAX_MEMBERS
-from p2pcodistill.training.config import DataSource
-from p2pcodistill.training.config.common_keys import pretrained_of
-from p2pcodistill.training.config.loop import usual_passes
-from p2pcodistill.training.config.table import TableConfig
-
-if TYPE_CHECKING:
-    from p2pcodistill.assembly.config import NodeConfig
-
 
 EVALUATE_VARIABLE = "P2PCODISTILL_EVALUATE"
 """Set for the ranks by `node --evaluate`: the paths of the model and the data, in JSON."""
@@ -50,60 +41,6 @@ class SumsConfig(StrictModel):
     allows_pair: bool = False
     """If only two members of the run train, the site adds its part all the same, which the other member then learns.
     `new --lead` writes this beside its `min_members`. It lapses for a site that has its own `min_members`."""
-
-
-def takes_head(task: DataSource) -> bool:
-    """Whether `[sums]` gives this task's model its last layer: that of a pretrained classifier of texts or pictures."""
-    is_pretrained = task.name in ("text-classification", "images") and pretrained_of(task)
-    return bool(is_pretrained) and not task.exchanges_predictions
-
-
-def is_of_use(task: DataSource) -> bool:
-    """Whether this task makes anything of `[sums]`."""
-    return takes_head(task) or is_regression(task) or usual_passes(task) > 0
-
-
-def is_regression(task: DataSource) -> bool:
-    """Whether this task is a table without a network."""
-    return isinstance(task, TableConfig) and not task.hidden_sizes
-
-
-def is_exact(task: DataSource, sums: SumsConfig | None) -> bool:
-    """Whether this task is a regression that sums fit exactly: at a lone site, or as a global model."""
-    return sums is not None and is_regression(task)
-
-
-def fits_exactly(config: NodeConfig) -> bool:
-    """Whether this site sets out to fit its task exactly, instead of training by steps."""
-    codistils = config.global_model is None and bool(config.peers or config.consortium)
-    return (
-        config.uses_task and is_exact(config.task, config.sums) and config.privacy is None and not codistils
-    )
-
-
-def has_head(config: NodeConfig) -> bool:
-    """Whether the reference loop computes a head from sums at this site."""
-    return config.sums is not None and config.uses_task and takes_head(config.task)
-
-
-def check_sums(config: NodeConfig) -> NodeConfig:
-    """Raise ConfigError if the rest of a site's file does not go with `[sums]`, or needs that table."""
-    if config.sums is not None and len(config.peers) >= MAX_MEMBERS:
-        raise ConfigError(f"a sum can have at most {MAX_MEMBERS} members: remove [sums]")
-    if has_head(config) and any(peer.task is not None for peer in config.peers):
-        raise ConfigError(
-            "a head from sums needs the same model at all sites: remove [sums], or the task of a peer"
-        )
-    if config.uses_task and not config.training.num_steps:
-        if not has_head(config):
-            raise ConfigError(
-                "training.num_steps = 0 is for a pretrained classifier of texts or pictures, whose head comes from sums: "
-                + ("add the table [sums]" if takes_head(config.task) else "raise it")
-            )
-        if config.privacy is not None or config.codistillation.start == "teacher":
-            other = "[privacy]" if config.privacy else 'codistillation.start = "teacher"'
-            raise ConfigError(f"with {other}, a site adds nothing to sums: raise training.num_steps")
-    return config
 
 
 def with_sums(topology_digest: bytes) -> bytes:

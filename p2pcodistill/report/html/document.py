@@ -17,6 +17,7 @@ from p2pcodistill.consortium.cards.overview import Overview, metric_in_words
 from p2pcodistill.consortium.cards.page import render_sections
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAIN_METRICS
 from p2pcodistill.core.topology.graph import Topology
+from p2pcodistill.metrics.scores import few_rows_caveat, proportion
 from p2pcodistill.report.against_alone import verdict_table
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.columns import Column, FittedTable
@@ -44,7 +45,6 @@ from p2pcodistill.report.outgoing import Outgoing
 from p2pcodistill.report.regression import RegressionResults
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.table import has_pooled_read_less, headline, site_table
-from p2pcodistill.training.metrics.scores import few_rows_caveat, proportion
 
 
 def write_report(

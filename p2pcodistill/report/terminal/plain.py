@@ -53,6 +53,7 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.federated.global_model.events import ModelsCompared, OwnModelAdvanced
 from p2pcodistill.federated.global_model.status import GLOBAL_MODEL_EVENTS, event_in_words
+from p2pcodistill.federated.own_model.events import BaselineAdvanced, BaselineCompared
 from p2pcodistill.federated.privacy.events import PrivacySpent
 from p2pcodistill.federated.sums.events import (
     LengthChosen,
@@ -76,7 +77,6 @@ from p2pcodistill.report.terminal.progress import (
     stall_in_words,
 )
 from p2pcodistill.report.terminal.run_progress import RunProgress
-from p2pcodistill.training.events import BaselineAdvanced, BaselineCompared
 
 MAX_NEWS_CHARACTERS = 4000
 WARNING_LABEL = ": warning: "

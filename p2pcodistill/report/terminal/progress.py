@@ -12,9 +12,9 @@ from p2pcodistill.consortium.cards.overview import Member, metric_in_words
 from p2pcodistill.core.telemetry.node_events import ConfigReloaded, GroupStalled, Refused
 from p2pcodistill.core.telemetry.state.scores import LOSS
 from p2pcodistill.core.telemetry.state.site import ENDED, printable
+from p2pcodistill.metrics.scores import few_rows_caveat, show
 from p2pcodistill.report.figure_words import ABSENT, against_fp16, byte_count, reasons_in_words, speed
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
-from p2pcodistill.training.metrics.scores import few_rows_caveat, show
 
 _MAX_NAMED_PEERS = 3
 _LATER = {"own model": "codistils its own model", "baseline": "trains alone for its baseline"}

@@ -14,6 +14,7 @@ from p2pcodistill.consortium.cards.overview import metric_in_words
 from p2pcodistill.core.telemetry.state.scores import LOSS, ScoreState
 from p2pcodistill.core.telemetry.state.site import ENDED, State, printable
 from p2pcodistill.federated.global_model.status import state_in_words
+from p2pcodistill.metrics.scores import FEW_ROWS, show
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, speed, times
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
 from p2pcodistill.report.regression import estimate_lines
@@ -29,7 +30,6 @@ from p2pcodistill.report.terminal.progress import (
     synthetic_steps_behind,
 )
 from p2pcodistill.report.terminal.run_progress import RunProgress
-from p2pcodistill.training.metrics.scores import FEW_ROWS, show
 
 Groups: TypeAlias = dict[str, dict[str, SiteState]]
 """The sites' progress, by group and site, in the order in which they were first heard of."""

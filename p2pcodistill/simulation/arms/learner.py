@@ -13,12 +13,12 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import TrafficMeasured
 from p2pcodistill.core.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.training.tasks.device import choose_device

@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 
 from torch import nn
 
-from p2pcodistill.federated.sums.config import SumsConfig, takes_head
+from p2pcodistill.assembly.config.sums import takes_head
+from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.simulation.arms.weights import put, weights_of

@@ -19,17 +19,17 @@ from pathlib import Path
 
 import torch
 
+from p2pcodistill.assembly.config.tasks import TaskConfig
 from p2pcodistill.consortium.cards.overview import metric_in_words
 from p2pcodistill.core.runfolder import OWN_MODEL_FILE, RunPaths
 from p2pcodistill.federated.own_model.own_training import own_steps
+from p2pcodistill.metrics.scores import Scores, few_rows_caveat, show
 from p2pcodistill.report.columns import aligned_lines
 from p2pcodistill.simulation.comparison.layout import ALL_SITES
 from p2pcodistill.simulation.files import NodeFiles, node_files
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.specs import spec_of_node
-from p2pcodistill.training.config import TaskConfig
-from p2pcodistill.training.metrics.scores import Scores, few_rows_caveat, show
 from p2pcodistill.training.tasks.folder import saved_module
 from p2pcodistill.training.trainer.home.later import codistil_saved, with_its_length
 from p2pcodistill.training.trainer.model_file import saved_as

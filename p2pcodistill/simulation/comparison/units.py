@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat, simplified
 from p2pcodistill.errors import DataError
 from p2pcodistill.simulation.comparison.dealing import Row, Unit
-from p2pcodistill.training.config.table_format import TableFormat, simplified
 from p2pcodistill.training.data.tables import open_table, table_files
 
 MAX_ROWS = 5_000_000

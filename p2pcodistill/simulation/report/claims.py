@@ -34,6 +34,7 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from p2pcodistill.metrics.calibration import calibration_error
 from p2pcodistill.report.reaching import Point, amount_for_good, amount_to_loss, best_loss
 from p2pcodistill.simulation.report.arm_figures import ArmFigures, over_common_sites
 from p2pcodistill.simulation.report.claim_config import ClaimConfig
@@ -53,7 +54,6 @@ from p2pcodistill.simulation.report.verdicts import (
     paired_ratios,
     spread_of,
 )
-from p2pcodistill.training.metrics.calibration import calibration_error
 
 
 @dataclass(frozen=True, slots=True)

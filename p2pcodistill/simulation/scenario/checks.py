@@ -5,13 +5,13 @@ from __future__ import annotations
 import itertools
 from collections.abc import Mapping, Sequence
 
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.scenario.links import LinkConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.tables import SiteConfig
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.data.entries import have_overlap
 from p2pcodistill.training.tasks.preflight import require_apart, require_unlabelled_apart
 

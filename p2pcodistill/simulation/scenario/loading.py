@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.assembly.config.tasks import entry_in
 from p2pcodistill.core.config.strict import flags_of, override, parse_model
 from p2pcodistill.core.topology.build import default_members
 from p2pcodistill.errors import ConfigError, DataError, TopologyError
@@ -15,7 +16,6 @@ from p2pcodistill.simulation.scenario.file import load_scenario_table
 from p2pcodistill.simulation.scenario.groups import base_folder, in_its_group, listed_scenarios
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import complete_table, numbered_sites
-from p2pcodistill.training.config import entry_in
 
 INSTALLED_SCENARIOS = Path(__file__).parents[2] / "scenarios"
 

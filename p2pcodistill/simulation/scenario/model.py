@@ -13,7 +13,8 @@ from typing import Annotated, Literal
 from pydantic import Field, model_validator
 
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig, GroupConfig, TrainingConfig
-from p2pcodistill.assembly.length import choose_passes
+from p2pcodistill.assembly.config.length import choose_passes
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.core.config.strict import NonNegativeInt, StrictModel, parse_model
 from p2pcodistill.core.topology.build import map_files
 from p2pcodistill.errors import ConfigError
@@ -29,7 +30,6 @@ from p2pcodistill.simulation.scenario.script import check_script
 from p2pcodistill.simulation.scenario.search import SearchConfig, trial_arms
 from p2pcodistill.simulation.scenario.synthetic import MAX_SITES, SyntheticConfig
 from p2pcodistill.simulation.scenario.tables import DataConfig, ReportConfig, SiteConfig, VirtualConfig
-from p2pcodistill.training.config import LanguageModelConfig, TaskConfig, take_suggestions
 
 # Names that have another meaning in the run folder.
 _RESERVED_SITE_NAMES = {

@@ -6,12 +6,12 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.assembly.config.sums import is_exact
 from p2pcodistill.core.node.attempts import Attempts
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.global_model.events import ModelsCompared
-from p2pcodistill.federated.sums.config import is_exact
 from p2pcodistill.simulation.copies import Copies, Student
 from p2pcodistill.simulation.faults import told
 from p2pcodistill.simulation.files import NodeFiles, simulator_events

@@ -7,8 +7,8 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 
+from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.table_format import simplified
 
 Columns: TypeAlias = Mapping[str, str]
 """The wanted columns: for each key of the configuration, the name that the user gave."""

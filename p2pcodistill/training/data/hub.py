@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.assembly.config.tasks import HUB_PREFIX
 from p2pcodistill.errors import DataError, MachineError, UserError
-from p2pcodistill.training.config import HUB_PREFIX
 
 _MAX_SHOWN_CHARS = 200
 _TOO_MANY_REQUESTS = 429

@@ -9,8 +9,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.assembly.config.tasks import TextClassificationConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config import TextClassificationConfig
 from p2pcodistill.training.data.docstrings import read_docstrings
 from p2pcodistill.training.data.labels import ClassFinder
 from p2pcodistill.training.data.left_out import LeftOutRows

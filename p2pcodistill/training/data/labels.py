@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any
 
+from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.table_format import simplified
 from p2pcodistill.training.data.columns import is_short, listed
 from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.values import Labelled, answer_of, spelling_of

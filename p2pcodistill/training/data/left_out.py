@@ -7,8 +7,8 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from pathlib import Path
 
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError, escaped
-from p2pcodistill.training.config.table_format import TableFormat
 from p2pcodistill.training.data.formats.base import Table
 
 _MAX_NAMES = 4

@@ -12,9 +12,9 @@ import sysconfig
 from enum import StrEnum
 from pathlib import Path
 
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.core.files.encoding import MAX_MARK_BYTES, declared_encoding, packed_as, to_utf8
 from p2pcodistill.errors import DataError, NotTextError
-from p2pcodistill.training.config.table_format import TableFormat
 from p2pcodistill.training.data.folders import unreadable
 from p2pcodistill.training.data.formats.records import has_columns
 from p2pcodistill.training.data.tables import MAYBE_DELIMITED, is_export, is_table, suffix_of

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from decimal import Decimal
 from typing import Any
 
+from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.table_format import simplified
 from p2pcodistill.training.data.values import Labelled, is_number, spelling_of, spelt, split_unit
 
 _MAX_CHARS = 1000

@@ -14,9 +14,9 @@ import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from p2pcodistill.assembly.config.tasks import is_hub_source
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config import is_hub_source
-from p2pcodistill.training.config.table_format import TableFormat
 from p2pcodistill.training.data.columns import Columns
 from p2pcodistill.training.data.folders import files_in
 from p2pcodistill.training.data.formats.base import Table

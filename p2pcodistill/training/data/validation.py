@@ -9,8 +9,8 @@ from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from p2pcodistill.assembly.config.tasks.table_format import category_of
 from p2pcodistill.errors import DataError, escaped
-from p2pcodistill.training.config.table_format import category_of
 
 if TYPE_CHECKING:
     import numpy as np

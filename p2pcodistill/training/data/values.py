@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from decimal import Decimal
 from typing import Any, Self
 
-from p2pcodistill.training.config.table_format import simplified
+from p2pcodistill.assembly.config.tasks.table_format import simplified
 
 MISSING = frozenset(
     (

@@ -13,8 +13,8 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.training.config.table_format import simplified
 from p2pcodistill.training.data.columns import listed
 from p2pcodistill.training.data.formats.base import needs_library
 from p2pcodistill.training.data.values import is_number

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 import numpy as np
 
-from p2pcodistill.training.metrics.paired import RowLosses
+from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.training.regression.likelihood import Sample, means_of
 from p2pcodistill.training.regression.summing import Array
 

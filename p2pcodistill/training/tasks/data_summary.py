@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from logging.handlers import BufferingHandler
 
-from p2pcodistill.training.config import (
+from p2pcodistill.assembly.config.tasks import (
     TaskConfig,
     is_hub_source,
 )

@@ -14,8 +14,8 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pcodistill.training.metrics.scores import Scores
-from p2pcodistill.training.metrics.thresholds import chosen_classes
+from p2pcodistill.metrics.scores import Scores
+from p2pcodistill.metrics.thresholds import chosen_classes
 
 PREDICTION = "prediction"
 LABEL_SEPARATOR = "; "

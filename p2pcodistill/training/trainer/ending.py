@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE, PREDICTIONS_FILE
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.description import describe_global_model, describe_summed_model
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.federated.global_model.guards import harm
 from p2pcodistill.federated.sums.events import RowsLacking
 from p2pcodistill.federated.sums.head import Head
-from p2pcodistill.training.metrics.scores import FEW_ROWS
+from p2pcodistill.metrics.scores import FEW_ROWS
 from p2pcodistill.training.trainer.home.own_loop import keep_logit_shift
 from p2pcodistill.training.trainer.home.verdict import forget_own_model
 from p2pcodistill.training.trainer.learner import Learner

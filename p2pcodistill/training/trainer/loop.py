@@ -20,11 +20,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import GroupSpec, TrainingConfig
+from p2pcodistill.assembly.config.length import budget_of, of_length
+from p2pcodistill.assembly.config.sums import takes_head
+from p2pcodistill.assembly.config.tasks import CustomTaskConfig
 from p2pcodistill.assembly.joining import Join as Join
 from p2pcodistill.assembly.joining import join
-from p2pcodistill.assembly.length import budget_of, of_length
 from p2pcodistill.core.codistill.ema import MovingAverage
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
 from p2pcodistill.core.teachers.bank import State, map_tensors
@@ -39,8 +40,7 @@ from p2pcodistill.core.telemetry.training_events import (
     WorkerWarned,
 )
 from p2pcodistill.errors import GroupError
-from p2pcodistill.federated.sums.config import takes_head
-from p2pcodistill.training.config import CustomTaskConfig
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.training.data.digest import digest_of_data
 from p2pcodistill.training.tasks.base import Evaluation, Predictions
 from p2pcodistill.training.tasks.device import require_same_device

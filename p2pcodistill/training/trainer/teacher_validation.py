@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import torch
 
-from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.assembly.config.tasks import CustomTaskConfig
 from p2pcodistill.core.teachers.measurements import MIN_LABELS
 from p2pcodistill.core.teachers.validation_batches import NUM_BATCHES
-from p2pcodistill.training.config import CustomTaskConfig
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.training.trainer.learner import Learner
 
 _MAX_LABELS = 2048

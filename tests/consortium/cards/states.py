@@ -7,7 +7,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingStarted
 from p2pcodistill.federated.global_model.events import GlobalModelJoined, MembersAwaited
-from p2pcodistill.training.events import BaselineCompared
+from p2pcodistill.federated.own_model.events import BaselineCompared
 
 
 def training_events(num_rows: int | None = 731) -> list[Event]:

@@ -17,7 +17,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import NodeStopped, NodeStopping
 from p2pcodistill.core.telemetry.training_events import TrainingEnded
 from p2pcodistill.federated.global_model.events import ModelsCompared, OwnModelAdvanced
-from p2pcodistill.training.events import BaselineAdvanced
+from p2pcodistill.federated.own_model.events import BaselineAdvanced
 
 COMPARED = ModelsCompared(
     "log loss",

@@ -15,6 +15,7 @@ from consortium.cards.states import state_of, training_events
 from core.node.worlds import IDENTITIES, KEYS
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.config.cards import FIELDS, FIGURES, CardsConfig
 from p2pcodistill.consortium.cards.card import (
     MAX_CARD_BYTES,
     TOPIC,
@@ -27,7 +28,6 @@ from p2pcodistill.consortium.cards.card import (
     read_card,
     read_cards,
 )
-from p2pcodistill.consortium.cards.config import FIELDS, FIGURES, CardsConfig
 from p2pcodistill.consortium.cards.overview import Overview, verdict_of
 from p2pcodistill.consortium.cards.page import render_page
 from p2pcodistill.consortium.settings import check_settings
@@ -41,6 +41,7 @@ from p2pcodistill.core.telemetry.state.scores import MAX_CURVE_POINTS
 from p2pcodistill.core.telemetry.training_events import Evaluated, TaskDescribed, TeacherSwapped
 from p2pcodistill.errors import ConfigError, RefusedError
 from p2pcodistill.federated.sums.events import SumAwaited, SumTaken
+from p2pcodistill.metrics.scores import paired_difference
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.summary import summarise
@@ -48,7 +49,6 @@ from p2pcodistill.report.table import headline
 from p2pcodistill.report.terminal.plain import PlainView
 from p2pcodistill.report.terminal.progress import describe
 from p2pcodistill.report.terminal.screen import _lay_out, screen
-from p2pcodistill.training.metrics.scores import paired_difference
 
 ALL = CardsConfig(fields=tuple(FIELDS))
 

@@ -21,16 +21,16 @@ from helpers.patience import GENEROUS_S
 from helpers.ports import free_ports
 
 from p2pcodistill.assembly.config import NodeConfig, PeerConfig
-from p2pcodistill.assembly.services import FEATURES
+from p2pcodistill.assembly.config.cards import FIELDS, CardsConfig
 from p2pcodistill.cli.commands import main
-from p2pcodistill.consortium.cards import service as cards
 from p2pcodistill.consortium.cards.card import TOPIC_NAME
-from p2pcodistill.consortium.cards.config import FIELDS, CardsConfig
 from p2pcodistill.core.gossip.codec import decode_message
 from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.node import Node, process
 from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 from p2pcodistill.federated.global_model.events import MembersAwaited
+from p2pcodistill.services import cards
+from p2pcodistill.services.features import FEATURES
 
 NAMES = ("berlin", "tokyo", "lima")
 ALL = CardsConfig(fields=tuple(FIELDS))

@@ -19,7 +19,6 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.offer import Offer
@@ -30,6 +29,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherSwapped,
 )
 from p2pcodistill.errors import NonFiniteError
+from p2pcodistill.federated.codistiller import Codistiller
 
 # --- swapping ------------------------------------------------------------------------------------------------
 

@@ -23,6 +23,7 @@ from p2pcodistill.assembly.config import (
     GroupSpec,
     TrainingConfig,
 )
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.assembly.events import EVENTS, from_record
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.group import joining
@@ -39,7 +40,6 @@ from p2pcodistill.core.group.link_messages import (
 )
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.training.config import LanguageModelConfig
 
 torch.set_num_threads(1)
 

@@ -8,8 +8,8 @@ from core.node.worlds import IDENTITIES, KEYS
 from helpers.patience import GENEROUS_S
 
 from p2pcodistill.assembly.config import NodeConfig, PeerConfig
-from p2pcodistill.assembly.services import FEATURES
 from p2pcodistill.core.node import Node, Outcome, process
+from p2pcodistill.services.features import FEATURES
 
 
 class Workers:

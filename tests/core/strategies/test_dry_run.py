@@ -11,10 +11,10 @@ import torch
 from core.codistill.scripted import linear, reference_of
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.teachers.bank import Forward, TeacherBank
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.codistiller import Codistiller
 from tests.core.teachers.test_teachers_under_faults import EACH_STEP, Teachers
 
 INPUTS = torch.randn(6, 3)

@@ -13,16 +13,16 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.teachers.bank import forward_stateless
 from p2pcodistill.core.teachers.writing import TEMPERATURE, TextRunner
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.language_model.task import make_model
 
 OWN_BT = torch.arange(36).view(4, 9) % 4

@@ -12,7 +12,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.teachers.head_logits import HeadLogits
 from p2pcodistill.core.teachers.mixture import MAX_BATCH_LABELS, LabelSample, best_shares
@@ -26,6 +25,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeachersWeighed,
     WorkerWarned,
 )
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 
 

@@ -10,10 +10,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.precision import PackedTensor, Precision, pack_weights
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.device import has_bfloat16_layers
 from p2pcodistill.training.tasks.language_model.recurrent import LSTMModel
 

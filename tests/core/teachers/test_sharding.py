@@ -24,7 +24,6 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
@@ -37,6 +36,7 @@ from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.codistiller import Codistiller
 
 WIDTH, NUM_TOKENS, NUM_STEPS = 8, 11, 8  # tokens do not divide evenly
 

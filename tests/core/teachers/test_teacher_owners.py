@@ -17,12 +17,12 @@ from torch import nn
 
 from benchmarks.large_models.teacher_fragments import EchoExchange, take_echo
 from benchmarks.sites.as_if_large import in_fragments
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.core.distributed.shards import cut_like, full_tensor, to_local
 from p2pcodistill.core.series.teachers import SeriesReader, SpreadTeacher
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import MachineError
+from p2pcodistill.federated.codistiller import Codistiller
 
 NUM_RANKS, NUM_STEPS, WIDTH, MAX_WEIGHTS = 3, 3, 40, 2000
 CASES: dict[str, dict[str, Any]] = {

@@ -14,9 +14,9 @@ from p2pcodistill.errors import DataError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.sums import numbers
 from p2pcodistill.federated.sums.config import SumsConfig
+from p2pcodistill.metrics.classification import score_classes
 from p2pcodistill.simulation.lockstep_sums import sum_in_lockstep
 from p2pcodistill.simulation.virtual.specs import spec_of
-from p2pcodistill.training.metrics.classification import score_classes
 from p2pcodistill.training.trainer.evaluating.rows import Layout, read_rows
 from p2pcodistill.training.trainer.evaluating.together import sum_with_members
 

@@ -11,9 +11,8 @@ import tomli_w
 from helpers.tiny_models import write_rows
 from helpers.wording import Naming
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.length import steps_for
+from p2pcodistill.assembly.config.length import steps_for
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
@@ -24,17 +23,18 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model import collaboration
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
 from p2pcodistill.federated.sums.events import ConvergenceJudged, LengthChosen, SumAwaited
+from p2pcodistill.metrics.convergence import Curve
+from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
-from p2pcodistill.training.metrics.convergence import Curve
-from p2pcodistill.training.metrics.paired import RowLosses
 from p2pcodistill.training.trainer.from_sums.convergence import Convergence
 
 CLASSIFIER = {"name": "text-classification", "pretrained": "a/b", "classes": ["x", "y"], "data": ["t.csv"]}

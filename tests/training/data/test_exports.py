@@ -18,8 +18,8 @@ import pytest
 import rdata
 from helpers.wording import Naming
 
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.table_format import TableFormat
 from p2pcodistill.training.data.batches import row_batches
 from p2pcodistill.training.data.labels import ClassFinder
 from p2pcodistill.training.data.plain_text import holds_rows

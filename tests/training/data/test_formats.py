@@ -21,8 +21,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.table_format import TableFormat
 from p2pcodistill.training.data.formats import json_stream
 from p2pcodistill.training.data.formats.base import MAX_ROW_CHARS
 from p2pcodistill.training.data.tables import open_table

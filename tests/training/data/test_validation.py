@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 from helpers.wording import Naming
 
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig, TextClassificationConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config import LanguageModelConfig, TextClassificationConfig
 from p2pcodistill.training.data.validation import group_key, key_of, sample_of_classes, split_validation
 from p2pcodistill.training.tasks.language_model.site_text import load_site_text
 from p2pcodistill.training.tasks.text_classification.check import check_data

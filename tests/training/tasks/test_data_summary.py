@@ -9,8 +9,8 @@ import pytest
 from helpers.wording import Naming
 from PIL import Image
 
+from p2pcodistill.assembly.config.tasks import ClicksConfig, ImagesConfig, LanguageModelConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config import ClicksConfig, ImagesConfig, LanguageModelConfig
 from p2pcodistill.training.tasks.data_summary import summarise_data
 
 

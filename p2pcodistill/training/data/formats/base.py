@@ -14,8 +14,8 @@ from functools import cached_property
 from itertools import islice
 from typing import Any, TypeAlias
 
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat, simplified
 from p2pcodistill.errors import DataError, escaped
-from p2pcodistill.training.config.table_format import TableFormat, simplified
 from p2pcodistill.training.data.columns import ColumnNames, listed
 from p2pcodistill.training.data.formats.blocks import Block
 from p2pcodistill.training.data.recoding import Recoding

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Mapping
 from decimal import Decimal
 from typing import IO, Any, Protocol, runtime_checkable
 
+from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.table_format import simplified
 
 LEVELS_KEY = "p2pcodistill:levels"
 _PLAIN = frozenset((str, int, bool, type(None)))

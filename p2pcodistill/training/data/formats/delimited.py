@@ -16,8 +16,8 @@ from functools import cached_property
 from itertools import islice
 from pathlib import Path
 
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError, escaped
-from p2pcodistill.training.config.table_format import TableFormat
 from p2pcodistill.training.data.columns import Columns
 from p2pcodistill.training.data.formats.base import Rows, too_long
 from p2pcodistill.training.data.formats.blocks import Block, Layout, read_blocks

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from typing import Any
 
-from p2pcodistill.training.config.table_format import TableFormat
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.training.data.columns import ColumnNames
 from p2pcodistill.training.data.formats.base import Rows, Table
 from p2pcodistill.training.data.formats.header import Header

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from itertools import islice, zip_longest
 from typing import TypeAlias
 
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat, simplified
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.table_format import TableFormat, simplified
 from p2pcodistill.training.data.columns import MAX_COLUMNS, Columns, is_short
 from p2pcodistill.training.data.values import MISSING, is_number
 

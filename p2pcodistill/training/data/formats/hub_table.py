@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from p2pcodistill.training.config.table_format import TableFormat
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.training.data.columns import ColumnNames
 from p2pcodistill.training.data.formats.base import Rows, Table
 from p2pcodistill.training.data.hub import HubSource, load_hub_dataset, rows_of

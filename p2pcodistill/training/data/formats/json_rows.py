@@ -9,8 +9,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.table_format import TableFormat
 from p2pcodistill.training.data.columns import MAX_COLUMNS, ColumnNames, Columns, listed
 from p2pcodistill.training.data.formats.base import SAMPLE_ROWS, Rows, Table
 from p2pcodistill.training.data.formats.data_frames import LEVELS_KEY

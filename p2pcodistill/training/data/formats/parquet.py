@@ -9,8 +9,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.table_format import TableFormat
 from p2pcodistill.training.data.columns import ColumnNames, shorten
 from p2pcodistill.training.data.formats.base import MAX_ROW_CHARS, Rows, Table, needs_library, too_long
 from p2pcodistill.training.data.unpacking import opened_to_seek, require_usual_ratio

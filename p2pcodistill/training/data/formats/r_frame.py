@@ -17,9 +17,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat, simplified
 from p2pcodistill.core.files.encoding import packed_as
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.table_format import TableFormat, simplified
 from p2pcodistill.training.data.columns import ColumnNames, Columns, listed, shorten
 from p2pcodistill.training.data.formats.base import Rows, Table, needs_library
 from p2pcodistill.training.data.unpacking import (

@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias
 
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.core.files.encoding import declared_encoding
-from p2pcodistill.training.config.table_format import TableFormat
 from p2pcodistill.training.data.columns import Columns
 from p2pcodistill.training.data.formats.base import MAX_ROW_CHARS, too_long
 from p2pcodistill.training.data.formats.header import Header, Record, find_header, top_of

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.table_format import TableFormat
 from p2pcodistill.training.data.columns import ColumnNames, shorten
 from p2pcodistill.training.data.formats.base import SAMPLE_ROWS, Rows, Table, needs_library
 from p2pcodistill.training.data.unpacking import opened_to_seek

@@ -16,8 +16,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat, simplified
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.table_format import TableFormat, simplified
 from p2pcodistill.training.data.columns import Columns, listed
 from p2pcodistill.training.data.formats.base import Rows, needs_library
 from p2pcodistill.training.data.formats.grid import GridTable

@@ -10,11 +10,11 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from p2pcodistill.training.config.chat import ChatConfig
+from p2pcodistill.assembly.config.tasks.chat import ChatConfig
+from p2pcodistill.metrics.intervals import bootstrap
+from p2pcodistill.metrics.scores import Scores
 from p2pcodistill.training.data.batches import row_batches
 from p2pcodistill.training.data.tables import table_files
-from p2pcodistill.training.metrics.intervals import bootstrap
-from p2pcodistill.training.metrics.scores import Scores
 from p2pcodistill.training.tasks.chat.chats import Chat, ChatTable, read_chats
 from p2pcodistill.training.tasks.chat.task import Answerer, perplexity
 from p2pcodistill.training.tasks.chat.template import ChatTemplate, TokenizedChats

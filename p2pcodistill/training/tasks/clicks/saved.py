@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
+from p2pcodistill.assembly.config.tasks import ClicksConfig
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.training.config import ClicksConfig
-from p2pcodistill.training.metrics.classification import score_classes
-from p2pcodistill.training.metrics.scores import Scores
+from p2pcodistill.metrics.classification import score_classes
+from p2pcodistill.metrics.scores import Scores
 from p2pcodistill.training.tasks.clicks.files import (
     NUM_CHECKED_ROWS,
     Clicks,

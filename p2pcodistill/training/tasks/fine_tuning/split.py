@@ -8,8 +8,8 @@ from typing import Protocol, TypeVar
 
 import numpy as np
 
+from p2pcodistill.assembly.config.tasks.fine_tuning import SequenceTaskConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.fine_tuning import SequenceTaskConfig
 from p2pcodistill.training.data.examples import half_of, split_examples, spread_evenly
 from p2pcodistill.training.data.validation import split_validation, warn_of_overlap
 

@@ -15,10 +15,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.assembly.config import GroupSpec, TrainingConfig
-from p2pcodistill.assembly.length import steps_in_words
+from p2pcodistill.assembly.config.length import steps_in_words
+from p2pcodistill.assembly.config.tasks import ImagesConfig
 from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.training.config import ImagesConfig
 from p2pcodistill.training.data.examples import spread_evenly
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.training.tasks.device import to_device

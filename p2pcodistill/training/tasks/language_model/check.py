@@ -6,8 +6,8 @@ import logging
 from contextlib import suppress
 from pathlib import Path
 
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import NotTextError
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.data.hub import HubSource
 from p2pcodistill.training.data.plain_text import read_text
 from p2pcodistill.training.tasks.language_model.hub_text import hub_documents

@@ -16,9 +16,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.core.files.encoding import decode
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.data.hub import first_line
 from p2pcodistill.training.tasks.confinement import refuse_foreign_parts
 from p2pcodistill.training.tasks.fine_tuning.network_model import NetworkModel

@@ -9,8 +9,8 @@ from typing import Any
 
 from torch import nn
 
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.language_model.hugging_face import HuggingFaceModel
 from p2pcodistill.training.tasks.language_model.vocabulary import Vocabulary, load_vocabulary
 from p2pcodistill.training.tasks.model_folder import describe_model

@@ -9,9 +9,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig, is_hub_source
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import ConfigError, DataError, escaped
-from p2pcodistill.training.config import LanguageModelConfig, is_hub_source
-from p2pcodistill.training.config.table_format import TableFormat
 from p2pcodistill.training.data.left_out import LeftOutRows, describe_left_out, warn_of_left_out
 from p2pcodistill.training.data.plain_text import holds_rows, is_documentation, text_size, why_not_text
 from p2pcodistill.training.data.tables import Table, open_table, table_files, tables_among

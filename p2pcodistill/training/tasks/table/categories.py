@@ -7,7 +7,7 @@ import unicodedata
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 
-from p2pcodistill.training.config.table_format import category_of
+from p2pcodistill.assembly.config.tasks.table_format import category_of
 from p2pcodistill.training.data.labels import Answers
 from p2pcodistill.training.data.values import ANSWERS, ANSWERS_IF_ASKED, answer_of, spelling_of
 

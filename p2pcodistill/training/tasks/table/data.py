@@ -13,8 +13,8 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.examples import half_of, split_examples, spread_evenly
 from p2pcodistill.training.data.validation import VALIDATION_SHARE, split_validation, warn_of_overlap
 from p2pcodistill.training.tasks.table.encoding import Encoder, Floats, LabelledRows

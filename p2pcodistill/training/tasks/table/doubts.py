@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterator, Sequence
 from itertools import groupby, pairwise
 
-from p2pcodistill.training.config.table_format import category_of, simplified
+from p2pcodistill.assembly.config.tasks.table_format import category_of, simplified
 from p2pcodistill.training.data.values import GAP_CODES, answer_of, is_number, split_unit
 from p2pcodistill.training.tasks.table.categories import unlisted_category
 from p2pcodistill.training.tasks.table.samples import Sample

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
+from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.table_format import simplified
 from p2pcodistill.training.data.formats.base import SAMPLE_ROWS, Table
 from p2pcodistill.training.data.values import ANSWERS, is_number, spelling_of
 from p2pcodistill.training.regression.cohort import GAP, Cohort

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from p2pcodistill.training.config.table_format import simplified
+from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.values import Labelled, answer_of
 

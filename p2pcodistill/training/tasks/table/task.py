@@ -18,16 +18,16 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.assembly.config import GroupSpec, TrainingConfig
-from p2pcodistill.assembly.length import steps_in_words
+from p2pcodistill.assembly.config.length import steps_in_words
+from p2pcodistill.assembly.config.sums import is_exact
+from p2pcodistill.assembly.config.tasks.table import TableConfig
+from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.sums.config import is_exact
-from p2pcodistill.training.config.table import TableConfig
-from p2pcodistill.training.config.table_format import simplified
+from p2pcodistill.metrics.auc import estimate_auc
+from p2pcodistill.metrics.paired import RowLosses
+from p2pcodistill.metrics.scores import few_rows_caveat
 from p2pcodistill.training.data.columns import listed
 from p2pcodistill.training.data.examples import ExampleOrder, spread_evenly
-from p2pcodistill.training.metrics.auc import estimate_auc
-from p2pcodistill.training.metrics.paired import RowLosses
-from p2pcodistill.training.metrics.scores import few_rows_caveat
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.training.tasks.device import to_device
 from p2pcodistill.training.tasks.model_folder import describe_model

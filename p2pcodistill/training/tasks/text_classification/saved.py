@@ -15,14 +15,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from p2pcodistill.assembly.config.tasks import TextClassificationConfig
+from p2pcodistill.assembly.config.tasks.text_classification import USUAL_MAX_TOKENS
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.training.config import TextClassificationConfig
-from p2pcodistill.training.config.text_classification import USUAL_MAX_TOKENS
+from p2pcodistill.metrics.classification import score_classes, score_labels
+from p2pcodistill.metrics.scores import Scores
 from p2pcodistill.training.data.batches import row_batches
 from p2pcodistill.training.data.labelled_texts import RowKeys, labelled_rows
 from p2pcodistill.training.data.tables import open_table, table_files
-from p2pcodistill.training.metrics.classification import score_classes, score_labels
-from p2pcodistill.training.metrics.scores import Scores
 from p2pcodistill.training.tasks.confinement import refuse_links
 from p2pcodistill.training.tasks.model_folder import read_json
 from p2pcodistill.training.tasks.pretrained import load_saved_network, load_tokenizer, max_tokens_of

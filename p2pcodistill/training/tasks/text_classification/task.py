@@ -16,12 +16,12 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.length import steps_in_words
+from p2pcodistill.assembly.config.length import steps_in_words
+from p2pcodistill.assembly.config.tasks import TextClassificationConfig
 from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.training.config import TextClassificationConfig
+from p2pcodistill.metrics.calibration import calibration_error
 from p2pcodistill.training.data.examples import ExampleOrder, spread_evenly
-from p2pcodistill.training.metrics.calibration import calibration_error
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.training.tasks.device import to_device
 from p2pcodistill.training.tasks.model_card import model_card, own_loader_card, pooling_note

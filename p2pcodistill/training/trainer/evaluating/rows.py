@@ -18,12 +18,12 @@ from typing import Any
 
 import numpy as np
 
+from p2pcodistill.assembly.config.tasks.table_format import TableFormat, simplified
 from p2pcodistill.errors import DataError
 from p2pcodistill.federated.sums.added_rows import keys_of
-from p2pcodistill.training.config.table_format import TableFormat, simplified
+from p2pcodistill.metrics.scores import Scores
 from p2pcodistill.training.data.batches import RowBatch, row_batches
 from p2pcodistill.training.data.tables import open_table, table_files
-from p2pcodistill.training.metrics.scores import Scores
 from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.summing import Array
 from p2pcodistill.training.tasks.table.changes import views_of

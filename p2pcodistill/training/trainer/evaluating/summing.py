@@ -11,8 +11,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.metrics.pooled import Pooled, part_of, pool
-from p2pcodistill.training.metrics.scores import Scores
+from p2pcodistill.metrics.pooled import Pooled, part_of, pool
+from p2pcodistill.metrics.scores import Scores
 from p2pcodistill.training.regression.cohort import agree_on_thresholds
 from p2pcodistill.training.regression.summing import Array, Summing, add_up
 

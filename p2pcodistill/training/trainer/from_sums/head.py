@@ -11,11 +11,11 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.sums.head import Head, Rows, fit_head
 from p2pcodistill.federated.sums.last_layer import LastLayer
 from p2pcodistill.federated.sums.rules import scope_of

@@ -6,8 +6,8 @@ import math
 
 from p2pcodistill.core.runfolder import OWN_PROGRESS_FOLDER
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN
 from p2pcodistill.federated.own_model.own_training import Measured, make_own_model, own_steps
-from p2pcodistill.training.metrics.choice import GLOBAL, LONE, OWN
 from p2pcodistill.training.trainer.home.baseline import train_baseline
 from p2pcodistill.training.trainer.home.own_loop import OwnLoop
 from p2pcodistill.training.trainer.home.verdict import announce, choose, measure

@@ -13,16 +13,16 @@ from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 from torch import nn
 
-from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, GroupSpec
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, CONFIG_FILE
+from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.federated.own_model.events import BaselineAdvanced
 from p2pcodistill.federated.own_model.own_training import Measured
 from p2pcodistill.federated.own_model.recommendation import forget
+from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.training.data.digest import digest_of_data
-from p2pcodistill.training.events import BaselineAdvanced
-from p2pcodistill.training.metrics.paired import RowLosses
 from p2pcodistill.training.tasks.base import pinned
 from p2pcodistill.training.trainer.home.verdict import measure
 from p2pcodistill.training.trainer.learner import Learner

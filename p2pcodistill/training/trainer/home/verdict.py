@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 from torch import nn
 
+from p2pcodistill.assembly.config.tasks.common_keys import HasLabels
 from p2pcodistill.core.runfolder import (
     BASELINE_FOLDER,
     OWN_MODEL_FILE,
@@ -18,11 +19,10 @@ from p2pcodistill.core.runfolder import (
 )
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.global_model.events import ModelsCompared
+from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN, RowLosses, compare_models
 from p2pcodistill.federated.own_model.own_training import Measured
 from p2pcodistill.federated.own_model.recommendation import forget, forget_unless_for, recommend
-from p2pcodistill.training.config.common_keys import HasLabels
 from p2pcodistill.training.data.examples import spread_evenly
-from p2pcodistill.training.metrics.choice import GLOBAL, LONE, OWN, RowLosses, compare_models
 from p2pcodistill.training.trainer.learner import Learner
 from p2pcodistill.training.trainer.model_file import saved_as
 
@@ -63,7 +63,7 @@ def _in_groups(rows: RowLosses, groups: Sequence[int]) -> RowLosses:
 
 
 def choose(learner: Learner, measured: Mapping[str, Measured]) -> ModelsCompared:
-    """Among the models that `measure` has evaluated; see `metrics.choice.compare_models`."""
+    """Among the models that `measure` has evaluated; see `compare_models`."""
     has_rows = isinstance(measured[GLOBAL].losses, RowLosses)
     is_squared = learner.offers.outputs == "numbers" and learner.spec.task.is_built_in
     return compare_models(

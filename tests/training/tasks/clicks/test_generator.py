@@ -9,7 +9,7 @@ import zlib
 import numpy as np
 import pytest
 
-from p2pcodistill.training.metrics.calibration import calibration_error
+from p2pcodistill.metrics.calibration import calibration_error
 from p2pcodistill.training.tasks.clicks.files import NUM_CATEGORIES, NUM_DENSE, NUM_INTEGERS, Clicks
 from p2pcodistill.training.tasks.clicks.generator import CLICK_RATE, _world_of, generate_clicks
 

@@ -19,8 +19,8 @@ from p2pcodistill.assembly.config import (
     GroupSpec,
     TrainingConfig,
 )
+from p2pcodistill.assembly.config.tasks import ClicksConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config import ClicksConfig
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, load_task
 from p2pcodistill.training.tasks.clicks import task as clicks_module
 from p2pcodistill.training.tasks.clicks.files import NUM_CATEGORIES, NUM_DENSE, NUM_INTEGERS, Clicks

@@ -21,8 +21,8 @@ from p2pcodistill.assembly.config import (
     GroupSpec,
     TrainingConfig,
 )
+from p2pcodistill.assembly.config.tasks import ImagesConfig
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.training.config import ImagesConfig
 from p2pcodistill.training.tasks.base import load_task
 from p2pcodistill.training.tasks.images import data as image_data
 from p2pcodistill.training.tasks.images import task as images_module

@@ -16,8 +16,8 @@ import torch
 from training.tasks.language_model.test_task import spec_of
 
 from p2pcodistill.assembly.config import TrainingConfig
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.data.hub import HubSource, rows_of
 from p2pcodistill.training.tasks.language_model import hub_text as hub_text_module
 from p2pcodistill.training.tasks.language_model.data import LanguageData

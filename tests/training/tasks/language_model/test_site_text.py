@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.language_model.site_text import (
     comes_from_hub,
     load_site_text,

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.language_model.site_text import load_site_text
 
 ROWS = [{"id": f"P{number}", "text": f"Letter {number} about a visit"} for number in range(40)]

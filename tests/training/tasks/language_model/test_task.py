@@ -18,10 +18,10 @@ from p2pcodistill.assembly.config import (
     GroupSpec,
     TrainingConfig,
 )
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.core.checkpoint.snapshot import schema_of
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, DataError, SchemaMismatchError
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, load_task
 from p2pcodistill.training.tasks.language_model import task as language_model_module
 from p2pcodistill.training.tasks.language_model.recurrent import LSTMModel

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import torch
 
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
-from p2pcodistill.training.config import LanguageModelConfig
 from p2pcodistill.training.tasks.language_model.transformer import TransformerModel
 
 CONFIG = LanguageModelConfig(model="transformer", hidden_size=16, num_layers=2, num_heads=2, window_tokens=6)

@@ -1,0 +1,1 @@
+from p2pcodistill.assembly.config.tasks.base import *

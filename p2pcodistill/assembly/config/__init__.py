@@ -1,0 +1,210 @@
+"""A site's whole file, and all that a node tells its ranks: the core's keys, joined with the tables of the features.
+
+`NodeConfig` lists those tables, and has the rules that concern several of them. `simulation/scenario/model.py` embeds the
+same tables in scenario files. One file describes a run completely. The names of fields include their unit, and
+`docs/reference/configuration.md` lists them with their docstrings.
+"""
+
+from __future__ import annotations
+
+from datetime import date
+from pathlib import Path
+from typing import ClassVar, Self
+
+from pydantic import Field, model_validator
+
+from p2pcodistill.assembly.config.cards import FIGURES, CardsConfig
+from p2pcodistill.assembly.config.consortium import ConsortiumConfig
+from p2pcodistill.assembly.config.length import choose_passes
+from p2pcodistill.assembly.config.privacy import fit_to_privacy
+from p2pcodistill.assembly.config.sums import check_sums, has_head
+from p2pcodistill.assembly.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
+from p2pcodistill.assembly.config.training import TrainingConfig as TrainingConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig as CodistillationConfig
+from p2pcodistill.core.config.codistillation import FramesConfig as FramesConfig
+from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE as GROUP_SPEC_VARIABLE
+from p2pcodistill.core.config.site import JOB_KEY_VARIABLE as JOB_KEY_VARIABLE
+from p2pcodistill.core.config.site import NODE_VARIABLE as NODE_VARIABLE
+from p2pcodistill.core.config.site import RUN_FOLDER_VARIABLE as RUN_FOLDER_VARIABLE
+from p2pcodistill.core.config.site import CoreConfig, CoreSpec, LaunchSpec
+from p2pcodistill.core.config.site import GroupConfig as GroupConfig
+from p2pcodistill.core.config.site import JobConfig as JobConfig
+from p2pcodistill.core.config.site import PeerConfig as PeerConfig
+from p2pcodistill.core.config.site import identity_file_of as identity_file_of
+from p2pcodistill.core.config.site import parse_peer as parse_peer
+from p2pcodistill.core.config.site import run_folder_of as run_folder_of
+from p2pcodistill.core.config.strict import (
+    NonNegativeInt,
+    PositiveInt,
+    StrictModel,
+)
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.config import MAX_MEMBERS, GlobalModelConfig
+from p2pcodistill.federated.privacy.config import PrivacyConfig, PrivacySpec
+from p2pcodistill.federated.sums.config import SumsConfig
+
+
+class NodeConfig(CoreConfig):
+    """A site's file: `p2pcodistill node FILE`. Paths are relative to the folder of the file."""
+
+    last_day: date | None = None
+    """When this day has ended (UTC), such as `2027-03-31`, the node stops and does not start again; none: no limit. In a run
+    with a lead, a site can only set an earlier day than the run's."""
+    trains_baseline: bool = False
+    """After the run, train the same task alone, to see whether this site has gained. This doubles its training time."""
+    cards: CardsConfig | None = None
+    consortium: ConsortiumConfig | None = None
+    task: TaskConfig = LanguageModelConfig()
+    training: TrainingConfig = TrainingConfig()
+    global_model: GlobalModelConfig | None = None
+    sums: SumsConfig | None = None
+    privacy: PrivacyConfig | None = None
+
+    _take_suggestions = model_validator(mode="after")(take_suggestions)
+    _choose_passes = model_validator(mode="after")(choose_passes)
+    _check_sums = model_validator(mode="after")(check_sums)
+    _fit_to_privacy = model_validator(mode="after")(fit_to_privacy)
+
+    @model_validator(mode="after")
+    def _check_global_model(self) -> Self:
+        if self.global_model is None:
+            return self
+        if self.codistillation.written_text_weight:
+            raise ConfigError(
+                "codistillation.written_text_weight needs teachers, and [global_model] has none: remove one"
+            )
+        if len(self.peers) >= MAX_MEMBERS:
+            raise ConfigError(
+                f"a global model can have at most {MAX_MEMBERS} members, since each holds the contributions of all: for "
+                "more sites, remove [global_model], and let neighbours codistil or average"
+            )
+        giver = self.global_model.initial_weights_from
+        if self.global_model.shares_initial_weights and giver != self.name:
+            raise ConfigError(
+                f'global_model.shares_initial_weights needs initial_weights_from = "{self.name}" at all sites: add that'
+            )
+        if giver is not None and has_head(self):
+            raise ConfigError("[sums] gives this model its start: remove global_model.initial_weights_from")
+        unfit = {
+            "task.shared": self.uses_task and self.task.exchanges_predictions,
+            "training.average_decay": self.uses_task and self.training.average_decay > 0,
+            "codistillation.published_average_decay": self.codistillation.published_average_decay > 0,
+            "the task of a peer": any(peer.task is not None for peer in self.peers),
+        }
+        for key, is_set in unfit.items():
+            if is_set:
+                raise ConfigError(
+                    f"{key} is for sites that keep models of their own, but with [global_model], all have the same: remove "
+                    "one of the two"
+                )
+        return self
+
+    @model_validator(mode="after")
+    def _check_figures(self) -> Self:
+        if self.trains_baseline and not self.uses_task:
+            raise ConfigError("trains_baseline needs a site at which the node trains [task]: remove it")
+        if self.privacy is None:
+            return self
+        if self.trains_baseline:
+            raise ConfigError("trains_baseline would save a model that [privacy] does not cover: remove it")
+        if figures := [name for name in (self.cards.fields if self.cards else ()) if name in FIGURES]:
+            raise ConfigError(
+                f"cards.fields lists {', '.join(figures)}, but [privacy] does not cover figures of this site's data: "
+                "list only progress, links and waiting"
+            )
+        return self
+
+    @property
+    def restarting_keys(self) -> frozenset[str]:
+        """The ranks of a global model are told at their launch whose contributions count."""
+        return frozenset(() if self.global_model is None else ("revoked", "retired"))
+
+    @property
+    def training_basis(self) -> object:
+        """A global model is trained again after a revocation or a rollback."""
+        return None if self.global_model is None else (self.roster.withdrawals, self.global_model.rollback)
+
+    @property
+    def public_address(self) -> str | None:
+        """The address that the site has told its lead."""
+        return None if self.consortium is None else self.consortium.address
+
+    @property
+    def may_gain_members(self) -> bool:
+        """Whether the run has a lead, who admits members."""
+        return self.consortium is not None
+
+    @property
+    def starts_alike(self) -> bool:
+        """Whether all sites derive the same initial weights from `training.seed`."""
+        return self.task.starts_alike or self.global_model is not None
+
+    @property
+    def uses_task(self) -> bool:
+        """Whether the reference loop trains `task` here."""
+        return not (self.has_own_training or self.only_relays)
+
+    @property
+    def lets_relays_read(self) -> bool:
+        """No release that needs a relay to read can be in a run with `[sums]`, so only a lie would ask for it there."""
+        return self.relays_may_read and self.sums is None
+
+
+class FormerMembers(StrictModel):
+    """Those who have left a global model."""
+
+    revoked: tuple[str, ...] = ()
+    """Teachers whose contributions do not count."""
+    retired: tuple[str, ...] = ()
+    """Teachers whose contributions stay as they are."""
+    withdrawals: tuple[str, ...] = ()
+    """A name for each revocation after which the model must owe that member nothing."""
+
+
+class ExchangeSpec(CoreSpec):
+    """What any ranks have to be told by their node, with the tables of the features that they take part in."""
+
+    sums: SumsConfig | None = None
+    global_model: GlobalModelConfig | None = None
+    """If given, `teachers` names the other members of the global model."""
+    former: FormerMembers = FormerMembers()
+    checkpoint_folder: Path | None = None
+    """Where the node keeps the checkpoints of the global model."""
+    asks_for_own_model: bool = False
+    """Whether the site's file sets `global_model.own_model_share` itself."""
+
+
+class Place(StrictModel):
+    """Which of the members that train a site is. Sites with the same corpus divide it by this."""
+
+    index: NonNegativeInt = 0
+    num_members: PositiveInt = 1
+    seed: NonNegativeInt = 0
+    """The run's seed for the order of examples. Unlike that of a site's training, it is the same at all members."""
+    members: tuple[str, ...] = ()
+    """The names of the members that train, in their order."""
+
+    @classmethod
+    def of(cls, config: NodeConfig) -> Place:
+        """The place of the site with this file."""
+        members, training = config.training_members, config.training
+        seed = training.seed if training.order_seed is None else training.order_seed
+        return cls(index=members.index(config.name), num_members=len(members), seed=seed, members=members)
+
+
+class GroupSpec(ExchangeSpec, LaunchSpec):
+    """What a node tells the ranks that it launches, with all that the reference loop needs."""
+
+    default_module: ClassVar[str | None] = "p2pcodistill.training.trainer.main"
+
+    task: TaskConfig
+    training: TrainingConfig
+    teacher_tasks: dict[str, TaskConfig] = Field(default_factory=dict)
+    """The tasks of teachers whose model is another one, by their names."""
+    privacy: PrivacySpec | None = None
+    place: Place = Place()
+    trains_baseline: bool = False
+
+
+MAY_DIVERGE_VARIABLE = "P2PCODISTILL_MAY_DIVERGE"
+"""If set, training goes on when weights are no longer finite: a diverged run is a result of a simulation, too."""

@@ -1,0 +1,31 @@
+"""The table `[cards]` of a site's file."""
+
+from __future__ import annotations
+
+from typing import Literal, TypeAlias
+
+from p2pcodistill.core.config.strict import PositiveInt, StrictModel
+from p2pcodistill.metrics.scores import FEW_ROWS
+
+CardField: TypeAlias = Literal["progress", "links", "waiting", "scores", "curve", "gain"]
+FIELDS: dict[CardField, str] = {
+    "progress": "its state and step, and the digest of its final model",
+    "links": "the members to which it is connected",
+    "waiting": "the members for which it waits, and why",
+    "scores": "the number of its validation rows (all rows, for an exact regression), and the loss and main metric on them",
+    "curve": "that metric at earlier steps",
+    "gain": "how the model compares with one that it has trained alone",
+}
+"""What each field of a card tells about a site."""
+FIGURES: tuple[CardField, ...] = ("scores", "curve", "gain")
+"""The fields that are measured on a site's data."""
+
+
+class CardsConfig(StrictModel):
+    """What this site tells all members about itself, on a signed card. Without this table, it publishes none."""
+
+    fields: tuple[CardField, ...]
+    """What is on the card: any of `progress`, `links`, `waiting`, `scores`, `curve` and `gain`. The last three are measured
+    on the validation data, so a site with `[privacy]` cannot list them."""
+    min_rows: PositiveInt = FEW_ROWS
+    """With fewer validation rows than this, or an unknown number, `scores`, `curve` and `gain` are left off the card."""

@@ -1,0 +1,51 @@
+"""What a site's events say of the models that it trains after the run, and of how they compare."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.state.scores import ScoreState
+from p2pcodistill.core.telemetry.state.site import CoreState
+from p2pcodistill.core.telemetry.training_events import Evaluated
+from p2pcodistill.federated.global_model.events import ModelsCompared, OwnModelAdvanced
+from p2pcodistill.federated.own_model.events import BaselineAdvanced, BaselineCompared
+
+
+@dataclass
+class ComparedScores(ScoreState):
+    """The scores of the run's model, beside those of the site's other models."""
+
+    baseline: BaselineCompared | None = None
+    """In logs of earlier releases: how the model of the last evaluation compares with a model that was trained alone."""
+    compared: ModelsCompared | None = None
+    """How the model of the last evaluation compares with the site's other models."""
+
+    def update(self, event: Evaluated) -> None:
+        """An evaluation outdates the comparisons."""
+        super().update(event)
+        self.baseline = self.compared = None
+
+
+@dataclass
+class ComparisonStatus(CoreState):
+    """The part of a site's state that concerns its own model and its baseline."""
+
+    scores: ComparedScores = field(default_factory=ComparedScores)
+    later_progress: BaselineAdvanced | OwnModelAdvanced | None = None
+    """How far the model is that the site trains after the run, if the state is `own model` or `baseline`."""
+
+    def take(self, event: Event) -> None:
+        """See `CoreState`."""
+        super().take(event)
+        match event:
+            case BaselineAdvanced() | OwnModelAdvanced() if self.state != "stopping":
+                self.state = "baseline" if isinstance(event, BaselineAdvanced) else "own model"
+                self.later_progress = event
+            case BaselineCompared() | ModelsCompared():
+                if isinstance(event, ModelsCompared):
+                    self.scores.compared = event
+                else:
+                    self.scores.baseline = event
+                if self.state in ("own model", "baseline"):
+                    self.state = "serving" if self.neighbours else "finished"
