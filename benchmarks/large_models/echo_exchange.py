@@ -25,6 +25,7 @@ class EchoExchange(RankExchange):
     ) -> None:
         self.others = others
         self._complete: tuple[ChainFile, ...] = ()
+        self._offered: dict[str, tuple[ChainFile, ...]] = {}
         self.folder = self._frames = folder
         self.chain, self._incarnation = [*chain], 2 if chain else 1
         sender = None if rank else FrameSender(folder, FramesConfig(), self._store)
@@ -51,8 +52,10 @@ class EchoExchange(RankExchange):
             self.offer(name)
 
     def offer(self, name: str) -> None:
-        """Offer the site's newest version under this `name`."""
-        if chain := self._complete:
+        """Offer the site's newest version under this `name`, once. A second offer would count as a repair, and be read
+        again."""
+        if (chain := self._complete) != self._offered.get(name, ()):
+            self._offered[name] = chain
             self.obey(FrameOffered(Offer(name, *chain[-1].version, str(self._frames), chain)))
 
 
