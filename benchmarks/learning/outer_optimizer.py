@@ -11,6 +11,8 @@ has stored it for this text, or else at the same rate.
 
 `continued`: two sites go on training pythia-14m, without and with the outer optimizer, each at the best of three rates.
 
+`muon`: the four sites of `versus_torchft` train with Muon, and take dense steps of `nesterov` with three outer settings.
+
 Each case takes about six minutes of one core.
 """
 
@@ -42,7 +44,8 @@ from benchmarks.learning.pretraining_job import (
     split,
     write_pieces,
 )
-from benchmarks.learning.versus_torchft import SEEDS, WEAK_LINK_MBIT, run_in_one_place
+from benchmarks.learning.simulated_sites import require_one_model, run_simulated
+from benchmarks.learning.versus_torchft import MUON_RATE, SEEDS, WEAK_LINK_MBIT, run_in_one_place
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import Join
 from p2pcodistill.core.telemetry.event import Event
@@ -57,6 +60,11 @@ from p2pcodistill.simulation.virtual.run import Shapes
 
 RATE = 4e-3
 STEP_S = 0.06
+MUON_SETTINGS = {
+    "defaults": {},
+    "momentum": {"outer_momentum": 0.7},
+    "both": {"outer_rate": 1.0, "outer_momentum": 0.6},
+}
 PYTHIA = "EleutherAI/pythia-14m"
 PYTHIA_RATES = (5e-6, 2e-5, 8e-5)
 PYTHIA_STEPS, PYTHIA_INTERVAL_STEPS, PYTHIA_WINDOW = 160, 20, 128
@@ -161,7 +169,7 @@ def run_unequal(job: Job) -> dict[str, float]:
         on_event=note,
     )
     copies.run()
-    _require_one_model([trainee.model for trainee in trainees.values()])
+    require_one_model([trainee.model for trainee in trainees.values()])
     steps = {site: copies.network.sites[site].ranks.num_steps for site in SITES}
     waiting = [1 - steps[site] * STEP_S / (times_s[site][-1] - times_s[site][0]) for site in steady]
     return {
@@ -169,12 +177,6 @@ def run_unequal(job: Job) -> dict[str, float]:
         "waiting": max(0.0, *waiting),
         "steps": sum(steps.values()),
     }
-
-
-def _require_one_model(models: Sequence[nn.Module]) -> None:
-    first, *others = (nn.utils.parameters_to_vector(model.parameters()) for model in models)
-    if not all(torch.equal(first, other) for other in others):
-        raise RuntimeError("the sites have ended with different models")
 
 
 def measure_unequal(pieces: Path, text: str) -> None:
@@ -223,7 +225,7 @@ def run_continued(ids: Mapping[str, torch.Tensor], outer_optimizer: Any, rate: f
             step_time_s=1.0,
             shapes=_links(sites, upload_mbit=10),
         ).run()
-        _require_one_model([*models.values()])
+        require_one_model([*models.values()])
     model, losses = models[sites[0]] if rate else load(), {}
     with torch.no_grad():
         for part in ("validation", "test"):
@@ -259,7 +261,19 @@ def measure_continued(pieces: Path, text: str) -> None:
     )
 
 
-CASES = {"unequal": measure_unequal, "continued": measure_continued}
+def measure_muon(pieces: Path, text: str) -> None:
+    """Print the figures of the case `muon`."""
+    job = Job(str(pieces), MUON_RATE, SEEDS[0], uses_muon=True)
+    on = f"the text {text}, one seed, virtual time"
+    for case, settings in MUON_SETTINGS.items():
+        run = run_simulated(job, interval_steps=INTERVAL_STEPS, outer_optimizer="nesterov", **settings)
+        loss = run.pop("validation")
+        print_figure(
+            "nesterov_with_muon", loss, "nats a byte of validation text", on=on, case=case, **settings, **run
+        )
+
+
+CASES = {"unequal": measure_unequal, "continued": measure_continued, "muon": measure_muon}
 
 
 def main(arguments: list[str]) -> None:

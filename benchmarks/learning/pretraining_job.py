@@ -1,4 +1,4 @@
-"""What every arm of `versus_torchft` trains: the texts, the model, the batches and the schedule.
+"""What every arm of `versus_torchft` and `model_sizes` trains: the texts, the model, the batches and the schedule.
 
 Each site is a process of its own, which reads its `Job` from the folder of the run and leaves its outcome there.
 """
@@ -6,11 +6,14 @@ Each site is a process of its own, which reads its `Job` from the folder of the 
 from __future__ import annotations
 
 import hashlib
+import itertools
 import json
 import lzma
+import math
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +23,7 @@ from torch import nn
 from torch.nn import functional
 
 import p2pcodistill
+from benchmarks.learning.muon import Muon
 from p2pcodistill.errors import UserError
 
 SITES = tuple(f"site{index}" for index in range(4))
@@ -29,6 +33,7 @@ SPARSE_INTERVAL_STEPS = 15
 BATCH_SIZE, WINDOW_BYTES, WIDTH = 8, 64, 64
 PIECE_BYTES, NUM_HELD_OUT_PIECES = 4096, 480
 _MIN_PIECES = 4 * NUM_HELD_OUT_PIECES
+_WINDOWS_IN_PIECE = (PIECE_BYTES - 1) // WINDOW_BYTES
 _NUM_SCORED_WINDOWS = 4096
 _WEIGHT_DECAY = 0.05
 
@@ -43,6 +48,17 @@ class Job:
     seed: int
     num_steps: int = 1500
     outer: Sequence[float] = ()
+    num_sites: int = len(SITES)
+    batch_size: int = BATCH_SIZE
+    width: int = WIDTH
+    uses_muon: bool = False
+    reads_once: bool = False
+    """Whether no byte is trained on twice. Otherwise, windows are drawn at random."""
+
+    @property
+    def sites(self) -> list[str]:
+        """The names of all sites."""
+        return [f"site{index}" for index in range(self.num_sites)]
 
     def write(self, folder: Path) -> None:
         """Leave the job in the folder of a run."""
@@ -76,22 +92,22 @@ def write_pieces(texts: Path, file: Path) -> str:
     return hashlib.sha256(data).hexdigest()[:8]
 
 
-def split(pieces: np.ndarray) -> dict[str, np.ndarray]:
+def split(pieces: np.ndarray, sites: Sequence[str] = SITES) -> dict[str, np.ndarray]:
     """The pieces of each site, of `validation` and of `test`. No piece is in two of them."""
     training, test, validation = np.split(pieces, [-2 * NUM_HELD_OUT_PIECES, -NUM_HELD_OUT_PIECES])
-    shares = {site: training[index :: len(SITES)] for index, site in enumerate(SITES)}
+    shares = {site: training[index :: len(sites)] for index, site in enumerate(sites)}
     return shares | {"validation": validation, "test": test}
 
 
 class Block(nn.Module):
     """Causal attention with four heads, and a feed-forward layer. The block begins as the identity."""
 
-    def __init__(self) -> None:
+    def __init__(self, width: int) -> None:
         super().__init__()
-        self.attend = nn.Linear(WIDTH, 3 * WIDTH, bias=False)
-        self.mix = nn.Linear(WIDTH, WIDTH, bias=False)
-        self.up = nn.Linear(WIDTH, 4 * WIDTH, bias=False)
-        self.down = nn.Linear(4 * WIDTH, WIDTH, bias=False)
+        self.attend = nn.Linear(width, 3 * width, bias=False)
+        self.mix = nn.Linear(width, width, bias=False)
+        self.up = nn.Linear(width, 4 * width, bias=False)
+        self.down = nn.Linear(4 * width, width, bias=False)
         nn.init.zeros_(self.mix.weight)
         nn.init.zeros_(self.down.weight)
 
@@ -106,16 +122,21 @@ class Block(nn.Module):
 class Transformer(nn.Module):
     """Two blocks that predict the next byte."""
 
-    def __init__(self) -> None:
+    def __init__(self, width: int = WIDTH) -> None:
         super().__init__()
-        self.tokens = nn.Parameter(0.1 * torch.randn(256, WIDTH))
-        self.places = nn.Parameter(0.1 * torch.randn(WINDOW_BYTES, WIDTH))
-        self.blocks = nn.Sequential(Block(), Block())
-        self.head = nn.Parameter(0.02 * torch.randn(256, WIDTH))
+        self.tokens = nn.Parameter(0.1 * torch.randn(256, width))
+        self.places = nn.Parameter(0.1 * torch.randn(WINDOW_BYTES, width))
+        self.blocks = nn.Sequential(Block(width), Block(width))
+        self.head = nn.Parameter(0.02 * torch.randn(256, width))
 
     def forward(self, text: torch.Tensor) -> torch.Tensor:
         """From bytes (batch, place) to logits (batch, place, 256)."""
         return _normalised(self.blocks(functional.embedding(text, self.tokens) + self.places)) @ self.head.T
+
+
+def num_weights_of(width: int) -> int:
+    """The size of a `Transformer`."""
+    return sum(weights.numel() for weights in Transformer(width).parameters())
 
 
 def _normalised(states: torch.Tensor) -> torch.Tensor:
@@ -125,34 +146,50 @@ def _normalised(states: torch.Tensor) -> torch.Tensor:
 def _windows(pieces: np.ndarray, rng: np.random.Generator, num_windows: int) -> torch.Tensor:
     rows = rng.integers(0, len(pieces), (num_windows, 1))
     starts = rng.integers(0, PIECE_BYTES - WINDOW_BYTES, (num_windows, 1))
+    return _windows_at(pieces, rows, starts)
+
+
+def _windows_at(pieces: np.ndarray, rows: np.ndarray, starts: np.ndarray) -> torch.Tensor:
     return torch.from_numpy(pieces[rows, starts + np.arange(WINDOW_BYTES + 1)].astype(np.int64))
+
+
+def batches(job: Job, site: str, pieces: np.ndarray) -> Iterator[torch.Tensor]:
+    """The batches of a site that has these `pieces`. Raises UserError if they are too few to be read only once."""
+    rng = np.random.default_rng([job.seed, job.sites.index(site)])
+    if not job.reads_once:
+        return (_windows(pieces, rng, job.batch_size) for _ in itertools.count())
+    num_windows = job.num_steps * job.batch_size
+    num_pieces = math.ceil(num_windows / _WINDOWS_IN_PIECE)
+    if num_pieces > len(pieces):
+        num_bytes = (job.num_sites * num_pieces + 2 * NUM_HELD_OUT_PIECES) * PIECE_BYTES
+        raise UserError(f"this run would repeat text: name a folder with at least {num_bytes:,} bytes")
+    order = rng.permutation(len(pieces) * _WINDOWS_IN_PIECE)[:num_windows].reshape(job.num_steps, -1, 1)
+    rows, places = np.divmod(order, _WINDOWS_IN_PIECE)
+    return map(partial(_windows_at, pieces), rows, places * WINDOW_BYTES)
 
 
 class Trainee:
     """A model that trains on the batches of `sites`. A site draws the same batches in every arm."""
 
-    def __init__(self, job: Job, sites: Sequence[str], *, uses_muon: bool = False) -> None:
+    def __init__(self, job: Job, sites: Sequence[str]) -> None:
         torch.set_num_threads(1)
         torch.manual_seed(job.seed)
-        self.model, self._job = Transformer(), job
-        self._parts = split(np.load(job.pieces, mmap_mode="r"))
-        self._rngs = {site: np.random.default_rng([job.seed, SITES.index(site)]) for site in sites}
+        self.model = Transformer(job.width)
+        self._job = job
+        self._parts = split(np.load(job.pieces, mmap_mode="r"), job.sites)
+        self._batches = {site: batches(job, site, self._parts[site]) for site in sites}
         model = self.model
-        weights = [model.tokens, model.places, model.head] if uses_muon else model.parameters()
+        weights = [model.tokens, model.places, model.head] if job.uses_muon else model.parameters()
         self.optimizers: list[torch.optim.Optimizer] = [
             torch.optim.AdamW(weights, betas=(0.9, 0.99), weight_decay=_WEIGHT_DECAY, fused=True)
         ]
-        if uses_muon:
+        if job.uses_muon:
             hidden = model.blocks.parameters()
-            self.optimizers.append(
-                torch.optim.Muon(
-                    hidden, weight_decay=_WEIGHT_DECAY, momentum=0.9, adjust_lr_fn="match_rms_adamw"
-                )
-            )
+            self.optimizers.append(Muon(hidden, lr=job.learning_rate, weight_decay=_WEIGHT_DECAY))
 
     def next_loss(self, codistiller: p2pcodistill.Codistiller | None = None) -> torch.Tensor:
         """The loss on the next batches of the sites."""
-        text = torch.cat([_windows(self._parts[site], rng, BATCH_SIZE) for site, rng in self._rngs.items()])
+        text = torch.cat([next(of_site) for of_site in self._batches.values()])
         logits = self.model(text[:, :-1])
         loss = functional.cross_entropy(logits.flatten(0, 1), text[:, 1:].flatten())
         return loss if codistiller is None else loss + codistiller.loss(logits, text[:, :-1], text[:, 1:])
@@ -176,10 +213,14 @@ class Trainee:
             optimizer.zero_grad()
 
     def outcome(self) -> dict[str, Any]:
-        """The digest of the weights. The first site adds the losses, in nats a byte, on windows that are always the same."""
+        """The digest of the weights. The first site adds the `losses`."""
         weights = nn.utils.parameters_to_vector(self.model.parameters()).detach().numpy()
-        scored = ("validation", "test") if SITES[0] in self._rngs else ()
-        return {"digest": hashlib.sha256(weights).hexdigest()} | {part: self._loss(part) for part in scored}
+        losses = self.losses() if SITES[0] in self._batches else {}
+        return {"digest": hashlib.sha256(weights).hexdigest()} | losses
+
+    def losses(self) -> dict[str, float]:
+        """In nats a byte, on windows that are always the same."""
+        return {part: self._loss(part) for part in ("validation", "test")}
 
     @torch.no_grad()
     def _loss(self, part: str) -> float:
@@ -197,7 +238,7 @@ def worker() -> None:
     job = Job.read(file.parent)
     trainee = Trainee(job, [file.stem])
     codistiller = p2pcodistill.join(
-        trainee.model, outputs="classes", optimizer=trainee.optimizers[0], weight=1, num_steps=job.num_steps
+        trainee.model, outputs="classes", optimizer=trainee.optimizers, weight=1, num_steps=job.num_steps
     )
     trainee.train(codistiller)
     codistiller.finish()

@@ -2,23 +2,28 @@
 
 `make bench-peers TEXTS=FOLDER` installs torchft, and runs this on the `.txt` and `.txt.xz` files in the folder:
 
-    python -m benchmarks versus_torchft FOLDER [ARM ...]
+    python -m benchmarks versus_torchft FOLDER [ARM ...] [--seeds N ...]
 
 The arms are `alone`, `adamw` and `muon` (both data-parallel), `torchft`, `nesterov` (nodes with torchft's outer optimizer),
-`nodes` (with `orthogonal`) and `sparseloco`; `pretraining_job.py` has what they train. `sparse` and `sparse-often` are nodes
-with sparse steps, which take the rate that was best for `nodes`.
-Each other arm searches its learning rate on validation text with the first of three seeds. The loss on test text
+`nodes` (with `orthogonal`) and `sparseloco`; `pretraining_job.py` has what they train. Each of these
+searches its learning rate on validation text with the first of three seeds. The loss on test text
 counts. `torchft`, `nesterov` and `sparseloco` also search their outer settings. `nodes` keeps its defaults, and runs once
 more with 2 Mbit/s at the rate that was best on loopback. Run them on an idle machine: the slower a step is, the fewer
 steps late a frame comes.
 
+The arms with sparse steps search nothing. `sparse` and `sparse-often` take the rate that was best for `nodes`. So do
+`sixteen` and `sixteen-often`, whose sixteen sites have a quarter of the batch. `sparse-muon` takes that of `muon`.
+
 Bytes are TCP payload. For the nodes, relays between them count all of it, with encryption and control messages. For torchft,
 the kernel counts what the sites receive from other processes, which leaves out what they send to the lighthouse.
-All arms take about 100 minutes of one core. With `--store`, arms that are run one by one add up in the summary.
+Sixteen nodes have no relays. `published_bytes` are all frames of one site with their headers, as the mean over the sites.
+
+All arms take about three hours of one core. With `--store`, arms and seeds that are run one by one add up in the summary.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import json
 import os
@@ -47,12 +52,13 @@ from benchmarks.learning.pretraining_job import (
     SPARSE_INTERVAL_STEPS,
     Job,
     Trainee,
-    Transformer,
+    num_weights_of,
     write_pieces,
 )
 from benchmarks.learning.sparseloco import run_sparseloco
 from benchmarks.origin import ROOT
 from benchmarks.sites.site_pair import running_nodes, write_node_files
+from p2pcodistill import __version__
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.errors import UserError
 from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
@@ -67,10 +73,20 @@ _SEARCHED = {
     "nesterov": OUTER_SETTINGS,
     "sparseloco": ((1.0, 0.95), (2.0, 0.95), (0.5, 0.95)),
 }
-_SPARSE_RATE = 4e-3
+MUON_RATE = 8e-3
+_SPARSE = {"learning_rate": 4e-3}
+_SIXTEEN = _SPARSE | {"num_sites": 16, "batch_size": 2}
+_FIXED = {
+    "sparse": _SPARSE,
+    "sparse-often": _SPARSE,
+    "sparse-muon": {"learning_rate": MUON_RATE},
+    "sixteen": _SIXTEEN,
+    "sixteen-often": _SIXTEEN,
+}
+"""The jobs of the arms that search nothing."""
 WEAK_LINK_MBIT = 2
 _MAX_RATES = 6
-_TIMEOUT_S = 3600
+_TIMEOUT_S = 7200
 
 Outcome: TypeAlias = dict[str, Any]
 """The losses on `validation` and `test` text, and for arms that send anything, the `bytes` of all sites."""
@@ -79,28 +95,34 @@ Arm: TypeAlias = Callable[[Job], Outcome]
 
 def main(arguments: list[str]) -> None:
     """Measure the named arms, or all. Raises UserError for an unknown arm or too little text."""
-    names = arguments[1:] or [*ARMS]
+    parser = argparse.ArgumentParser("versus_torchft")
+    parser.add_argument("texts", nargs="?", type=Path)
+    parser.add_argument("arms", nargs="*")
+    parser.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, default=SEEDS)
+    options = parser.parse_args(arguments)
+    names = options.arms or [*ARMS]
     if unknown := [name for name in names if name not in ARMS]:
         raise UserError(f"no arm {unknown[0]!r}: choose from {', '.join(ARMS)}")
-    if not arguments or ("torchft" in names and not TORCHFT.exists()):
+    if options.texts is None or ("torchft" in names and not TORCHFT.exists()):
         why = "it needs torchft and a folder of texts: run make bench-peers TEXTS=FOLDER"
         print_figure("versus_torchft", None, "", why=why, on="nothing")
         return
     measured = {}
     with tempfile.TemporaryDirectory() as temporary:
         pieces = Path(temporary, "pieces.npy")
-        text = write_pieces(Path(arguments[0]), pieces)
+        text = write_pieces(options.texts, pieces)
+        measure = partial(measure_seeds, seeds=options.seeds, text=text)
         for name in names:
-            first = Job(str(pieces), FIRST_RATE, SEEDS[0])
+            first = Job(str(pieces), FIRST_RATE, SEEDS[0], uses_muon=name in ("muon", "sparse-muon"))
             arm = cache(ARMS[name])  # the search's best run is also that of the first seed
-            if name in ("sparse", "sparse-often"):
-                _measure(name, arm, replace(first, learning_rate=_SPARSE_RATE), text=text)
+            if name in _FIXED:
+                measure(name, arm, replace(first, **_FIXED[name]))
                 continue
             job, trials = search(arm, first, _SEARCHED.get(name, [()]))
-            measured[name] = _measure(name, arm, job, text=text, trials=trials)
+            measured[name] = measure(name, arm, job, trials=trials)
             if name == "nodes":
                 weak = partial(run_nodes, settings={"max_upload_mbit": WEAK_LINK_MBIT})
-                measured["weak-link"] = _measure("weak-link", weak, job, text=text)
+                measured["weak-link"] = measure("weak-link", weak, job)
     if {"nodes", "torchft"} & measured.keys():
         _compare(measured, text)
 
@@ -150,28 +172,51 @@ def search(arm: Arm, first: Job, outer_settings: Sequence[Sequence[float]]) -> t
     return best, trials
 
 
-def _measure(name: str, arm: Arm, job: Job, **details: Any) -> Outcome:
-    """Run the job with each seed, print the figure, and return its fields."""
-    runs = [arm(replace(job, seed=seed)) for seed in SEEDS]
+def measure_seeds(
+    name: str, arm: Arm, job: Job, *, seeds: Sequence[int], text: str, **details: Any
+) -> Outcome:
+    """Run the job with these seeds, print the arm's figure, and return its fields. The figure includes other seeds that
+    this version has stored for the same text and settings."""
+    unit = "nats a byte of test text"
+    settings = {"text": text, "learning_rate": job.learning_rate, "outer": [*job.outer]}
+    by_seed = {}
+    for seed in seeds:
+        run = by_seed[seed] = {
+            key: value for key, value in arm(replace(job, seed=seed)).items() if key != "digest"
+        }
+        case = f"{name} seed {seed}"
+        print_figure(
+            "pretraining_run",
+            run["test"],
+            unit,
+            on=f"{job.num_steps} steps",
+            case=case,
+            settings=settings,
+            run=run,
+        )
+    stored = [run for run in summary.stored("versus_torchft") if run.version == __version__]
+    for (case, seed), line in summary.by_case_and_seed(stored, "pretraining_run").items():
+        if case == name and line["settings"] == settings:
+            by_seed.setdefault(seed, line["run"])
+    runs = [by_seed[seed] for seed in sorted(by_seed)]
     losses = [run["test"] for run in runs]
     fields = {
         "value": round(statistics.fmean(losses), 3),
         "spread": round((max(losses) - min(losses)) / 2, 3),
         "bytes": round(statistics.fmean(run.get("bytes", 0) for run in runs)),
-        "learning_rate": job.learning_rate,
-        "outer": job.outer,
-        "runs": [{key: value for key, value in run.items() if key != "digest"} for run in runs],
+        "runs": runs,
     }
     if "bits" in runs[0]:
         fields["bits"] = max(run["bits"] for run in runs)
-    on = f"{job.num_steps} steps, seeds {[*SEEDS]}"
-    print_figure("pretraining", unit="nats a byte of test text", on=on, case=name, **fields, **details)
+        fields["published_bytes"] = round(statistics.fmean(run["published_bytes"] for run in runs))
+    on = f"{job.num_steps} steps, seeds {sorted(by_seed)}"
+    print_figure("pretraining", unit=unit, on=on, case=name, **settings, **fields, **details)
     return fields
 
 
-def run_in_one_place(job: Job, *, sites: Sequence[str], uses_muon: bool = False) -> Outcome:
+def run_in_one_place(job: Job, *, sites: Sequence[str]) -> Outcome:
     """One model steps on the batches of these sites together, which gives the gradient of data-parallel training."""
-    trainee = Trainee(job, sites, uses_muon=uses_muon)
+    trainee = Trainee(job, sites)
     trainee.train()
     return trainee.outcome()
 
@@ -205,7 +250,7 @@ def run_torchft(job: Job) -> Outcome:
 
 
 def run_nodes(job: Job, *, settings: Mapping[str, Any] | None = None) -> Outcome:
-    """Four nodes with the outer optimizer `orthogonal`, and with these further keys in their files."""
+    """Nodes with the outer optimizer `orthogonal`, and with these further keys in their files."""
     tables = {
         "topology": "full",
         "global_model": {"outer_optimizer": "orthogonal"},
@@ -215,8 +260,10 @@ def run_nodes(job: Job, *, settings: Mapping[str, Any] | None = None) -> Outcome
         folder = Path(temporary)
         job.write(folder)
         write_node_files(
-            folder, "benchmarks.learning.pretraining_job", {**tables, **(settings or {})}, sites=SITES
+            folder, "benchmarks.learning.pretraining_job", {**tables, **(settings or {})}, sites=job.sites
         )
+        if job.num_sites > len(SITES):  # a relay for each pair would take much of the machine
+            return _run_directly(folder)
         return asyncio.run(_run_through_relays(folder))
 
 
@@ -228,13 +275,19 @@ def run_nesterov(job: Job) -> Outcome:
 
 
 def run_sparse(job: Job, *, interval_steps: int, upload_mbit: float) -> Outcome:
-    """Four nodes with sparse steps."""
+    """Nodes with sparse steps, and the outer optimizer that the manual advises for their inner one."""
+    outer_optimizer = "nesterov" if job.uses_muon else "orthogonal"
     settings = {
-        "global_model": {"outer_optimizer": "orthogonal", "density": DENSITY},
+        "global_model": {"outer_optimizer": outer_optimizer, "density": DENSITY},
         "codistillation": {"exchange_interval_steps": interval_steps},
         "max_upload_mbit": upload_mbit,
     }
     return run_nodes(job, settings=settings)
+
+
+def _run_directly(folder: Path) -> Outcome:
+    with running_nodes(folder, Job.read(folder).sites) as nodes:
+        return _outcomes(nodes, folder)[0] | _frame_sizes(folder)
 
 
 async def _run_through_relays(folder: Path) -> Outcome:
@@ -254,14 +307,15 @@ async def _run_through_relays(folder: Path) -> Outcome:
 
 
 def _frame_sizes(folder: Path) -> Outcome:
-    """The bytes of a site's delta frames, and their bits for each weight and exchange. Keyframes only go to latecomers."""
-    events = [event for site in SITES for event in EventTail(folder / site / "events.jsonl").read()]
+    """The bytes of all frames of one site, keyframes included, and their bits for each weight and exchange."""
+    job = Job.read(folder)
+    events = [event for site in job.sites for event in EventTail(folder / site / "events.jsonl").read()]
     frames = [event for event in events if event["event"] == "frame-published"]
-    num_bytes = sum(frame["num_bytes"] for frame in frames if frame["kind"] == "delta") // len(SITES)
+    num_bytes = sum(frame["num_bytes"] for frame in frames) // job.num_sites
     table = tomllib.loads((folder / f"{SITES[0]}.toml").read_text())
-    num_exchanges = Job.read(folder).num_steps / table["codistillation"]["exchange_interval_steps"]
-    num_weights = sum(weights.numel() for weights in Transformer().parameters())
-    return {"frame_bytes": num_bytes, "bits": round(8 * num_bytes / num_weights / num_exchanges, 2)}
+    num_exchanges = job.num_steps / table["codistillation"]["exchange_interval_steps"]
+    num_weights = num_weights_of(job.width)
+    return {"published_bytes": num_bytes, "bits": round(8 * num_bytes / num_weights / num_exchanges, 2)}
 
 
 def _outcomes(processes: Mapping[str, subprocess.Popen[bytes]], folder: Path) -> list[Outcome]:
@@ -273,7 +327,7 @@ def _outcomes(processes: Mapping[str, subprocess.Popen[bytes]], folder: Path) ->
             site = (failed or SITES)[0]
             raise RuntimeError(f"{site} failed or hung:\n{(folder / f'{site}.log').read_text()[-3000:]}")
         time.sleep(0.5)
-    outcomes = [json.loads((folder / f"{site}.json").read_text()) for site in SITES]
+    outcomes = [json.loads((folder / f"{site}.json").read_text()) for site in processes]
     if len({outcome["digest"] for outcome in outcomes}) != 1:
         raise RuntimeError("the sites have ended with different models")
     return outcomes
@@ -282,12 +336,15 @@ def _outcomes(processes: Mapping[str, subprocess.Popen[bytes]], folder: Path) ->
 ARMS: dict[str, Arm] = {
     "alone": partial(run_in_one_place, sites=SITES[:1]),
     "adamw": partial(run_in_one_place, sites=SITES),
-    "muon": partial(run_in_one_place, sites=SITES, uses_muon=True),
+    "muon": partial(run_in_one_place, sites=SITES),
     "torchft": run_torchft,
     "nesterov": run_nesterov,
     "nodes": run_nodes,
     "sparse": partial(run_sparse, interval_steps=SPARSE_INTERVAL_STEPS, upload_mbit=0.5),
     "sparse-often": partial(run_sparse, interval_steps=6, upload_mbit=WEAK_LINK_MBIT),
+    "sparse-muon": partial(run_sparse, interval_steps=6, upload_mbit=WEAK_LINK_MBIT),
+    "sixteen": partial(run_sparse, interval_steps=SPARSE_INTERVAL_STEPS, upload_mbit=WEAK_LINK_MBIT),
+    "sixteen-often": partial(run_sparse, interval_steps=5, upload_mbit=WEAK_LINK_MBIT),
     "sparseloco": run_sparseloco,
 }
 
