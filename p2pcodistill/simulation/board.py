@@ -67,7 +67,10 @@ class _MemoryExchange:
         self._after_close: Callable[[], None] = lambda: None
         self._offered: dict[str, Reference] = {}
 
-    def publish(self, snapshot: Snapshot) -> None:
+    def publish(self, snapshot: Snapshot | Series) -> None:
+        if isinstance(snapshot, Series):
+            self._publish_series(snapshot)
+            return
         try:
             frame = self._encoder.encode(snapshot, io.BytesIO())
         except NonFiniteError as error:
@@ -106,12 +109,14 @@ class _MemoryExchange:
             future.set_exception(error)
         return future
 
-    def publish_series(self, series: Series) -> None:
+    def _publish_series(self, series: Series) -> None:
         chain = dict(self._board.chains.get(self._student, {}))
-        for frame, data in series.encoder.frames(series, self._frames, None, begins_chain=False):
+        for pending in series.encoder.frames(series, self._frames, None):
+            file = io.BytesIO()
+            frame = pending.write(file)
             if frame.base_step is None:
                 chain = {}
-            chain[ChainFile(self._incarnation, frame.step, "")] = data
+            chain[ChainFile(self._incarnation, frame.step, "")] = file.getvalue()
         self._board.chains[self._student] = chain
 
     def follow_with(self, make_follower: Callable[..., Follower]) -> None:

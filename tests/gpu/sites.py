@@ -86,9 +86,9 @@ class Wire(exchange.GroupExchange):
             wire for wire in self._wires.values() if wire is not self or self.spec.global_model is not None
         ]
 
-    def publish(self, snapshot: Any) -> None:
+    def publish(self, snapshot: Any) -> int | None:
         self.num_uses += 1
-        super().publish(snapshot)
+        return super().publish(snapshot)
 
     def prepare(self, offer: Offer) -> Future[Any]:
         self.num_uses += 1

@@ -52,7 +52,7 @@ elif "dies" in sys.argv:
     mark_taken = FrameSender.mark_taken
 
     def die(sender: FrameSender, taken: FrameTaken) -> None:
-        if (folder / "saved.pt").exists() and sender._rest_of_series is not None:
+        if (folder / "saved.pt").exists() and sender._frames is not None:
             (folder / "has-died").touch()
             os.kill(os.getpid(), signal.SIGKILL)
         mark_taken(sender, taken)

@@ -53,7 +53,7 @@ class Inbox:
 class Exchange(Protocol):
     """A group's connection to its neighbours. Nothing here waits for the network."""
 
-    def publish(self, snapshot: Snapshot) -> None:
+    def publish(self, snapshot: Snapshot, /) -> object:
         """Rank 0: hand over a snapshot to be encoded and sent. Never blocks."""
 
     def inbox(self) -> Inbox:
@@ -80,8 +80,8 @@ class Exchange(Protocol):
 class SeriesExchange(Exchange, Protocol):
     """An exchange over which large teachers travel in fragments. On any other, they stay whole."""
 
-    def publish_series(self, series: Series) -> Series | None:
-        """Rank 0: like `publish`, for a checkpoint with many fragments. Returns the older one that is skipped for it."""
+    def publish(self, checkpoint: Snapshot | Series, /) -> int | None:
+        """Rank 0: also takes a checkpoint with many fragments. Returns the number of an older one that is skipped for it."""
 
     def cut_oversized(self) -> None:
         """Rank 0, before anything is published: snapshots travel as series if their keyframe would be too large."""
@@ -104,8 +104,8 @@ class MemberExchange(Exchange, Protocol):
         """Rank 0: what this site's newest frame decodes to. Only call this once the last snapshot that was published has
         been offered; the next one moves the result in place."""
 
-    def publish_series(self, series: Series) -> object:
-        """Rank 0: like `publish`, for a checkpoint with many fragments."""
+    def publish(self, checkpoint: Snapshot | Series, /) -> object:
+        """Rank 0: also takes a checkpoint with many fragments."""
 
     def continue_chain(self, site: str) -> None:
         """Rank 0, before anything is published, and once the offer of this very `site` has been decoded: let the first frame

@@ -161,7 +161,7 @@ class FragmentPublisher(Publisher):
             tells_start=tells_start,
             is_rank_zero=not rpc.rank,
         )
-        self._publish_series, self._ranks = exchange.publish_series, ranks
+        self._publish_series, self._ranks = exchange.publish, ranks
         self._transfers = Transfers(model, layout.owners, ranks)
         self._skipped_step = _NO_STEP  # the other ranks have yet to hear of it
         self._spread(layout, rpc)
@@ -240,5 +240,5 @@ class FragmentPublisher(Publisher):
         }
         record = self._marked(replace(state, tensors=empty), is_last=is_last).tensors
         skipped = self._publish_series(TeacherSeries(self._encoder, state.step, record))
-        self._skipped_step = _NO_STEP if skipped is None else skipped.step // skipped.stride
+        self._skipped_step = _NO_STEP if skipped is None else skipped
         self._own.drop(self._skipped_step)

@@ -116,10 +116,9 @@ class RankExchange:
         self.service_client: ServiceClient | None = None
         """Hears the answers. Whoever asks sets it first."""
 
-    def publish(self, snapshot: Snapshot) -> None:
-        """Encode `snapshot` on the sending thread and give the frame to the node."""
-        if self._sender is not None:
-            self._sender.publish(snapshot)
+    def publish(self, checkpoint: Snapshot | Series) -> int | None:
+        """See `FrameSender.publish`."""
+        return None if self._sender is None else self._sender.publish(checkpoint)
 
     def inbox(self) -> Inbox:
         """The newest offers, the versions that teachers have announced, who may be trusted, and whether to stop."""
@@ -146,7 +145,7 @@ class RankExchange:
 
     def last_sent(self) -> Reference | None:
         """See `MemberExchange`."""
-        return None if self._sender is None else self._sender.reference
+        return None if self._sender is None else self._sender.whole.reference
 
     def continue_chain(self, site: str) -> None:
         """See `MemberExchange`."""
@@ -162,15 +161,10 @@ class RankExchange:
         """See `Exchange`."""
         self._receiver.forget(teacher)
 
-    def publish_series(self, series: Series) -> Series | None:
-        """See `SeriesExchange`."""
-        skipped = None if self._sender is None else self._sender.publish(series)
-        return None if isinstance(skipped, Snapshot) else skipped
-
     def cut_oversized(self) -> None:
         """See `SeriesExchange`."""
         if self._sender is not None:
-            self._sender.cuts_oversized = True
+            self._sender.whole.cuts_oversized = True
 
     def follow_teachers(self, fragments: TeacherFragments) -> None:
         """See `SeriesExchange`."""
@@ -180,7 +174,7 @@ class RankExchange:
         """See `MemberExchange`."""
         self._receiver.follow_with(make_follower)
         if self._sender is not None:
-            self._sender.is_passed_on = True
+            self._sender.whole.is_passed_on = True
 
     def after_close(self, call: Callable[[], None]) -> None:
         """See `MemberExchange`."""

@@ -3,7 +3,7 @@ names their checksums. A version counts once its record is there, so an origin t
 last version whole. FORMAT.md specifies the frames and their steps.
 
 Each fragment's owner encodes and decodes it, and rank 0 passes the bytes on. This module has what the series of teachers and
-of a global model have in common.
+of a global model have in common. A model that is one fragment travels as in `whole`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import io
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, BinaryIO, Generic, TypeAlias, TypeVar
+from typing import Any, BinaryIO, ClassVar, Generic, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor
@@ -28,7 +28,7 @@ from p2pcodistill.core.checkpoint.snapshot import START, Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.rpc import RankRpc
-from p2pcodistill.errors import ChecksumError, MalformedError, SchemaMismatchError
+from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError, SchemaMismatchError
 
 CHECKSUMS = "p2pcodistill.fragments"
 """Name of the tensor by which a record names the versions of its fragments."""
@@ -52,39 +52,101 @@ class Series:
 
     encoder: ChainEncoder[Any]
     number: int
+    is_kept: ClassVar[bool] = True
+    """Whether the sender keeps it, to publish it again for a node that has lost its frames."""
 
     @property
     def step(self) -> int:
-        """The step of its record."""
-        return self.encoder.chain.record_step(self.number)
+        """The step of its last frame."""
+        return self.encoder.last_step(self.number)
+
+
+@dataclass(frozen=True, slots=True)
+class PendingFrame:
+    """The frame with this `step`, which `write` puts into a file. If it `is_spare`, the chain can go on without it."""
+
+    step: int
+    write: Callable[[BinaryIO], EncodedFrame]
+    is_spare: bool = False
 
     @property
-    def stride(self) -> int:
-        """See `Manifest.stride`."""
-        return self.encoder.chain.stride
+    def file_name(self) -> str:
+        """A spare frame has the step of another."""
+        return f"step-{self.step:08d}.{'keyframe' if self.is_spare else 'frame'}"
 
 
 S = TypeVar("S", bound=Series)
 
 
 class ChainEncoder(ABC, Generic[S]):
-    """At rank 0, on the sending thread: makes the frames of a site's `chain` of series."""
+    """At rank 0, on the sending thread: makes the frames of a site's chain. Each is written before the next is asked for."""
 
-    chain: SeriesChain
+    stride = 1
+    """See `Manifest.stride`."""
+
+    def last_step(self, number: int) -> int:
+        """The step of the frame that ends the version with this `number`."""
+        return number
 
     @abstractmethod
-    def frames(
-        self, series: S, config: FramesConfig, limit_bytes: int | None, *, begins_chain: bool
-    ) -> Iterator[Encoded]:
-        """Encode `series`, as the frames are asked for. `limit_bytes` is what the links carry between two series. With
-        `begins_chain`, nobody holds the frames before it. If the call itself raises NonFiniteError, nothing has changed."""
+    def frames(self, series: S, config: FramesConfig, limit_bytes: int | None) -> Iterator[PendingFrame]:
+        """Encode `series`. `limit_bytes` is what the links carry between two series. After any error but a NonFiniteError,
+        the caller has to `restart`."""
+
+    @abstractmethod
+    def restart(self) -> None:
+        """Nobody holds the frames so far, so the next series begins a new chain."""
+
+    @abstractmethod
+    def keyframes(self) -> Iterator[PendingFrame] | None:
+        """The last version, for a site that lacks the chain; None if the frames of a series will do."""
+
+    def renewal(self, next_step: int) -> Iterator[PendingFrame] | None:
+        """The copy that begins a new chain, if one is due while the series with the `next_step` waits."""
+        return None
+
+    def continue_chain(self, earlier: EarlierChain, config: FramesConfig) -> None:
+        """Before the first series: build on the `earlier` chain if possible. By default, a new chain begins."""
+
+
+class FragmentEncoder(ChainEncoder[S]):
+    """The encoder of a `chain` with many fragments, whose frames come from their owners as bytes."""
+
+    def __init__(self, chain: SeriesChain) -> None:
+        self.chain = chain
+        self.stride = chain.stride
 
     @abstractmethod
     def copy(self) -> Iterator[Encoded]:
         """See `SeriesChain.copy`."""
 
-    def continue_chain(self, earlier: EarlierChain, config: FramesConfig) -> None:
-        """Before the first series: build on the `earlier` chain if possible. By default, a new chain begins."""
+    def last_step(self, number: int) -> int:
+        """See `ChainEncoder`."""
+        return self.chain.record_step(number)
+
+    def restart(self) -> None:
+        """See `ChainEncoder`."""
+        self.chain.restart()
+
+    def keyframes(self) -> Iterator[PendingFrame] | None:
+        """See `ChainEncoder`. They begin a new chain. If no steps are free for them, the next series begins it."""
+        if self.chain.can_copy:
+            return self._pending(self.copy())
+        self.restart()
+        return None
+
+    def _pending(self, frames: Iterator[Encoded]) -> Iterator[PendingFrame]:
+        def write(frame: EncodedFrame, data: bytes, sink: BinaryIO) -> EncodedFrame:
+            sink.write(data)
+            return frame
+
+        try:
+            for frame, data in frames:
+                yield PendingFrame(frame.step, functools.partial(write, frame, data))
+                del data  # before the owners make more
+        except NonFiniteError:  # other fragments may have moved
+            self.restart()
+            raise
 
 
 def stride_of(num_fragments: int) -> int:
@@ -171,6 +233,11 @@ class SeriesChain:
     def record_step(self, number: int) -> int:
         """The step of the record of the version with this `number`."""
         return number * self.stride + len(self._rank_of)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the next frame begins a new chain."""
+        return self._last_step is None
 
     @property
     def is_long(self) -> bool:

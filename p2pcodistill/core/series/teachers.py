@@ -36,10 +36,11 @@ from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.series.base import (
     CHECKSUMS,
     RECORD_SLACK_BYTES,
-    ChainEncoder,
     DecodedFragments,
     Encoded,
+    FragmentEncoder,
     FragmentFollower,
+    PendingFrame,
     Series,
     SeriesChain,
     as_whole,
@@ -177,15 +178,15 @@ class OwnFragments:
         return {index: each.checksum for index, each in references.items() if each is not None}
 
 
-class TeacherEncoder(ChainEncoder["TeacherSeries"]):
+class TeacherEncoder(FragmentEncoder["TeacherSeries"]):
     """At rank 0: this site's chain. `own` has counterparts at all ranks of `rpc`."""
 
     def __init__(self, layout: TeacherLayout, rpc: RankRpc, own: OwnFragments) -> None:
         self._layout, self._rpc, self._own = layout, rpc, own
         self._num_fp16_bytes = 2 * sum(layout.sizes)
         # As with whole frames, a newcomer gets at most about twice a keyframe.
-        self.chain = SeriesChain(
-            rpc, layout.rank_of, layout.schema.hash, max_delta_bytes=self._num_fp16_bytes
+        super().__init__(
+            SeriesChain(rpc, layout.rank_of, layout.schema.hash, max_delta_bytes=self._num_fp16_bytes)
         )
         self._record: FrameEncoder | None = None
         self._sent_step: int | None = None
@@ -200,24 +201,24 @@ class TeacherEncoder(ChainEncoder["TeacherSeries"]):
                 self._rpc.at({owner: functools.partial(self._own.receive, step, name, start, data)})
 
     def frames(
-        self, series: TeacherSeries, config: FramesConfig, limit_bytes: int | None, *, begins_chain: bool
-    ) -> Iterator[Encoded]:
+        self, series: TeacherSeries, config: FramesConfig, limit_bytes: int | None
+    ) -> Iterator[PendingFrame]:
         """See `ChainEncoder`."""
         if series.number == self._sent_step:
-            return self._repeat(series)
+            return self._pending(self._repeat(series))
         try:
             self._rpc.each(self._own.check, series.number)
         except Exception:
             self._rpc.each(self._own.drop, series.number)
             raise
-        return self._encode(series, config, limit_bytes, begins_chain=begins_chain)
+        return self._pending(self._encode(series, config, limit_bytes))
 
     def _encode(
-        self, series: TeacherSeries, config: FramesConfig, limit_bytes: int | None, *, begins_chain: bool
+        self, series: TeacherSeries, config: FramesConfig, limit_bytes: int | None
     ) -> Iterator[Encoded]:
         rpc, own, chain, step = self._rpc, self._own, self.chain, series.number
         self._sent_step = None
-        if begins_chain or self._record is None or config.delta == "off":
+        if chain.is_empty or self._record is None or config.delta == "off":
             rpc.each(own.restart, config)
             chain.restart()
             self._record = FrameEncoder(config)
@@ -236,7 +237,7 @@ class TeacherEncoder(ChainEncoder["TeacherSeries"]):
         yield chain.record(encoded, self._num_fp16_bytes)
 
     def copy(self) -> Iterator[Encoded]:
-        """See `ChainEncoder`."""
+        """See `FragmentEncoder`."""
         assert self._record is not None
         return self.chain.copy(self._own.copy, self._record, self._num_fp16_bytes)
 

@@ -84,13 +84,12 @@ class BudgetPace(Pace):
         for name, version in newest.items():
             if is_copy(member.origin.layout, version.step) and member.arrivals.is_newer_coming(name):
                 self._copy_steps[name] = version.step
-        is_copying = member.series is not None and member.series.is_copying
-        return {*self._copy_steps, *([member.roster.site] if is_copying else [])}
+        return {*self._copy_steps, *([member.roster.site] if member.publisher.is_copying else [])}
 
     def _round_of(self, name: str, frame_step: int) -> int:
         metadata = self._member.vetting.told.get(name)
         interval_steps = self._interval_steps if metadata is None else metadata.interval_steps
-        return min(self._member.number_of(frame_step), MAX_COUNT) // interval_steps
+        return min(self._member.publisher.number_of(frame_step), MAX_COUNT) // interval_steps
 
     def on_frame(self, offer: Offer) -> None:
         name = offer.teacher

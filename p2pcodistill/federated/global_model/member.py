@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION, RAW_CODES_VERSION
+from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
@@ -40,20 +40,13 @@ from p2pcodistill.federated.global_model.history import Roster as Roster
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.pace import Pace
+from p2pcodistill.federated.global_model.publishing import ContributionPublisher
 from p2pcodistill.federated.global_model.rebalancing import age_warning
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
-from p2pcodistill.federated.global_model.series import (
-    Publication,
-    SeriesEncoder,
-    steps_per_version,
-)
 from p2pcodistill.federated.global_model.sparse import LOOKAHEAD, SparseOptimizer
 from p2pcodistill.federated.global_model.states import TRANSITIONS, State, Trigger
 from p2pcodistill.federated.global_model.stepping import Peers, Stepper, has_fixed_rate
-from p2pcodistill.federated.global_model.vectors import (
-    StoredVector,
-    is_large,
-)
+from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector
 from p2pcodistill.federated.global_model.work import Interval, Work
 
 if TYPE_CHECKING:
@@ -137,10 +130,9 @@ class Member:
         elif config.has_outer_optimizer:
             self.outer = owners.make(OuterOptimizer, config, origin.held)
         self._stepper = Stepper(roster.site, config, owners, self.outer)
-        self.series: SeriesEncoder | None = None
-        if len(origin.layout.fragments) > 1:
-            spread = origin.layout, origin.held, owners
-            self.series = SeriesEncoder(*spread, tells_importance=self._stepper.uses_importance)
+        self.publisher = ContributionPublisher(
+            origin, exchange, self.outer, tells_importance=self._stepper.uses_importance
+        )
         self._open_turns: frozenset[int] = frozenset()  # those with steps that have not been contributed
         self.stop_requested = self.has_trained = False
         self.news: frozenset[int] = frozenset()
@@ -152,7 +144,6 @@ class Member:
         """The versions that the `pace` defers, until it no longer does or a newer one arrives."""
         self._unlike: set[str] = set()
         self.last_number = -1  # of this site's versions
-        self._told_start = origin.samples.describe()
         self.before_taking: Callable[[str, Metadata], None] = lambda _name, _metadata: None
         """Called before a version of another member's contribution begins to count."""
         self.pace = make_pace(self)
@@ -262,7 +253,7 @@ class Member:
             self.fire(Trigger.OWN_FRAMES_READ)
         # No two versions have the same number, even if the last one has never been completed.
         newest = self.arrivals.newest.get(offer.teacher, offer.version)
-        self.last_number = max(self.last_number, self.number_of(max(offer.step, newest.step)))
+        self.last_number = max(self.last_number, self.publisher.number_of(max(offer.step, newest.step)))
         if isinstance(arrived, Contribution | OtherStartError):
             if arrived.metadata.history.rollback < self.config.rollback:
                 self._stepper.had_fixed_rate = has_fixed_rate(arrived.metadata)
@@ -272,10 +263,6 @@ class Member:
         self._own_refusal = None if isinstance(arrived, Contribution) else arrived
         if isinstance(arrived, Contribution):
             self._published = arrived
-
-    def number_of(self, frame_step: int) -> int:
-        """The number of the version to which a frame belongs."""
-        return frame_step // steps_per_version(self.origin.layout)
 
     def _greet(self) -> bool:
         """Publish the contribution with which this launch begins. Returns False if that has to wait for other members."""
@@ -301,8 +288,9 @@ class Member:
         if without == own.metadata.history.without:
             if saved is not None:
                 self._resume_outer(saved)
-            if published is not None and self._may_continue_chain(published.metadata):
-                self._exchange.continue_chain(self.roster.site)
+            if published is not None:
+                aliases = [self.roster.alias(name) for name in self.trusted]
+                self.publisher.continue_chain(self.roster.site, published.metadata, aliases)
             # Amounts that only a training checkpoint holds travel as their lost frame would have.
             self.publish(is_exact=published is None or own.amounts is published.amounts)
         elif own.metadata.history.heard is None and origin.num_spent:
@@ -329,13 +317,6 @@ class Member:
         num_lost = math.ceil((self.own.metadata.num_exchanges - before.num_exchanges) / self.owners.num_turns)
         self.owners.each(self.outer.resume, *saved.outer, saved.own.amounts, self.own.amounts, num_lost)
         self._look_ahead(self.owners.all_turns)
-
-    def _may_continue_chain(self, published: Metadata) -> bool:
-        """Whether all members can read the chain that leads to the `published` version. A member that has joined since then
-        may run a release that lacks the faster `_frames_version`."""
-        if self.series is not None or not is_large(self.origin.layout.num_weights):
-            return True
-        return all(self.roster.alias(name) in (published.history.heard or {}) for name in self.trusted)
 
     def _may_replace(self, refusal: RefusedError) -> bool:
         """Whether this launch may publish in place of frames that it cannot use. If so, it says what is lost."""
@@ -378,7 +359,7 @@ class Member:
 
     def _take(self, offer: Offer, arrived: Contribution | RefusedError) -> set[str]:
         name, step, now_s = offer.teacher, self.own.metadata.step, self.clock()
-        version = offer.incarnation, self.number_of(offer.step)
+        version = offer.incarnation, self.publisher.number_of(offer.step)
         if self.vetting.is_outdated(name, self.own.metadata):
             return set()
         arrived = self.vetting.judge(name, arrived, self.own.metadata, now_s)
@@ -647,72 +628,28 @@ class Member:
     def take_sent(self) -> bool:
         """Once the node has stored this site's last frame: replace its contribution by what that decodes to, which is what
         the others add. Returns whether it has."""
-        if self._stored is None or self.number_of(self._stored.step) != self.last_number:
+        if self._stored is None or self.publisher.number_of(self._stored.step) != self.last_number:
             return False
         return self.take_encoded()
 
     def take_encoded(self) -> bool:
         """The same once that frame has been encoded, whether the node has it or not."""
-        amounts = None if self.series is None else self.series.sent(self.last_number)
-        if (reference := self._exchange.last_sent()) is not None and reference.step == self.last_number:
-            amounts = self.origin.layout.from_reference(reference).amounts
-        if amounts is None:
-            return False
+        return self.publisher.take_encoded(self.last_number, self._adopt)
+
+    def _adopt(self, amounts: Amounts) -> None:
         self.own = replace(self.own, amounts=amounts)
         self.apply(self.roster.site, self.own)
-        if self.series is None:
-            amounts.copy_parts()  # into the memory of those that they replace
-        return True
 
     def publish(self, *, is_exact: bool) -> None:
         """Send the contribution as it is. Unless it `is_exact`, error feedback puts the residual into later frames."""
         metadata = replace(self.own.metadata, serial=self.own.metadata.serial + 1)
         if metadata.work.budget_tokens and metadata.work.slow is None:
             metadata = replace(metadata, work=replace(metadata.work, slow=()))
-        self.own = own = replace(self.own, metadata=metadata.with_history(frames_version=RAW_CODES_VERSION))
-        self.last_number = number = max(self.last_number + 1, self.pace.least_number)
-        start, version = self._told_start, self._frames_version
-        tolerances: dict[str, float] = {}
-        for of_rank in (
-            () if self.outer is None else self.owners.each(self.outer.tolerances, is_last=metadata.is_final)
-        ):
-            tolerances |= of_rank
-        is_sparse = self.config.density is not None and bool(tolerances)
-        if self.series is None:
-            snapshot = self.origin.layout.to_snapshot(
-                own, step=number, start=start, is_exact=is_exact, tolerances=tolerances
-            )
-            self._exchange.publish(
-                replace(
-                    snapshot, format_version=version, fits_links=self.pace.fits_links, is_sparse=is_sparse
-                )
-            )
-        else:
-            self._exchange.publish_series(
-                Publication(
-                    self.series,
-                    number,
-                    own,
-                    start,
-                    is_exact,
-                    tolerances,
-                    version,
-                    self.pace.fits_links,
-                    is_sparse,
-                )
-            )
+        self.own = replace(self.own, metadata=metadata.with_history(frames_version=RAW_CODES_VERSION))
+        self.last_number = max(self.last_number + 1, self.pace.least_number)
+        readers = [*map(self.others.get, self.trusted)]
+        self.publisher.publish(
+            self.own, self.last_number, readers, is_exact=is_exact, fits_links=self.pace.fits_links
+        )
         if self.state is State.RESUMING:
             self.fire(Trigger.PUBLISHED)
-
-    @property
-    def _frames_version(self) -> int:
-        """The faster one if the model is large, and all other members have said that they read it."""
-        if self.config.density is not None:  # it would make sparse frames larger
-            return FORMAT_VERSION
-        able = {
-            name
-            for name, metadata in self.others.items()
-            if metadata.history.frames_version >= RAW_CODES_VERSION
-        }
-        is_faster = is_large(self.origin.layout.num_weights) and able.issuperset(self.trusted)
-        return RAW_CODES_VERSION if is_faster else FORMAT_VERSION

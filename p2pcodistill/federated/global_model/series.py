@@ -26,10 +26,11 @@ from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.series.base import (
     CHECKSUMS,
     RECORD_SLACK_BYTES,
-    ChainEncoder,
     DecodedFragments,
     Encoded,
+    FragmentEncoder,
     FragmentFollower,
+    PendingFrame,
     Series,
     SeriesChain,
     as_whole,
@@ -86,7 +87,7 @@ class Publication(Series):
     is_sparse: bool
 
 
-class SeriesEncoder(ChainEncoder[Publication]):
+class SeriesEncoder(FragmentEncoder[Publication]):
     """This site's chain. `held` has the tensors that each of the `owners` has of the `layout`. Unless the site
     `tells_importance`, its frames have none."""
 
@@ -94,8 +95,8 @@ class SeriesEncoder(ChainEncoder[Publication]):
         self._layout, self._held, self._owners = layout, held, owners
         self._tells_importance = tells_importance
         max_delta_bytes = MAX_CHAIN_SIZE_RATIO * 2 * layout.num_weights
-        self.chain = SeriesChain(
-            owners.rpc, owners.rank_of, layout.schema.hash, max_delta_bytes=max_delta_bytes
+        super().__init__(
+            SeriesChain(owners.rpc, owners.rank_of, layout.schema.hash, max_delta_bytes=max_delta_bytes)
         )
         self._encoders: tuple[_FragmentEncoders, FrameEncoder] | None = None
         self._sent_number: int | None = None
@@ -125,7 +126,7 @@ class SeriesEncoder(ChainEncoder[Publication]):
         return self._owners.make(_FragmentEncoders, self._held, self._owners, config), FrameEncoder(config)
 
     def copy(self) -> Iterator[Encoded]:
-        """See `ChainEncoder`."""
+        """See `FragmentEncoder`."""
         assert self._encoders is not None
         self.is_copying = True
         try:
@@ -134,12 +135,17 @@ class SeriesEncoder(ChainEncoder[Publication]):
             self.is_copying = False
 
     def frames(
-        self, series: Publication, config: FramesConfig, limit_bytes: int | None, *, begins_chain: bool
-    ) -> Iterator[Encoded]:
+        self, series: Publication, config: FramesConfig, limit_bytes: int | None
+    ) -> Iterator[PendingFrame]:
         """See `ChainEncoder`."""
+        return self._pending(self._encode(series, config, limit_bytes))
+
+    def _encode(
+        self, series: Publication, config: FramesConfig, limit_bytes: int | None
+    ) -> Iterator[Encoded]:
         owners, own, chain = self._owners, series.contribution, self.chain
         is_resuming, self._is_resuming, self._sent_number = self._is_resuming, False, None
-        if begins_chain or self._encoders is None:
+        if chain.is_empty or self._encoders is None:
             self._encoders = None  # frees the references before there are new ones
             chain.restart()
             self._encoders = self._new_encoders(config)

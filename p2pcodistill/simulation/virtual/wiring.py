@@ -26,6 +26,7 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.group.machine import Machine
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
+from p2pcodistill.core.series.base import Series
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded
 from p2pcodistill.simulation.virtual.disk import MemoryFrame
@@ -52,9 +53,11 @@ class VirtualExchange(RankExchange):
         self.ask_service = node.ask_service
         self.greet(Welcome(tuple(offers), node.loose_fragments()))
 
-    def publish(self, snapshot: Snapshot) -> None:
+    def publish(self, checkpoint: Snapshot | Series) -> int | None:
         """See `codistill.exchange.Exchange`."""
-        super().publish(snapshot if self.ruin is None else _ruined(snapshot, self.ruin))
+        if self.ruin is not None and isinstance(checkpoint, Snapshot):
+            checkpoint = _ruined(checkpoint, self.ruin)
+        return super().publish(checkpoint)
 
     def report(self, event: Event) -> None:
         """See `codistill.exchange.Exchange`. Real time spent on the exchange is not virtual time."""

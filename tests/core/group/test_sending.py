@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO
+from unittest import mock
 
 import pytest
 import torch
@@ -300,7 +302,7 @@ def test_a_keyframe_that_a_full_disk_did_not_take_is_made_later(
     outgoing.publish(first, second)
     num_faults = 0
 
-    def encode(self: FrameEncoder, sink: BinaryIO) -> EncodedFrame:
+    def encode(self: FrameEncoder, sink: BinaryIO, step: None) -> EncodedFrame:
         nonlocal num_faults
         num_faults += 1
         raise OSError(28, "No space left on device")
@@ -314,6 +316,25 @@ def test_a_keyframe_that_a_full_disk_did_not_take_is_made_later(
     outgoing.sender.publish(third)
     outgoing.wait_for(lambda: len(outgoing.frames) == 4)
     assert outgoing.steps == [(1, None), (2, 1), (2, None), (3, 2)]
+
+
+def test_if_the_copy_of_a_long_chain_fails_the_snapshot_that_waits_begins_the_new_one(
+    outgoing: Outgoing, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pcodistill.core.series.whole.MAX_PASSED_ON_DELTAS", 1)
+    monkeypatch.setattr(FrameEncoder, "encode_keyframe_of_reference", mock.Mock(side_effect=MemoryError))
+    outgoing.sender.whole.is_passed_on = True
+    outgoing.publish(*snapshots(10, 20, 30))
+    assert outgoing.steps == [(10, None), (20, 10), (30, None)] and not outgoing.skipped
+
+
+def test_a_snapshot_is_freed_before_the_node_has_taken_its_frame(outgoing: Outgoing) -> None:
+    outgoing.accepts = None
+    published = snapshots(1)
+    weight = weakref.ref(published[0].tensors["weight"])
+    outgoing.publish(published.pop())
+    outgoing.sender.close(0.0)
+    assert outgoing.steps == [(1, None)] and weight() is None
 
 
 # --- the end ---------------------------------------------------------------------------------------------------

@@ -21,7 +21,6 @@ from benchmarks.sites.as_if_large import as_if_large, in_fragments
 from p2pcodistill.core.checkpoint import fragments
 from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.offer import ChainFile
-from p2pcodistill.core.group import sending
 from p2pcodistill.core.group.link_messages import FrameReady
 from p2pcodistill.core.series import base as series
 from p2pcodistill.core.telemetry.node_events import FrameFetched, FramePublished, VersionAnnounced
@@ -151,7 +150,7 @@ def test_a_run_that_was_stored_in_whole_frames_goes_on() -> None:
 def test_no_keyframe_travels_to_a_member_that_has_the_chain(
     max_weights: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sending, "MAX_PASSED_ON_DELTAS", 3)
+    monkeypatch.setattr("p2pcodistill.core.series.whole.MAX_PASSED_ON_DELTAS", 3)
     monkeypatch.setattr(series, "MAX_SERIES_CHAIN_FRAMES", 24)
     with in_fragments(max_weights):
         run = hospitals.prepare("star", names=("a", "b", "c"))

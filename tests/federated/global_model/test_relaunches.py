@@ -11,7 +11,6 @@ from federated.global_model.consortia import Consortium
 
 from benchmarks.sites.as_if_large import as_if_large, in_fragments
 from p2pcodistill.core.checkpoint.manifest import Part
-from p2pcodistill.core.group import sending
 from p2pcodistill.core.group.link_messages import FrameReady
 from p2pcodistill.core.node.signer import Signer
 from p2pcodistill.core.series import base as series
@@ -132,7 +131,7 @@ def test_a_launch_goes_on_from_fragments_that_lack_their_record_unless_they_begi
 def test_however_often_a_site_is_launched_its_chain_stays_short_enough_for_a_newcomer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sending, "MAX_PASSED_ON_DELTAS", 3)
+    monkeypatch.setattr("p2pcodistill.core.series.whole.MAX_PASSED_ON_DELTAS", 3)
     monkeypatch.setattr(series, "MAX_SERIES_CHAIN_FRAMES", 6)
     consortium, lengths = Consortium({"a": 400, "b": 200}), []
     for _ in range(12):

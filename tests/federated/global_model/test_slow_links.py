@@ -80,7 +80,7 @@ def test_while_a_chain_is_renewed_all_train_on_and_nobody_counts_as_absent(
     mark_taken = FrameSender.mark_taken
 
     def store_one_sites_copies_slowly(sender: FrameSender, taken: Any) -> None:
-        if sender._series.encoder.is_copying and sender in (delayed or [sender]):
+        if sender._encoder.is_copying and sender in (delayed or [sender]):
             delayed.append(sender)
             clocks[0].call_later(0.5, mark_taken, sender, taken)
         else:
