@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from p2pcodistill.cli.output import tell
 from p2pcodistill.cli.parsing import Commands
+from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
@@ -142,9 +143,8 @@ def _print_table(listed: Sequence[Checkpoint], remarks: Mapping[str, list[str]])
                 ", ".join(remarks[each.digest]),
             )
         )
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        print(escaped("  ".join(map(str.ljust, row, widths)).rstrip()))
+    for line in aligned_lines(rows):
+        print(escaped(line))
     size_gb = sum(each.manifest.num_bytes for each in listed) / 1e9
     print(
         f"{size_gb:.3g} GB in all. ~: the loss of the site's own weights at that moment. kept: never thinned out."

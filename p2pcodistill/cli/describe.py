@@ -13,8 +13,8 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.regression.paper_table import (
     TABLE_ONE_FILE,
     TABLE_ONE_PAGE,
-    aligned_lines,
     read_table_one,
+    terminal_lines,
 )
 
 
@@ -42,7 +42,7 @@ def describing(is_wanted: bool) -> Iterator[None]:
 
 def print_table_one(run_folder: Path) -> None:
     """Print the table that the ranks have written. Raises OSError."""
-    print("", *aligned_lines(read_table_one(run_folder / TABLE_ONE_FILE)), sep="\n")
+    print("", *terminal_lines(read_table_one(run_folder / TABLE_ONE_FILE)), sep="\n")
     print(
         f"This table is in the run folder, as {TABLE_ONE_FILE} and, laid out for a paper, as {TABLE_ONE_PAGE}."
     )

@@ -31,6 +31,7 @@ from p2pcodistill.core.checkpoint.manifest import Manifest, Part, Version, diges
 from p2pcodistill.core.checkpoint.snapshot import METADATA, dtype_name
 from p2pcodistill.core.checkpoint.store.frame_files import read_manifest
 from p2pcodistill.core.series.teachers import SeriesReader
+from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import RefusedError, UserError
 
 _SPARE_BYTES = 1 << 30
@@ -120,14 +121,7 @@ def _print_description(description: dict[str, Any], stream: TextIO) -> None:
         ))  # fmt: skip
     total = f"{description['num_tensors']} tensors", f"{description['num_elements']:,}", "", ""
     rows.append((*total, f"{description['num_bytes']:,}", _shown(description["ratio_vs_fp16"], ".2f"), ""))
-    widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
-    print(file=stream)
-    for row in rows:
-        cells = [
-            cell.ljust(width) if column < 4 else cell.rjust(width)
-            for column, (cell, width) in enumerate(zip(row, widths, strict=True))
-        ]
-        print("  ".join(cells).rstrip(), file=stream)
+    print("", *aligned_lines(rows, numbers_from=4), sep="\n", file=stream)
     if any(tensor["is_joined"] for tensor in description["tensors"]):
         print("~ joined with others: its share (by elements) of their total size", file=stream)
     for name, target in description["tied"].items():

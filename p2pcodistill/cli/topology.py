@@ -31,6 +31,7 @@ from p2pcodistill.core.topology.statistics import (
     num_teachers_at_once,
     spectral_gap,
 )
+from p2pcodistill.core.words import aligned_lines, counted
 from p2pcodistill.errors import ConfigError, IdentityError, TopologyError
 
 TEACHER_SHARE = 1 / 3
@@ -271,7 +272,7 @@ def _lines(spec: str, facts: dict[str, Any], assumptions: Assumptions, job: Job 
         ("students per site", _range(students)),
         (
             "diameter",
-            "none: some sites cannot learn from some others" if hops is None else _counted(hops, "hop"),
+            "none: some sites cannot learn from some others" if hops is None else counted(hops, "hop"),
         ),
         ("spectral gap", "not computed for this many sites" if gap is None else _gap(gap)),
     ]
@@ -293,7 +294,7 @@ def _lines(spec: str, facts: dict[str, Any], assumptions: Assumptions, job: Job 
         rows += [
             (
                 "knowledge reaches everyone",
-                f"after {_counted(facts['spread_exchanges'], 'exchange')}, mean {mean}",
+                f"after {counted(facts['spread_exchanges'], 'exchange')}, mean {mean}",
             ),
             ("  which takes", f"{_seconds(facts['spread_s'])}, at {pace}{_with_links(facts)}"),
         ]
@@ -319,8 +320,7 @@ def _lines(spec: str, facts: dict[str, Any], assumptions: Assumptions, job: Job 
         rows += _teacher_rows(facts["teacher_compute_ratio"], teachers, assumptions)
     if job is not None:
         rows += _job_rows(facts["job"], job, assumptions)
-    width = max(len(name) for name, _ in rows)
-    return [spec, *(f"  {name:<{width}}  {value}" for name, value in rows)]
+    return [spec, *(f"  {line}" for line in aligned_lines(rows))]
 
 
 def _teacher_rows(
@@ -351,7 +351,7 @@ def _job_rows(planned: dict[str, Any], job: Job, assumptions: Assumptions) -> li
     ]
     for each in planned["shortest_intervals"]:
         num_steps = max(1, math.ceil(each["interval_s"] / assumptions.step_s))
-        steps = f"{num_steps:,} {'step' if num_steps == 1 else 'steps'} of {assumptions.step_s:g} s"
+        steps = f"{counted(num_steps, 'step')} of {assumptions.step_s:g} s"
         rows.append(
             (
                 f"shortest interval at {each['link_mbit']:g} Mbit/s",
@@ -377,7 +377,7 @@ def _job_rows(planned: dict[str, Any], job: Job, assumptions: Assumptions) -> li
             on_host = held["host_all_ranks"]
             if num_ranks > 1:
                 on_host = f"{held['host_fullest_rank']} at the fullest rank, {on_host} at all"
-            site = f"{_counted(num_ranks, 'rank')}{name}"
+            site = f"{counted(num_ranks, 'rank')}{name}"
             rows += [
                 (
                     f"{site}: each device",
@@ -429,7 +429,3 @@ def _seconds(seconds: float) -> str:
     if seconds < 120:
         return f"{seconds:.3g} s"
     return f"{seconds / 60:.3g} min" if seconds < 7200 else f"{seconds / 3600:.3g} h"
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"

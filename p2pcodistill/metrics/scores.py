@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from statistics import NormalDist
 from typing import Any
 
+from p2pcodistill.core.words import counted
+
 Z_95 = NormalDist().inv_cdf(0.975)
 FEW_ROWS = 50
 """Below this many rows, the interval of an accuracy of 0.8 is wider than 0.2."""
@@ -17,7 +19,7 @@ def few_rows_caveat(num_rows: int, what: str = "row") -> str | None:
     """What to show beside a figure that rests on `num_rows` rows; None if they are enough."""
     if num_rows >= FEW_ROWS:
         return None
-    return f"only {num_rows} {what}{'' if num_rows == 1 else 's'}"
+    return f"only {counted(num_rows, what)}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import ConfigError, escaped
 from p2pcodistill.metrics.scores import show
-from p2pcodistill.report.columns import aligned_lines
 
 
 def import_pandas() -> Any:
@@ -72,7 +72,7 @@ class Grid:
         )
 
     def __str__(self) -> str:
-        lines = aligned_lines([[*map(escaped, row)] for row in self._texts()])
+        lines = aligned_lines([[*map(escaped, row)] for row in self._texts()], numbers_from=1)
         return "\n".join([escaped(self.title), *lines, *map(escaped, self.notes)])
 
     def _texts(self) -> list[list[str]]:

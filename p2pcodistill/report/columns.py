@@ -116,12 +116,6 @@ def _leaves(column: Column) -> int:
     return column.leaves or 0
 
 
-def aligned_lines(rows: Sequence[Sequence[str]]) -> list[str]:
-    """A table in plain text, however wide it gets. Each row has a name, and then numbers."""
-    first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-    return ["  ".join([name.ljust(first), *map(str.rjust, cells, widths)]) for name, *cells in rows]
-
-
 def markdown_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """A Markdown table; cells may hold any text."""
     lines = [" | ".join(map(_markdown_cell, row)) for row in (headings, *rows)]

@@ -14,9 +14,9 @@ from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.federated.sums.events import RegressionFitted
 from p2pcodistill.training.regression.paper_table import (
     TABLE_ONE_FILE,
-    aligned_lines,
     read_table_one,
     table_one_html,
+    terminal_lines,
 )
 
 _FOREST_FILE = "model/forest.png"
@@ -58,7 +58,7 @@ class RegressionResults:
         if self.fitted is not None:
             lines += [printable(self.fitted.in_words, max_characters=1000), *estimate_lines(self.fitted), ""]
         if self.table_one:
-            lines += ["Table 1", *aligned_lines(self.table_one), ""]
+            lines += ["Table 1", *terminal_lines(self.table_one), ""]
         return lines
 
 

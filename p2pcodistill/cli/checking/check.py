@@ -31,6 +31,7 @@ from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths, is_locked, requir
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.transport.base import check_address, split_address
 from p2pcodistill.core.transport.sockets import explain_bind_error
+from p2pcodistill.core.words import counted
 from p2pcodistill.errors import AddressError, ConfigError, RunFolderError, UserError
 from p2pcodistill.federated.privacy.ledger import require_ledger
 from p2pcodistill.training.tasks.data_summary import ColumnOverview, example_of, overview_of, summarise_data
@@ -301,7 +302,7 @@ def _check_workers(config: NodeConfig, plan: SitePlan, *, is_running: bool) -> t
     if is_exact:
         return data, ""
     num_ranks = config.group.num_ranks
-    where = "the CPU" if device.type == "cpu" else f"{num_ranks} GPU{'s' if num_ranks > 1 else ''}"
+    where = "the CPU" if device.type == "cpu" else counted(num_ranks, "GPU")
     model = make_model(plan.task) if task is None else task.make_model()
     if model is None:
         return data, f"trains on {where}"

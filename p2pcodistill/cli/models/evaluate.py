@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import argparse
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from p2pcodistill.cli.models.model_and_data import add_arguments, data_of, load_model, progress_bar
 from p2pcodistill.cli.models.threshold import add_threshold, apply_threshold
 from p2pcodistill.cli.parsing import Commands
+from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import escaped
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ def describe_scores(scores: Scores) -> Iterator[str]:
     noun = "row" if scores.num_rows == 1 else "rows"
     yield f"{scores.num_rows:,} {noun}{few}. In brackets are 95 % confidence intervals."
     yield ""
-    yield from aligned([[name_of(name), str(estimate)] for name, estimate in scores.metrics.items()])
+    yield from aligned_lines([[name_of(name), str(estimate)] for name, estimate in scores.metrics.items()])
     if scores.by_class and len(scores.confusion) != 2:
         names = [*dict.fromkeys(name for metrics in scores.by_class.values() for name in metrics)]
         rows = [
@@ -74,7 +75,7 @@ def describe_scores(scores: Scores) -> Iterator[str]:
             for label, metrics in scores.by_class.items()
         ]
         yield ""
-        yield from aligned([["class", *map(name_of, names)], *rows])
+        yield from aligned_lines([["class", *map(name_of, names)], *rows])
         if any(estimate.caveat for metrics in scores.by_class.values() for estimate in metrics.values()):
             yield "* rests on few rows"
     if scores.confusion:
@@ -83,16 +84,16 @@ def describe_scores(scores: Scores) -> Iterator[str]:
     if scores.calibration:
         rows = [[show(part.predicted), str(part.observed)] for part in scores.calibration]
         yield ""
-        yield from aligned([["predicted probability", "how often it came true"], *rows])
+        yield from aligned_lines([["predicted probability", "how often it came true"], *rows])
     if scores.notes:
         yield ""
         yield from scores.notes
 
 
-def _confusion(scores: Scores) -> Iterator[str]:
+def _confusion(scores: Scores) -> list[str]:
     if len(scores.confusion) <= _MAX_MATRIX_CLASSES:
         rows = [[label, *(f"{count:,}" for count in row.values())] for label, row in scores.confusion.items()]
-        return aligned([["true \\ predicted", *scores.confusion], *rows], has_counts=True)
+        return aligned_lines([["true \\ predicted", *scores.confusion], *rows], numbers_from=1)
     mistakes = [
         (count, label, other)
         for label, row in scores.confusion.items()
@@ -103,7 +104,7 @@ def _confusion(scores: Scores) -> Iterator[str]:
         [f"{label} for {other}", f"{count:,}"]
         for count, label, other in sorted(mistakes, reverse=True)[:_MAX_CONFUSIONS]
     ]
-    return aligned([["most often taken", "rows"], *rows], has_counts=True)
+    return aligned_lines([["most often taken", "rows"], *rows], numbers_from=1)
 
 
 def name_of(metric: str) -> str:
@@ -116,13 +117,3 @@ def _brief(estimate: Estimate | None) -> str:
         return "-"
     interval = "" if estimate.low is None else f" ({estimate.low:.2f}-{estimate.high:.2f})"
     return f"{estimate.value:.2f}{interval}{'*' if estimate.caveat else ''}"
-
-
-def aligned(rows: Sequence[Sequence[str]], *, has_counts: bool = False) -> Iterator[str]:
-    """The lines of a table."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        cells = enumerate(zip(row, widths, strict=True))
-        yield "  ".join(
-            cell.rjust(width) if place and has_counts else cell.ljust(width) for place, (cell, width) in cells
-        ).rstrip()

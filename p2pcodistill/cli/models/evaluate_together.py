@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.cli.models.evaluate import aligned, name_of
+from p2pcodistill.cli.models.evaluate import name_of
+from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import ConfigError, DataError, escaped
 from p2pcodistill.federated.sums.config import EVALUATE_VARIABLE, EVALUATION_FILE
 from p2pcodistill.metrics.scores import Estimate
@@ -58,7 +59,7 @@ def print_evaluation(run_folder: Path) -> None:
     print(
         f"\nThe model {escaped(result['model'])} at {', '.join(result['members'])}, with 95 % confidence intervals:\n"
     )
-    print("\n".join(aligned(rows)))
+    print("\n".join(aligned_lines(rows)))
     if within:
         print("* the mean of the sites' own figures, weighted by their rows")
     if not result["has_classes"]:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from p2pcodistill.cli.models.model_and_data import add_arguments, data_of, load_model, progress_bar
 from p2pcodistill.cli.models.threshold import add_threshold, apply_threshold
 from p2pcodistill.cli.parsing import Commands
+from p2pcodistill.core.words import counted
 from p2pcodistill.errors import ConfigError, DataError, escaped
 
 if TYPE_CHECKING:
@@ -69,7 +70,7 @@ def _predict(options: argparse.Namespace) -> int:
         print(f"p2pcodistill: {escaped(warning)}", file=sys.stderr)
     for line in told:
         print(escaped(line))
-    print(escaped(f"wrote {num_rows:,} row{'' if num_rows == 1 else 's'} to {out}"))
+    print(escaped(f"wrote {counted(num_rows, 'row')} to {out}"))
     return 0
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.core.words import counted
 from p2pcodistill.federated.global_model.events import ModelsCompared
 from p2pcodistill.metrics.scores import few_rows_caveat, show
 
@@ -92,7 +93,7 @@ class Advice:
         only = "only " if few_rows_caveat(num_rows) else ""
         if num_folds:
             return f"in {num_folds}-fold cross-validation over {only}{num_rows:,} rows"
-        return f"on {only}{num_rows:,} validation row{'' if num_rows == 1 else 's'}"
+        return f"on {only}{counted(num_rows, 'validation row')}"
 
     @property
     def _num_rarer_rows(self) -> int | None:

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
+from p2pcodistill.core.words import counted
+
 _MIN_MEASURED_S = 3.0
 _MIN_MEASURED_SHARE = 0.01
 """A running job's pace is measured over at least this time and this share of the job."""
@@ -149,10 +151,10 @@ class RunProgress:
             if name and states["finished"] == len(jobs):
                 continue  # nothing more to say about it
             if parts:
-                parts.append(f"then {_count(len(jobs), 'job')}")
+                parts.append(f"then {counted(len(jobs), 'job')}")
                 continue
             one = "trial" if name else "job"
-            told = f"{states['finished']} of {_count(len(jobs), one)} done"
+            told = f"{states['finished']} of {counted(len(jobs), one)} done"
             told += "".join(f", {states[state]} {state}" for state in ("running", "waiting") if states[state])
             parts.append(f"{name}: {told}" if name else told)
         left_s = self.time_left_s()
@@ -218,10 +220,6 @@ def _makespan_s(
         now_s, cores = heapq.heappop(ends)
         num_free += cores
     return last_s
-
-
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}" if number == 1 else f"{number} {what}s"
 
 
 def about(seconds: float) -> str:

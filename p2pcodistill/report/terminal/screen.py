@@ -13,6 +13,7 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.consortium.cards.overview import metric_in_words
 from p2pcodistill.core.telemetry.state.scores import LOSS, ScoreState
 from p2pcodistill.core.telemetry.state.site import ENDED, State, printable
+from p2pcodistill.core.words import counted
 from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.metrics.scores import FEW_ROWS, show
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, speed, times
@@ -314,7 +315,7 @@ def _fold(sites: Mapping[str, SiteState]) -> str:
     states = " and ".join(dict.fromkeys(progress.state for progress in sites.values()))
     losses = [progress.val_loss for progress in sites.values() if progress.val_loss is not None]
     mean = f", held-out {sum(losses) / len(losses):.3f}" if losses else ""
-    return f"{len(sites)} {'site' if len(sites) == 1 else 'sites'} {states}{mean}"
+    return f"{counted(len(sites), 'site')} {states}{mean}"
 
 
 def _fact_lines(groups: Groups) -> list[Text]:

@@ -22,9 +22,9 @@ import torch
 from p2pcodistill.assembly.config.tasks import TaskConfig
 from p2pcodistill.consortium.cards.overview import metric_in_words
 from p2pcodistill.core.runfolder import OWN_MODEL_FILE, RunPaths
+from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.federated.own_model.own_training import own_steps
 from p2pcodistill.metrics.scores import Scores, few_rows_caveat, show
-from p2pcodistill.report.columns import aligned_lines
 from p2pcodistill.simulation.comparison.layout import ALL_SITES
 from p2pcodistill.simulation.files import NodeFiles, node_files
 from p2pcodistill.simulation.jobs import make_jobs
@@ -188,7 +188,7 @@ def _table(
         num_rows = num_test_rows[row]
         counts = [f"{num_training_rows[row]:,}", f"{num_rows:,}{'*' if few_rows_caveat(num_rows) else ''}"]
         table.append([row, *counts, *(_cell(by_arm.get(arm)) for arm in arms)])
-    yield from aligned_lines(table)
+    yield from aligned_lines(table, numbers_from=1)
 
 
 def _wins(metric: str, table: Mapping[str, Mapping[str, Sequence[float]]]) -> str:

@@ -9,6 +9,7 @@ from html import escape
 from itertools import groupby
 from pathlib import Path
 
+from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import escaped
 
 TABLE_ONE_FILE, TABLE_ONE_PAGE = "table1.csv", "table1.html"
@@ -54,16 +55,11 @@ def _footnotes_of(rows: Rows) -> list[str]:
     return [f"{mark} {text}" for mark, text in _FOOTNOTES.items() if is_used[mark]]
 
 
-def aligned_lines(rows: Rows) -> list[str]:
+def terminal_lines(rows: Rows) -> list[str]:
     """All columns of `rows` for a terminal, and what they mean."""
     cells = [[*map(escaped, row)] for row in rows]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    lines = [
-        "  ".join([*map(str.ljust, row[:2], widths), *map(str.rjust, row[2:], widths[2:])]).rstrip()
-        for row in cells
-    ]
     return [
-        *lines,
+        *aligned_lines(cells, numbers_from=2),
         "",
         "SMD: the standardised mean difference between this site and the rest.",
         *_footnotes_of(rows),

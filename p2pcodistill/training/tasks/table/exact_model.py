@@ -19,6 +19,7 @@ from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.core.config.strict import StrictModel, parse_model
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
+from p2pcodistill.core.words import counted
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.data.writing import write_table
 from p2pcodistill.training.regression.cohort import RELEASE, Cohort
@@ -68,7 +69,7 @@ def summary_of(study: Study, cohort: Cohort, config: TableConfig, gaps: str) -> 
     phrase = f"{MODEL_NAMES[family]} of {cohort.num_rows:,} rows"
     if len(config.classes) == 2 and not cohort.rare_classes:
         phrase += f" ({cohort.count_G[2]:,.0f} with {config.label_column} = {config.classes[1]})"
-    phrase += " at 1 site" if cohort.num_sites == 1 else f" at {cohort.num_sites} sites"
+    phrase += f" at {counted(cohort.num_sites, 'site')}"
     if family == "cox":
         phrase += ", with a baseline hazard for each"
     elif config.site_intercepts:

@@ -10,6 +10,7 @@ from itertools import islice
 
 from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.config.tasks.table_format import simplified
+from p2pcodistill.core.words import counted
 from p2pcodistill.training.data.columns import is_short, listed, shorten
 from p2pcodistill.training.data.labels import ClassFinder
 from p2pcodistill.training.tasks.data_summary import ColumnOverview
@@ -113,7 +114,7 @@ def _doubts(name: str, features: Features, first: _FirstRows, config: TableConfi
 def _describe(name: str, features: Features, first: _FirstRows) -> str:
     sample = first.samples[name]
     num_gaps = len(first.labels) - len(sample.texts)
-    gaps = f"; {num_gaps:,} gap{'s' if num_gaps > 1 else ''}" if num_gaps else ""
+    gaps = f"; {counted(num_gaps, 'gap')}" if num_gaps else ""
     if name not in features.categories:
         return _describe_numbers(sample.numbers) + gaps
     counts: Counter[str] = Counter()

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from p2pcodistill.core.words import counted
 from p2pcodistill.training.regression.cohort import GAP, OTHER, Cohort, Numbers, describe_site
 from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.summing import Array, Summing, add_up
@@ -59,13 +60,13 @@ class _Gaps:
         if is_few_2[0]:
             phrases.append(f"incomplete rows of {few} left out")
         elif not is_empty_2[0]:
-            phrases.append(f"{_counted(totals_2[0], 'incomplete row')} left out")
+            phrases.append(f"{counted(totals_2[0], 'incomplete row')} left out")
         if is_few_2[1]:
             phrases.append(f"missing values filled in for {few}")
         elif not is_empty_2[1]:
             about = "about " if self.is_rough else ""
             phrases.append(
-                f"missing values filled in for {about}{_counted(max(min_rows, totals_2[1]), 'row')}"
+                f"missing values filled in for {about}{counted(max(min_rows, totals_2[1]), 'row')}"
             )
         return ", and ".join(phrases) or "no missing values"
 
@@ -222,17 +223,13 @@ def _mixed_codes(num_sites_S: Array) -> str:
     *counts, num_binary, num_other = num_sites_S.tolist()
     for size in sorted({*map(len, _CODES)}):
         used = [
-            f"{codes[0]} {'and' if size == 2 else 'to'} {codes[-1]} at {_counted(count, 'site')}"
+            f"{codes[0]} {'and' if size == 2 else 'to'} {codes[-1]} at {counted(count, 'site')}"
             for codes, count in zip(_CODES, counts, strict=True)
             if count and len(codes) == size
         ]
         if len(used) > 1:
             return f"the codes {', but '.join(used)}"
     if num_binary and num_other:
-        binary, other = _counted(num_binary, "site"), _counted(num_other, "site")
+        binary, other = counted(num_binary, "site"), counted(num_other, "site")
         return f"only the codes 0 and 1 at {binary}, but many other values at {other}"
     return ""
-
-
-def _counted(count: float, noun: str) -> str:
-    return f"1 {noun}" if count == 1 else f"{count:,.0f} {noun}s"

@@ -1,0 +1,22 @@
+"""Counts and tables as plain text."""
+
+from collections.abc import Sequence
+
+
+def counted(count: float, noun: str) -> str:
+    """Such as `1 row` or `1,200 rows`."""
+    if count == 1:
+        return f"1 {noun}"
+    return f"{count:,.0f} {noun}s"
+
+
+def aligned_lines(rows: Sequence[Sequence[str]], *, numbers_from: int | None = None) -> list[str]:
+    """A table, however wide it gets. The columns from the index `numbers_from` on are aligned to the right."""
+    columns = []
+    for index, cells in enumerate(zip(*rows, strict=True)):
+        width = max(map(len, cells))
+        if numbers_from is None or index < numbers_from:
+            columns.append([cell.ljust(width) for cell in cells])
+        else:
+            columns.append([cell.rjust(width) for cell in cells])
+    return ["  ".join(row).rstrip() for row in zip(*columns, strict=True)]
