@@ -318,21 +318,28 @@ def _fold(sites: Mapping[str, SiteState]) -> str:
     return f"{counted(len(sites), 'site')} {states}{mean}"
 
 
+def _named(groups: Groups) -> list[tuple[str, SiteState]]:
+    """All sites, each with the name that notices give it."""
+    return [
+        (f"{site} ({group})", progress) for group, sites in groups.items() for site, progress in sites.items()
+    ]
+
+
 def _fact_lines(groups: Groups) -> list[Text]:
     """Only of a single site: those of a simulation would fill the screen."""
-    progresses = [progress for sites in groups.values() for progress in sites.values()]
+    progresses = [progress for _, progress in _named(groups)]
     return [Text(fact) for progress in progresses for fact in progress.facts if len(progresses) == 1]
 
 
 def _lacking_lines(groups: Groups) -> list[Text]:
     """Whose rows the result lacks. This stands below the title, where nothing can push it off."""
-    told = {progress.lacking_in_words: None for sites in groups.values() for progress in sites.values()}
+    told = {progress.lacking_in_words: None for _, progress in _named(groups)}
     return [Text(line, style="bold red") for line in told if line][:1]
 
 
 def _estimate_lines(groups: Groups, max_lines: int) -> list[Text]:
     """Those of a single site's regression."""
-    progresses = [progress for sites in groups.values() for progress in sites.values()]
+    progresses = [progress for _, progress in _named(groups)]
     if len(progresses) != 1 or progresses[0].regression is None:
         return []
     lines = estimate_lines(progresses[0].regression, max_lines)
@@ -353,9 +360,8 @@ def _result_lines(groups: Groups) -> list[Text]:
 
 def _fault_lines(groups: Groups) -> list[Text]:
     lines = [
-        f"* {site} ({group}) had {progress.num_faults} fault(s), the last: {progress.last_fault}"
-        for group, sites in groups.items()
-        for site, progress in sites.items()
+        f"* {who} had {progress.num_faults} fault(s), the last: {progress.last_fault}"
+        for who, progress in _named(groups)
         if progress.num_faults
     ]
     return [Text(line, style="yellow") for line in lines[-MAX_FAULT_LINES:]]
@@ -364,22 +370,21 @@ def _fault_lines(groups: Groups) -> list[Text]:
 def _warning_lines(groups: Groups) -> list[Text]:
     """The last warnings in the order of their kinds, whichever site they are of."""
     by_kind: dict[str, list[str]] = {kind: [] for kind in troubles.KINDS}
-    for group, sites in groups.items():
-        for site, progress in sites.items():
-            for kind, words, lead in troubles.troubles_of(progress):
-                if progress.state not in ENDED or kind in ("publishing", "model"):
-                    by_kind[kind].append(f"! {site} ({group}){lead} {words}")
+    for who, progress in _named(groups):
+        for kind, words, lead in troubles.troubles_of(progress):
+            if progress.state not in ENDED or kind in ("publishing", "model"):
+                by_kind[kind].append(f"! {who}{lead} {words}")
     lines = [line for of_kind in by_kind.values() for line in of_kind]
     return [Text(printable(line), style="yellow") for line in lines[-MAX_WARNING_LINES:]]
 
 
 def _lasting_warning_lines(groups: Groups) -> list[Text]:
     """Those of a single site that has ended. They may qualify its result, and this screen is the one that stays."""
-    sites = [(group, site, progress) for group, of in groups.items() for site, progress in of.items()]
-    if len(sites) != 1 or sites[0][2].state not in ENDED:
+    sites = _named(groups)
+    if len(sites) != 1 or sites[0][1].state not in ENDED:
         return []
-    ((group, site, progress),) = sites
-    lines = [f"! {site} ({group}) warns: {warning}" for warning in progress.warnings[-MAX_WARNING_LINES:]]
+    who, progress = sites[0]
+    lines = [f"! {who} warns: {warning}" for warning in progress.warnings[-MAX_WARNING_LINES:]]
     if num_more := len(progress.warnings) - len(lines):
         lines.append(f"! `p2pcodistill status` shows {num_more} more warning(s)")
     return [Text(printable(line, max_characters=600), style="yellow") for line in lines]
@@ -387,27 +392,18 @@ def _lasting_warning_lines(groups: Groups) -> list[Text]:
 
 def _peer_lines(groups: Groups) -> list[Text]:
     lines = []
-    for group, sites in groups.items():
-        for site, progress in sites.items():
-            if progress.state not in ENDED:
-                lines += [
-                    f"! {site} ({group}) ignores {peer} {why}"
-                    for peer, why in progress.quarantined_peers.items()
-                ]
-                lines += [
-                    f"! {site} ({group}) gets no answer from {peer}: others are asked first"
-                    for peer in progress.suspected_peers
-                ]
+    for who, progress in _named(groups):
+        if progress.state not in ENDED:
+            lines += [f"! {who} ignores {peer} {why}" for peer, why in progress.quarantined_peers.items()]
+            lines += [
+                f"! {who} gets no answer from {peer}: others are asked first"
+                for peer in progress.suspected_peers
+            ]
     return [Text(printable(line), style="yellow") for line in lines[-MAX_PEER_LINES:]]
 
 
 def _arriving_lines(groups: Groups) -> list[Text]:
-    lines = [
-        f"~ {site} ({group}): {told}"
-        for group, sites in groups.items()
-        for site, progress in sites.items()
-        for told in arriving_in_words(progress)
-    ]
+    lines = [f"~ {who}: {told}" for who, progress in _named(groups) for told in arriving_in_words(progress)]
     return [Text(printable(line), style="dim") for line in lines[-MAX_PEER_LINES:]]
 
 
@@ -423,37 +419,33 @@ def _synthetic_lines(groups: Groups) -> list[Text]:
 def _weight_lines(groups: Groups) -> list[Text]:
     """Each teacher's fitted weight over the run so far. A full block stands for 2."""
     lines = []
-    for group, sites in groups.items():
-        for site, progress in sites.items():
-            for name, teacher in progress.learning.teachers.items():
-                if weights := [weight for _, weight in teacher.weights]:
-                    shown = weights[:: -math.ceil(len(weights) / MAX_BAR_CHARACTERS)][::-1]
-                    curve = "".join("_▁▂▃▄▅▆▇█"[min(8, math.ceil(4 * weight))] for weight in shown)
-                    lines.append(f"~ {site} ({group}): the weight of {name} is {weights[-1]:.2f} {curve}")
+    for who, progress in _named(groups):
+        for name, teacher in progress.learning.teachers.items():
+            if weights := [weight for _, weight in teacher.weights]:
+                shown = weights[:: -math.ceil(len(weights) / MAX_BAR_CHARACTERS)][::-1]
+                curve = "".join("_▁▂▃▄▅▆▇█"[min(8, math.ceil(4 * weight))] for weight in shown)
+                lines.append(f"~ {who}: the weight of {name} is {weights[-1]:.2f} {curve}")
     return [Text(printable(line), style="dim") for line in lines]
 
 
 def _link_lines(groups: Groups) -> list[Text]:
     """Neighbours that are cut off, teachers that are reached through relays, and the thinnest links, if there is room."""
     cut_off = [
-        f"{site} ({group}) to {peer}: not connected"
-        for group, sites in groups.items()
-        for site, progress in sites.items()
+        f"{who} to {peer}: not connected"
+        for who, progress in _named(groups)
         if progress.state not in (*ENDED, "killed")
         for peer in progress.missing_neighbours
         if peer not in progress.relays
     ]
     relayed = [
-        f"{site} ({group}) to {teacher}: through {relay}"
-        for group, sites in groups.items()
-        for site, progress in sites.items()
+        f"{who} to {teacher}: through {relay}"
+        for who, progress in _named(groups)
         if progress.state not in ENDED
         for teacher, relay in progress.relays.items()
     ]
     links = [
-        (link, f"{site} ({group}) to {link.peer}: {link_sentence(link)}")
-        for group, sites in groups.items()
-        for site, progress in sites.items()
+        (link, f"{who} to {link.peer}: {link_sentence(link)}")
+        for who, progress in _named(groups)
         if progress.state not in ENDED
         for link in progress.links.values()
         if link.peer in progress.connected_peers
@@ -465,12 +457,11 @@ def _link_lines(groups: Groups) -> list[Text]:
 
 def _refusal_lines(groups: Groups) -> list[Text]:
     lines = []
-    for group, sites in groups.items():
-        for site, progress in sites.items():
-            refusals, who = progress.refusals, f"! {site} ({group})"
-            if refusals.open_absences:
-                lines.append(f"{who} has not reached a peer; {refusals.open_absences[-1]}")
-            if refusals.last_open is not None:
-                told = refusals_in_words(refusals.open_by_reason)
-                lines.append(f"{who} refused {told}, the last: {refusals.last_open}")
+    for who, progress in _named(groups):
+        refusals = progress.refusals
+        if refusals.open_absences:
+            lines.append(f"! {who} has not reached a peer; {refusals.open_absences[-1]}")
+        if refusals.last_open is not None:
+            told = refusals_in_words(refusals.open_by_reason)
+            lines.append(f"! {who} refused {told}, the last: {refusals.last_open}")
     return [Text(line, style="red") for line in lines[-MAX_REFUSAL_LINES:]]
