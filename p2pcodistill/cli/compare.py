@@ -7,7 +7,7 @@ import math
 import sys
 from pathlib import Path
 
-from p2pcodistill.cli.parsing import Commands
+from p2pcodistill.cli.parsing import Commands, add_set
 from p2pcodistill.errors import ConfigError
 
 _EPILOG = """\
@@ -70,13 +70,7 @@ def add_compare(commands: Commands) -> None:
     parser.add_argument(
         "--seeds", metavar="SEED", type=int, nargs="+", default=[0], help="train once with each (default: 0)"
     )
-    parser.add_argument(
-        "--set",
-        metavar="KEY=VALUE",
-        action="append",
-        default=[],
-        help="override a key of FILE; may be repeated",
-    )
+    add_set(parser, "override a key of FILE")
     parser.add_argument(
         "--runs",
         metavar="FOLDER",

@@ -11,14 +11,17 @@ Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 """What `add_subparsers` returns. Its type has no public name."""
 
 
-def add_set(parser: argparse.ArgumentParser) -> None:
-    """Add `--set` to a command that reads a file."""
+def add_set(
+    parser: argparse._ActionsContainer,
+    purpose: str = "override any key of the file, such as training.num_steps=500",
+) -> None:
+    """Add `--set` to a command, or to a group of its options. Its help begins with `purpose`."""
     parser.add_argument(
         "--set",
         metavar="KEY=VALUE",
         action="append",
         default=[],
-        help="override any key of the file, such as training.num_steps=500; may be repeated",
+        help=f"{purpose}; may be repeated",
     )
 
 

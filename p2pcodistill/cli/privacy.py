@@ -8,7 +8,7 @@ import textwrap
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pcodistill.cli.parsing import Commands
+from p2pcodistill.cli.parsing import Commands, add_set
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
@@ -28,13 +28,7 @@ def add_privacy(commands: Commands) -> None:
         "checks that no row of the data decides how others are read. Run it again at any time for an up-to-date statement.",
     )
     parser.add_argument("file", metavar="FILE", type=Path, help="the site's file (TOML)")
-    parser.add_argument(
-        "--set",
-        metavar="KEY=VALUE",
-        action="append",
-        default=[],
-        help="override a key of the file, as for node",
-    )
+    add_set(parser, "override a key of the file, as for node")
     parser.set_defaults(call=_privacy)
 
 

@@ -8,7 +8,7 @@ import importlib
 from collections.abc import Callable
 from pathlib import Path
 
-from p2pcodistill.cli.parsing import Commands
+from p2pcodistill.cli.parsing import Commands, add_set
 
 _NEW_EPILOG = """\
 examples:
@@ -270,13 +270,7 @@ def _add_own(parser: argparse._ActionsContainer, pretrained_help: str) -> None:
         action="store_true",
         help="after the run, also train alone, to see whether this site has gained",
     )
-    parser.add_argument(
-        "--set",
-        metavar="KEY=VALUE",
-        action="append",
-        default=[],
-        help="set any other key, such as group.device=cuda; may be repeated",
-    )
+    add_set(parser, "set any other key, such as group.device=cuda")
 
 
 def add_lead_file(parser: argparse.ArgumentParser) -> None:

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pcodistill.cli.parsing import add_set
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.errors import ConfigError, DataError, escaped
 
@@ -37,13 +38,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="of a run's models, take the one that is recommended at this site, and not the global one",
     )
-    parser.add_argument(
-        "--set",
-        metavar="KEY=VALUE",
-        action="append",
-        default=[],
-        help="read the data otherwise than in training, such as task.label_column=outcome; may be repeated",
-    )
+    add_set(parser, "read the data otherwise than in training, such as task.label_column=outcome")
     parser.add_argument(
         "--device",
         choices=("auto", "cpu", "cuda"),

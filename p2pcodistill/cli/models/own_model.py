@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.cli.models.model_and_data import data_of, tell_of_local_base
-from p2pcodistill.cli.parsing import Commands
+from p2pcodistill.cli.parsing import Commands, add_set
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
@@ -63,13 +63,7 @@ def add_own_model(commands: Commands) -> None:
         type=int,
         help="updates to make (default: global_model.own_model_share of the run's)",
     )
-    parser.add_argument(
-        "--set",
-        metavar="KEY=VALUE",
-        action="append",
-        default=[],
-        help="a key of [task] or [training], such as training.learning_rate=0.01; may be repeated",
-    )
+    add_set(parser, "a key of [task] or [training], such as training.learning_rate=0.01")
     parser.add_argument(
         "--device",
         choices=("auto", "cpu", "cuda"),
