@@ -6,15 +6,12 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from logging.handlers import BufferingHandler
 
 from p2pcodistill.assembly.config.tasks import (
     TaskConfig,
     is_hub_source,
 )
 from p2pcodistill.training.tasks.folder import check_module
-
-_MAX_WARNINGS = 1000
 
 
 def summarise_data(task: TaskConfig, *, batch_size: int, num_ranks: int) -> list[str]:
@@ -68,9 +65,8 @@ def overview_of(task: TaskConfig) -> ColumnOverview:
 
 @contextmanager
 def noted_warnings() -> Iterator[list[str]]:
-    """What the readers warn of within this context; it is not printed."""
-    handler = BufferingHandler(_MAX_WARNINGS)
-    handler.setLevel(logging.WARNING)
+    """Afterwards, the list has each warning of this context once. They are only printed if logging is set up."""
+    handler = _NotingHandler()
     logger = logging.getLogger("p2pcodistill")
     logger.addHandler(handler)
     warnings: list[str] = []
@@ -78,4 +74,13 @@ def noted_warnings() -> Iterator[list[str]]:
         yield warnings
     finally:
         logger.removeHandler(handler)
-        warnings += dict.fromkeys(record.getMessage() for record in handler.buffer)
+        warnings += handler.messages
+
+
+class _NotingHandler(logging.Handler):
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.messages: dict[str, None] = {}
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.messages[record.getMessage()] = None

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import gc
 import json
 import logging
 import os
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
@@ -27,6 +26,7 @@ from p2pcodistill.core.runfolder import blame_machine_if_trained
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import GroupError, UserError
 from p2pcodistill.federated.sums.config import EVALUATE_VARIABLE
+from p2pcodistill.training.tasks.data_summary import noted_warnings
 from p2pcodistill.training.tasks.device import choose_device
 from p2pcodistill.training.trainer.home.after_run import finish_at_home
 from p2pcodistill.training.trainer.loop import Training
@@ -72,7 +72,7 @@ def main() -> int:
 def train(spec: GroupSpec) -> None:
     """Train this rank to the end, or to the step at which the ranks agree to stop. Raises UserError."""
     with blame_machine_if_trained(spec.training_folder.parent):
-        with _noted_warnings() as warnings:
+        with noted_warnings() as warnings:
             training = _prepare(spec)
         for warning in warnings:
             training.report(WorkerWarned(warning))
@@ -105,27 +105,6 @@ def _prepare(spec: GroupSpec) -> Training:
         dist.init_process_group(backend, timeout=COLLECTIVE_TIMEOUT)
         control_group = new_gloo_group()
     return Training(spec, device, control_group, may_diverge=MAY_DIVERGE_VARIABLE in os.environ)
-
-
-@contextlib.contextmanager
-def _noted_warnings() -> Iterator[list[str]]:
-    """The warnings that are logged within this context. They are printed as usual, too."""
-    handler = _NotingHandler(logging.WARNING)
-    logger = logging.getLogger("p2pcodistill")
-    logger.addHandler(handler)
-    try:
-        yield handler.noted
-    finally:
-        logger.removeHandler(handler)
-
-
-class _NotingHandler(logging.Handler):
-    def __init__(self, level: int) -> None:
-        super().__init__(level)
-        self.noted: list[str] = []
-
-    def emit(self, record: logging.LogRecord) -> None:
-        self.noted.append(record.getMessage())
 
 
 def _local_rank() -> int:
