@@ -62,6 +62,17 @@ def map_tensors(function: Callable[[Tensor], Tensor], state: State) -> State:
     return state
 
 
+def all_tensors(state: State) -> list[Tensor]:
+    """The tensors that `map_tensors` would visit."""
+    if isinstance(state, Tensor):
+        return [state]
+    if isinstance(state, Mapping):
+        state = list(state.values())
+    if isinstance(state, tuple | list):
+        return [tensor for value in state for tensor in all_tensors(value)]
+    return []
+
+
 @dataclass(frozen=True)
 class Kind:
     """What the models of teachers have in common that share a definition: that of the student, or one of their own."""

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.teachers.bank import map_tensors
+from p2pcodistill.core.teachers.bank import all_tensors
 
 _NUM_MARKED = 64
 _WINDOW_TOKENS = 16
@@ -20,15 +20,7 @@ _BULK_NUMBERS = 1 << 13
 
 def tensors_in(inputs: Any) -> list[Tensor]:
     """The tensors among a batch's inputs that have rows."""
-    found: list[Tensor] = []
-
-    def note(tensor: Tensor) -> Tensor:
-        if tensor.ndim and tensor.numel():
-            found.append(tensor)
-        return tensor
-
-    map_tensors(note, inputs)
-    return found
+    return [tensor for tensor in all_tensors(inputs) if tensor.ndim and tensor.numel()]
 
 
 class Repeats:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from pathlib import Path
 
@@ -11,6 +10,7 @@ from safetensors.torch import save, save_file
 from torch import nn
 
 from p2pcodistill.core.checkpoint.snapshot import Schema, take_snapshot
+from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.errors import GroupError
 from p2pcodistill.training.tasks.base import SaveFolder
 
@@ -42,7 +42,7 @@ def save_model(model: nn.Module, path: Path, save_folder: SaveFolder | None) -> 
     save_folder(model, partial)
     for written in partial.rglob("*"):
         if written.is_file():
-            _sync(written)
+            sync(written)
     shutil.rmtree(folder, ignore_errors=True)
     partial.replace(folder)
 
@@ -65,10 +65,5 @@ def save_model_file(model: nn.Module, path: Path) -> None:
     partial = path.with_name(f"{path.name}.part")
     snapshot = take_snapshot(model, 0)
     save_file(snapshot.tensors, partial, metadata=snapshot.aliases)
-    _sync(partial)
+    sync(partial)
     partial.replace(path)
-
-
-def _sync(path: Path) -> None:
-    with path.open("rb") as file:
-        os.fsync(file.fileno())

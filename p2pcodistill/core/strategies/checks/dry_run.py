@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.strategies.checks.inference import WHERE
-from p2pcodistill.core.teachers.bank import TeacherBank, map_tensors
+from p2pcodistill.core.teachers.bank import TeacherBank, all_tensors
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.head_logits import HeadLogits, gather_like
 from p2pcodistill.core.teachers.outputs import Outputs
@@ -56,7 +56,7 @@ def dry_run(
     if not gate.outputs.are_squared(config.loss):
         _require_logits(gate.outputs, logits)
     own = {id(parameter) for parameter in student.parameters()}
-    given = _tensors_in(inputs)
+    given = all_tensors(inputs)
     behind = _weights_behind(logits, given)
     if (
         not is_sharded and behind and not behind & own
@@ -89,7 +89,7 @@ def _run_teacher(
     own: set[int],
 ) -> None:
     """Run the teacher `name`. `own` are the ids of the student's parameters."""
-    given = _tensors_in(inputs)
+    given = all_tensors(inputs)
     versions = [_version_of(tensor) for tensor in given]
     try:
         with torch.no_grad():
@@ -147,17 +147,6 @@ def may_pass(error: Exception) -> bool:
     return of_device or isinstance(error, _PASSING)
 
 
-def _tensors_in(inputs: Any) -> list[Tensor]:
-    tensors: list[Tensor] = []
-
-    def note(tensor: Tensor) -> Tensor:
-        tensors.append(tensor)
-        return tensor
-
-    map_tensors(note, inputs)
-    return tensors
-
-
 def _version_of(tensor: Tensor) -> int:
     """How often the tensor has been changed in place, as far as PyTorch counts it."""
     return 0 if tensor.is_inference() else tensor._version
@@ -195,7 +184,7 @@ def _foreign_weights(bank: TeacherBank, name: str, inputs: Any) -> set[int]:
         if bank.student.is_sharded and may_pass(error):  # the other ranks may go on gathering the teacher
             raise
         return set()
-    return _weights_behind(logits, _tensors_in(inputs))
+    return _weights_behind(logits, all_tensors(inputs))
 
 
 def _weights_behind(logits: Tensor, given: list[Tensor]) -> set[int]:
