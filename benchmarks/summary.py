@@ -12,11 +12,15 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from benchmarks.origin import current_commit, processor
 from p2pcodistill import __version__
 
 FOLDER = Path(__file__).parent / "summaries"
 _IN_THE_NAME = ("figure", "case")
+WATCH_S = 1.0
+"""How long the processors are watched before a run. The load average would still count the benchmark before it."""
 
 
 @dataclass(frozen=True)
@@ -32,7 +36,9 @@ class Run:
 
     @property
     def was_busy(self) -> bool:
-        """Whether other programs took a core or more when the run began, or may have."""
+        """Whether other programs were at work when the run began, or may have been. Older runs have the load average."""
+        if cores := re.search(r"([\d.]+) cores in use", self.hardware):
+            return float(cores[1]) >= 0.25
         load = re.search(r"under a load of ([\d.]+)", self.hardware)
         return load is None or float(load[1]) >= 1
 
@@ -55,7 +61,7 @@ def begin(benchmark: str, arguments: Sequence[str]) -> Run:
     shown = [Path(each).name if os.sep in each and Path(each).exists() else each for each in arguments]
     described = Path("/proc/cpuinfo")
     vectors = " with AVX-512" * (described.exists() and "avx512f" in described.read_text())
-    load = f"under a load of {os.getloadavg()[0]:.1f} before the run"
+    load = f"{sum(psutil.cpu_percent(WATCH_S, percpu=True)) / 100:.2f} cores in use before the run"
     return Run(
         command=shlex.join(["python", "-m", "benchmarks", benchmark, *shown]),
         commit=current_commit("benchmarks/*.py"),

@@ -27,6 +27,22 @@ PAGE = Path(__file__).parent.parent / "benchmarks/RESULTS.md"
 TABLES = tomllib.loads(PAGE.with_name("rows.toml").read_text(encoding="utf-8"))
 NOT_MEASURED = "not measured yet"
 _PLACEHOLDER = re.compile(r"\{(?P<figure>[^.:}]+)(?:\.(?P<field>[\w.]+))?:(?P<format>[^}]+)\}")
+_UNTIMED = {
+    "codec_quality",
+    "departures",
+    "disjoint_labels",
+    "faults",
+    "fragment_turns",
+    "fused_loss",
+    "global_model_delay",
+    "head_membership",
+    "outer_optimizer",
+    "skewed_labels",
+    "slow_links",
+    "sparse_steps",
+    "written_text",
+}
+"""Benchmarks in virtual time or without a clock, whose rows a busy machine does not change."""
 
 Summaries: TypeAlias = Mapping[str, Sequence[summary.Run]]
 
@@ -87,7 +103,7 @@ def _value(line: Mapping[str, Any], field: str) -> float:
 def _origin(benchmark: str, runs: Sequence[summary.Run]) -> str:
     versions = sorted({run.version or run.commit for run in runs})
     origin = f"`{benchmark}`, {' and '.join(versions)}"
-    if any(run.was_busy for run in runs):
+    if benchmark not in _UNTIMED and any(run.was_busy for run in runs):
         origin += "†"
     return origin
 

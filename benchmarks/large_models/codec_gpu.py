@@ -1,4 +1,4 @@
-"""Part of `codec_speed` where there is a GPU: `gpu_encode_mb_s`, `gpu_decode_mb_s`, `gpu_exchange_stall_s`.
+"""The speed of ternary delta frames, for `make gpu-check`.
 
 Encoding starts from a snapshot on the GPU and ends with the frame in memory; decoding starts from the frame and ends with
 the weights on the GPU. The stall is what the training thread waits for at an exchange: the snapshot, and copying a decoded
@@ -16,8 +16,7 @@ import time
 import torch
 from torch import Tensor, nn
 
-from benchmarks.figure import print_figure
-from benchmarks.large_models.large_model import LargeModel, change_weights, num_parameters
+from benchmarks.large_models.large_model import change_weights
 from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
@@ -28,22 +27,11 @@ NUM_FRAMES = 7  # the first is a keyframe, the second warms up
 MAX_BYTES = 1 << 34
 
 
-def print_gpu_figures() -> None:
-    """Print the figures for ternary delta frames of the large model."""
-    model = LargeModel().to("cuda")
-    encode_mb_s, decode_mb_s, stall_s = time_codec(model, on_device=True)
-    on = f"{num_parameters(model)} parameters on {torch.cuda.get_device_name()}, ternary, median of {NUM_FRAMES - 2}"
-    for name, value, unit in (
-        ("gpu_encode_mb_s", encode_mb_s, "MB of fp16 a second"),
-        ("gpu_decode_mb_s", decode_mb_s, "MB of fp16 a second"),
-        ("gpu_exchange_stall_s", stall_s, "s of the training thread per exchange"),
-    ):
-        print_figure(name, round(value, 4), unit, on=on)
-
-
 def time_codec(model: nn.Module, *, on_device: bool) -> tuple[float, float, float]:
-    """The three figures for any model, whose weights this changes. Without `on_device`, the sender keeps its snapshot and
-    reference on the host."""
+    """The MB of fp16 that are encoded and decoded in a second, and the seconds of the stall. This changes the weights.
+
+    Without `on_device`, the sender keeps its snapshot and reference on the host.
+    """
     device = next(model.parameters()).device
     generator = torch.Generator(device).manual_seed(0)
     teacher = copy.deepcopy(model)

@@ -28,7 +28,7 @@ def main() -> None:
         print_figure("exchange_vs_hivemind", None, unit, why=why, on="nothing")
         return
     theirs = measure_hivemind()
-    ours = measure("off")
+    ours = measure()
     assert theirs["num_parameters"] == ours["num_parameters"]
     theirs_s, ours_s = statistics.median(theirs["seconds"]), statistics.median(ours["exchanges_s"])
     value = theirs_s / ours_s

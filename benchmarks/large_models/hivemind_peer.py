@@ -21,6 +21,8 @@ from benchmarks.large_models.large_model import LargeModel
 NUM_WARM_UPS = 1
 NUM_EXCHANGES = 5
 _PREFIX = "benchmark"
+_ON_LOOPBACK = {"host_maddrs": ["/ip4/127.0.0.1/tcp/0"], "nat_port_map": False, "auto_nat": False}
+"""By default, hivemind asks the local router to open a port."""
 
 
 def main(role: str) -> None:
@@ -44,7 +46,7 @@ def main(role: str) -> None:
 def share() -> None:
     """Print the addresses at which the model is shared, and share it until stdin ends."""
     model = LargeModel()
-    dht = hivemind.DHT(start=True, host_maddrs=["/ip4/127.0.0.1/tcp/0"])
+    dht = hivemind.DHT(start=True, **_ON_LOOPBACK)
     averager = _make_averager([parameter.data for parameter in model.parameters()], dht)
     print(json.dumps([str(address) for address in dht.get_visible_maddrs()]), flush=True)
     sys.stdin.read()
@@ -55,7 +57,7 @@ def share() -> None:
 def fetch(addresses: list[str]) -> tuple[list[float], int]:
     """The seconds of each fetch after the warm-up, and the number of parameters fetched."""
     model = LargeModel()
-    dht = hivemind.DHT(start=True, host_maddrs=["/ip4/127.0.0.1/tcp/0"], initial_peers=addresses)
+    dht = hivemind.DHT(start=True, **_ON_LOOPBACK, initial_peers=addresses)
     averager = _make_averager([parameter.data for parameter in model.parameters()], dht, shares=False)
     seconds = []
     deadline_s = time.monotonic() + 120

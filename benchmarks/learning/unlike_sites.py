@@ -1,6 +1,6 @@
 """Sites that differ in model, subject, data and labels: each alone, with the paper's weight of 1, and with fitted weights.
 
-    python -m benchmarks unlike_sites [SEED ...]
+    python -m benchmarks unlike_sites [SEED ... | --only-time]
 
 - `unlike_sites`: each site's test loss on its own kind of text, minus its loss alone. Small networks predict the next byte
   of Python's sources or of its manual. The sites take turns in one process, and their checkpoints pass through the codec.
@@ -108,7 +108,6 @@ class Student:
         self._site = site = sites[index]
         rows = rows_of(site.text)
         own = rows[_NUM_TEST_ROWS + index * (Site.num_rows + _NUM_VALIDATION_ROWS) :]
-        self._test = rows[:_NUM_TEST_ROWS]
         self._validation = own[:_NUM_VALIDATION_ROWS]
         self._training = own[_NUM_VALIDATION_ROWS:][: site.num_rows]
         self._generator = torch.Generator().manual_seed(10 * seed + index)
@@ -146,10 +145,11 @@ class Student:
                 self.codistiller.log(val_loss=self._losses(self._validation)[0])
 
     @torch.no_grad()
-    def test_loss(self) -> float:
-        """In nats a byte, once training is over."""
-        logits, _ = self._model(self._test[:, :-1], None)
-        return float(functional.cross_entropy(logits.flatten(0, 1), self._test[:, 1:].flatten()))
+    def test_loss(self, text: str = "") -> float:
+        """In nats a byte, once training is over. Without a kind of `text`, it is the site's own."""
+        rows = rows_of(text or self._site.text)[:_NUM_TEST_ROWS]
+        logits, _ = self._model(rows[:, :-1], None)
+        return float(functional.cross_entropy(logits.flatten(0, 1), rows[:, 1:].flatten()))
 
 
 @functools.cache
@@ -217,12 +217,14 @@ def main() -> None:
     parser.add_argument(
         "seeds", type=int, nargs="*", default=SEEDS, help="the time of a step is measured with seed 0"
     )
-    seeds = parser.parse_args().seeds
+    parser.add_argument("--only-time", action="store_true", help="measure no losses")
+    options = parser.parse_args()
     torch.set_num_threads(1)
-    for seed in seeds:
-        for case in CASES:
-            _compare(case, seed)
-    if 0 in seeds:
+    if not options.only_time:
+        for seed in options.seeds:
+            for case in CASES:
+                _compare(case, seed)
+    if options.only_time or 0 in options.seeds:
         on = "the built-in transformer, 2 x 64 units, 8 x 32 bytes a step"
         print_figure("resting_step", round(_resting_step_ratio(), 3), "of a lone site's step", on=on)
 

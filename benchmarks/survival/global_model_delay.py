@@ -7,8 +7,8 @@ for each other with the same `max_lead_intervals` in all cases.
 
 from __future__ import annotations
 
-import contextlib
 import statistics
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor, nn
@@ -21,11 +21,14 @@ from p2pcodistill.assembly.joining import Join
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.copies import Copies
+from p2pcodistill.simulation.scenario.faults import FaultConfig
 
 SIZES = {"a": 2000, "b": 1000, "c": 1000, "d": 400}
 NUM_CLASSES, NUM_FEATURES, NUM_STEPS, INTERVAL_STEPS = 20, 24, 200, 20
 DELAYS_STEPS = (2, 10)
 SEEDS = (0, 1, 2)
+WAIT_S = 10.0
+"""For an absent site. The default would be thirty times as long as the run."""
 _CENTRES_CF = torch.randn(3 * NUM_CLASSES, NUM_FEATURES, generator=torch.Generator().manual_seed(0))
 
 
@@ -37,12 +40,17 @@ def draw(frequencies_K: Tensor, num_rows: int, seed: int) -> tuple[Tensor, Tenso
     return _CENTRES_CF[clusters_N] + noise_NF, clusters_N % NUM_CLASSES
 
 
-class Student:
-    """See `copies.Student`."""
+def classes_of(name: str) -> Tensor:
+    """For each class, whether it is one of this site's own."""
+    return torch.arange(NUM_CLASSES) % len(SIZES) == [*SIZES].index(name)
 
-    def __init__(self, name: str, join: Join, seed: int) -> None:
+
+class Student:
+    """See `copies.Student`. For 30 rows of an own class, it has `foreign_frequency` rows of another."""
+
+    def __init__(self, name: str, join: Join, seed: int, foreign_frequency: float) -> None:
         index = [*SIZES].index(name)
-        frequencies_K = 1 + 29.0 * (torch.arange(NUM_CLASSES) % len(SIZES) == index)
+        frequencies_K = torch.where(classes_of(name), 30.0, foreign_frequency)
         self._inputs_NF, self._labels_N = draw(frequencies_K, SIZES[name], 10 * seed + index + 1)
         self._generator = torch.Generator().manual_seed(seed)
         torch.manual_seed(seed)
@@ -55,14 +63,18 @@ class Student:
             weight=SIZES[name],
             class_counts=counts_K,
             num_steps=NUM_STEPS,
+            outputs="classes",
         )
 
     def update(self) -> bool:
         """One step. Returns whether there are more."""
         rows_B = torch.randint(len(self._labels_N), (32,), generator=self._generator)
-        logits_BK = self.codistiller.correct(self.model(self._inputs_NF[rows_B]))
+        inputs_BF = self._inputs_NF[rows_B]
+        labels_B = self._labels_N[rows_B]
+        logits_BK = self.model(inputs_BF)
+        loss = functional.cross_entropy(self.codistiller.correct(logits_BK), labels_B)
         self._optimizer.zero_grad()
-        functional.cross_entropy(logits_BK, self._labels_N[rows_B]).backward()  # type: ignore[no-untyped-call]
+        torch.autograd.backward(loss + self.codistiller.loss(logits_BK, inputs_BF))
         self._optimizer.param_groups[0]["lr"] = 0.01 * (1 - self.codistiller.num_steps / NUM_STEPS)
         self._optimizer.step()
         self.codistiller.step()
@@ -72,32 +84,42 @@ class Student:
         return False
 
 
-def accuracy(delay_steps: int, seed: int) -> float:
-    """That of the global model, in percent, on rows with all classes."""
-    students: list[Student] = []
+def train(
+    seed: int,
+    *,
+    foreign_frequency: float = 1.0,
+    interval_steps: int = INTERVAL_STEPS,
+    faults: Sequence[FaultConfig] = (),
+) -> nn.Module:
+    """The global model with which the first site ends."""
+    students: dict[str, Student] = {}
+    Copies(
+        build_topology("full", [*SIZES]),
+        lambda name, join: students.setdefault(name, Student(name, join, seed, foreign_frequency)),
+        codistillation=CodistillationConfig(exchange_interval_steps=interval_steps),
+        global_model=GlobalModelConfig(wait_s=WAIT_S),
+        step_time_s={name: 0.1 + 0.01 * index for index, name in enumerate(SIZES)},
+        faults=faults,
+    ).run()
+    if students["a"].codistiller.global_model is None:
+        raise RuntimeError("the first site has not finished")
+    return students["a"].model
 
-    def make_student(name: str, join: Join) -> Student:
-        students.append(Student(name, join, seed))
-        return students[-1]
 
-    with as_if_large(delay_steps) if delay_steps else contextlib.nullcontext():
-        Copies(
-            build_topology("full", [*SIZES]),
-            make_student,
-            codistillation=CodistillationConfig(exchange_interval_steps=INTERVAL_STEPS),
-            global_model=GlobalModelConfig(),
-            step_time_s={name: 0.1 + 0.01 * index for index, name in enumerate(SIZES)},
-        ).run()
-    inputs_NF, labels_N = draw(torch.ones(NUM_CLASSES), 10_000, seed=0)
-    return 100 * float((students[0].model(inputs_NF).argmax(1) == labels_N).float().mean())
+def accuracy(model: nn.Module, frequencies_K: Tensor) -> float:
+    """In percent, on new rows whose classes have these frequencies."""
+    inputs_NF, labels_N = draw(frequencies_K, 10_000, seed=0)
+    return round(100 * float((model(inputs_NF).argmax(1) == labels_N).float().mean()), 2)
 
 
 def main() -> None:
     """Print the figures."""
     torch.set_num_threads(1)
-    at_once = [round(accuracy(0, seed), 2) for seed in SEEDS]
+    all_K = torch.ones(NUM_CLASSES)
+    at_once = [accuracy(train(seed), all_K) for seed in SEEDS]
     for delay_steps in DELAYS_STEPS:
-        delayed = [round(accuracy(delay_steps, seed), 2) for seed in SEEDS]
+        with as_if_large(delay_steps):
+            delayed = [accuracy(train(seed), all_K) for seed in SEEDS]
         print_figure(
             "delay_points_lost",
             round(statistics.mean(at_once) - statistics.mean(delayed), 2),

@@ -7,7 +7,7 @@ batch norm on images of letters (`letters.py`). A run's description determines i
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from benchmarks.traffic.letters import LettersTask
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig, GroupSpec, TrainingConfig
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
-from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.exchange import Exchange
 from p2pcodistill.core.teachers.bank import map_tensors
 from p2pcodistill.core.telemetry.event import Event
@@ -234,14 +234,3 @@ def evaluate_tensors(task: Task, model: nn.Module, tensors: Mapping[str, Tensor]
     """The held-out loss of a checkpoint, in fp32. Loads it into `model`."""
     model.load_state_dict(dict(tensors))
     return evaluate(task, model, torch.float32)
-
-
-def train_checkpoints(run: Run, folder: Path, num_checkpoints: int) -> Iterator[Snapshot]:
-    """Checkpoints of a single student of the run, one exchange interval apart, from the end of burn-in on."""
-    config = codistillation_config(run)
-    student = _Student(run, SITES[0], MemoryBoard(), folder, lambda _site, _snapshot: None)
-    torch.set_num_threads(1)
-    for index in range(num_checkpoints):
-        for _ in range(config.burn_in_steps if index == 0 else config.exchange_interval_steps):
-            student.update()
-        yield take_snapshot(student._model, student._step)

@@ -17,7 +17,7 @@ from tools import benchmark_tables as page
 from tools import unlike_sites
 from tools.blocks import digest_in
 
-NO_BENCHMARKS = {"__main__", "codec_memory", "flower_peer", "hivemind_peer", "topologies", "torchft_peer"}
+NO_BENCHMARKS = {"__main__", "flower_peer", "hivemind_peer", "topologies", "torchft_peer"}
 """Programs that benchmarks start, and one that draws a picture."""
 
 
@@ -63,6 +63,17 @@ def test_a_row_names_the_versions_and_the_load_of_its_own_runs() -> None:
     }
     assert page.row(["sent {loss seed 0.sent.bytes:MB}"], summaries) == ["sent 2.5 MB", "`pair`, 0.4.0"]
     assert page.row(["{loss seed *:.2f}"], summaries) == ["1.50", "`pair`, 0.3.0 and 0.4.0†"]
+    in_virtual_time = {"faults": summaries["pair"]}
+    assert page.row(["{loss seed 1:.0f}"], in_virtual_time) == ["2", "`faults`, 0.3.0"]
+
+
+@pytest.mark.parametrize(("percents", "is_busy"), [([3.0, 5.0], False), ([45.0, 45.0], True)])
+def test_only_what_still_runs_makes_the_machine_busy(
+    monkeypatch: pytest.MonkeyPatch, percents: list[float], is_busy: bool
+) -> None:
+    monkeypatch.setattr("os.getloadavg", lambda: (4.0, 4.0, 4.0))
+    monkeypatch.setattr("psutil.cpu_percent", lambda *_, **__: percents)
+    assert summary.begin("idle", []).was_busy == is_busy
 
 
 @pytest.fixture
@@ -70,6 +81,7 @@ def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], 
     """Works on a copy of the summaries, and sets the code that runs in place of a benchmark."""
     monkeypatch.setattr(summary, "FOLDER", shutil.copytree(summary.FOLDER, tmp_path / "summaries"))
     monkeypatch.setattr(summary, "current_commit", lambda *_: "aaaaaaa")
+    monkeypatch.setattr(summary, "WATCH_S", 0.01)
     monkeypatch.chdir(page.PAGE.parents[1])
 
     def use(code: str) -> None:
