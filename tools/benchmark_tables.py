@@ -3,7 +3,7 @@
 `python -m benchmarks --store NAME` stores a summary in `benchmarks/summaries/`. `benchmarks/rows.toml` has the words of
 each row, and no result. The page asks for what stands between two comments:
 
-    <!-- benchmarks: frames -->    a table of rows.toml, or `pretraining-runs`
+    <!-- benchmarks: frames -->    a table of rows.toml, `pretraining-runs` or `model-sizes`
     <!-- end of benchmarks -->
 """
 
@@ -14,13 +14,14 @@ import sys
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any, TypeAlias
 
 from benchmarks import summary
 from benchmarks.__main__ import BENCHMARKS
-from tools import blocks, pretraining, unlike_sites
+from tools import blocks, model_sizes, pretraining, unlike_sites
 from tools.blocks import digest_in
 
 PAGE = Path(__file__).parent.parent / "benchmarks/RESULTS.md"
@@ -36,6 +37,7 @@ _UNTIMED = {
     "fused_loss",
     "global_model_delay",
     "head_membership",
+    "model_sizes",
     "outer_optimizer",
     "skewed_labels",
     "slow_links",
@@ -58,6 +60,8 @@ def with_benchmarks(text: str, summaries: Summaries) -> str:
     def block(name: str) -> list[str]:
         if name == "pretraining-runs":
             return blocks.table(*pretraining.table(pretraining.arms_of(summaries["versus_torchft"])))
+        if name == "model-sizes":
+            return blocks.table(*model_sizes.table(summaries["model_sizes"], partial(_origin, "model_sizes")))
         rows = [row(cells, summaries) for cells in TABLES[name]["rows"]]
         return blocks.table([*TABLES[name]["columns"], "benchmark, version"], *rows)
 

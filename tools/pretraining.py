@@ -22,7 +22,10 @@ _ARMS = {
     "sparseloco": ("SparseLoCo's rule, every 15 steps, in lockstep", _GREY),
     "sparse": ("our sparse steps, every 15 steps, with 0.5 Mbit/s", _GREEN),
     "sparse-often": ("our sparse steps, every 6 steps, with 2 Mbit/s", _GREEN),
+    "sixteen": ("sixteen sites with a batch of 2: sparse, every 15 steps, with 2 Mbit/s", _GREEN),
+    "sixteen-often": ("sixteen sites with a batch of 2: sparse, every 5 steps, with 2 Mbit/s", _GREEN),
     "adamw": ("data-parallel with AdamW", _DARK),
+    "sparse-muon": ("our sparse steps with Muon, every 6 steps, with 2 Mbit/s", _GREEN),
     "muon": ("data-parallel with Muon", _DARK),
 }
 _DATA_PARALLEL = ("adamw", "muon")
@@ -34,8 +37,10 @@ _POINTS = {
     "sparseloco": ("SparseLoCo's rule\n(without headers)", "center"),
     "sparse": ("our sparse steps,\nevery 15 updates", "center"),
     "sparse-often": ("our sparse steps, every 6 updates", "left"),
+    "sparse-muon": ("the same with Muon", "left"),
 }
 """The label of each arm that the picture shows as a point, and its alignment."""
+_FEWER_SEEDS = {1: " (one seed)", 2: " (two seeds)"}
 
 Arms: TypeAlias = Mapping[str, Mapping[str, Any]]
 
@@ -53,7 +58,15 @@ def arms_of(runs: Sequence[Run]) -> Arms:
 
 def table(arms: Arms) -> Iterator[list[str]]:
     """A row for each arm."""
-    yield ["training", "test loss", "sent by all sites", "learning rate", "settings tried"]
+    yield [
+        "training",
+        "test loss",
+        "seeds",
+        "sent by all sites",
+        "frames of one site",
+        "learning rate",
+        "settings tried",
+    ]
     for arm, line in arms.items():
         rate = f"{line['learning_rate']:g}"
         if line["outer"]:
@@ -61,14 +74,28 @@ def table(arms: Arms) -> Iterator[list[str]]:
             rate += (
                 f"; outer rate {outer_rate:g} and {'decay' if arm == 'sparseloco' else 'momentum'} {memory:g}"
             )
-        tried = str(len(line["trials"])) if "trials" in line else "none; the rate is that of `orthogonal`"
-        yield [_ARMS[arm][0], f"{line['value']:.3f} ± {line['spread']:.3f}", _sent(arm, line), rate, tried]
+        loss = f"{line['value']:.3f}"
+        num_seeds = len(line["runs"])
+        if num_seeds > 1:
+            loss += f" ± {line['spread']:.3f}"
+        frames = f"{line['published_bytes'] / 1e6:.2f} MB" if "published_bytes" in line else ""
+        yield [_ARMS[arm][0], loss, str(num_seeds), _sent(arm, line), frames, rate, _tried(arm, line)]
+
+
+def _tried(arm: str, line: Mapping[str, Any]) -> str:
+    if "trials" in line:
+        return str(len(line["trials"]))
+    if arm == "sparse-muon":
+        return "none; the rate is that of data-parallel Muon"
+    return "none; the rate is that of `orthogonal`"
 
 
 def _sent(arm: str, line: Mapping[str, Any]) -> str:
     if arm in _DATA_PARALLEL:
         return "all gradients, at every step"
-    return f"{line['bytes'] / 1e6:.1f} MB" if line["bytes"] else "nothing"
+    if arm == "alone":
+        return "nothing"
+    return f"{line['bytes'] / 1e6:.1f} MB" if line["bytes"] else "not counted"
 
 
 def digest(arms: Arms) -> str:
@@ -96,6 +123,7 @@ def draw(arms: Arms) -> None:
             label, alignment = _POINTS[arm]
             sent_mb = line["bytes"] / 1e6
             seeds = [run["test"] for run in line["runs"]]
+            label += _FEWER_SEEDS.get(len(seeds), "")
             axes.plot(sent_mb, loss, "o", color=colour, markersize=8)
             axes.plot([sent_mb, sent_mb], [min(seeds), max(seeds)], color="black", linewidth=1)
             offset = (0, 17) if alignment == "center" else (9, -3)
@@ -103,7 +131,7 @@ def draw(arms: Arms) -> None:
     axes.set_xscale("log")
     axes.margins(x=0.15, y=0.08)
     axes.set_xticks([5, 10, 20, 50, 100, 200], ["5", "10", "20", "50", "100", "200"])
-    axes.set_xlabel("megabytes sent by all sites, which train with AdamW")
+    axes.set_xlabel("megabytes sent by all sites, which train with AdamW unless stated")
     axes.set_ylabel("test loss in nats a byte; lower is better\n(mean and range of three seeds)")
     axes.spines[["top", "right"]].set_visible(False)
     title = "Four sites pre-train a small transformer (135,000 weights) from scratch"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import lzma
 import math
 import socket
@@ -13,12 +14,15 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 
 from benchmarks import summary
-from benchmarks.learning import pretraining_job, versus_torchft
+from benchmarks.learning import model_sizes, muon, pretraining_job, versus_torchft
 from benchmarks.learning.pretraining_job import NUM_HELD_OUT_PIECES, PIECE_BYTES, Job
 from benchmarks.learning.torchft_peer import bytes_from_other_processes
+from p2pcodistill import __version__
 from p2pcodistill.errors import UserError
+from tools import model_sizes as sizes_table
 from tools import pretraining
 from tools.blocks import digest_in
 
@@ -85,3 +89,72 @@ def test_arms_of_different_texts_make_no_table() -> None:
     other = replace(runs[0], figures={"pretraining alone": {"text": "another"}})
     with pytest.raises(ValueError, match="versus_torchft"):
         pretraining.arms_of([*runs, other])
+
+
+def test_muon_takes_the_steps_of_torchs() -> None:
+    torch.manual_seed(0)
+    start = torch.randn(24, 8)
+    ours = start.clone()
+    theirs = start.clone()
+    settings = {"lr": 0.1, "weight_decay": 0.1}
+    optimizers = [
+        muon.Muon([ours], **settings),
+        torch.optim.Muon([theirs], momentum=muon.MOMENTUM, adjust_lr_fn="match_rms_adamw", **settings),
+    ]
+    for _ in range(4):
+        ours.grad = theirs.grad = torch.randn_like(start)
+        for optimizer in optimizers:
+            optimizer.step()
+    assert (ours - theirs).norm() < 0.03 * (theirs - start).norm()
+
+
+def test_a_job_that_reads_once_predicts_no_byte_twice() -> None:
+    pieces = np.arange(2 * PIECE_BYTES).reshape(2, -1)
+    job = Job("", 1.0, 0, num_steps=63, batch_size=2, reads_once=True)
+    targets = torch.cat([*pretraining_job.batches(job, "site0", pieces)])[:, 1:]
+    assert len(targets.unique()) == 63 * 2 * pretraining_job.WINDOW_BYTES
+    with pytest.raises(UserError, match="repeat"):
+        pretraining_job.batches(replace(job, num_steps=64), "site0", pieces)
+
+
+def test_seeds_of_one_text_add_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(summary, "FOLDER", tmp_path)
+
+    def loss_and_seeds_after(seed: int, loss: float, text: str = "novels") -> list[str]:
+        versus_torchft.measure_seeds(
+            "sixteen", lambda _: {"test": loss}, Job("", 1.0, 0), seeds=[seed], text=text
+        )
+        lines = map(json.loads, capsys.readouterr().out.splitlines())
+        summary.store(
+            "versus_torchft", summary.Run(f"seed {seed}", "", "", {}, version=__version__).with_lines(lines)
+        )
+        _, row = pretraining.table(pretraining.arms_of(summary.stored("versus_torchft")))
+        return row[1:3]
+
+    assert loss_and_seeds_after(0, 1.0) == ["1.000", "1"]
+    assert loss_and_seeds_after(2, 2.0) == ["1.500 ± 0.500", "2"]
+    assert loss_and_seeds_after(0, 4.0) == ["3.000 ± 1.000", "2"]
+    assert loss_and_seeds_after(1, 5.0, "code") == ["5.000", "1"]
+
+
+def test_simulated_sites_learn_with_sparse_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pretraining_job, "_NUM_SCORED_WINDOWS", 8)
+    file = tmp_path / "pieces.npy"
+    np.save(file, np.full((3 * NUM_HELD_OUT_PIECES, PIECE_BYTES), 7, np.uint8))
+    job = Job(str(file), 0.01, 0, num_steps=32, num_sites=2, batch_size=1, width=8, reads_once=True)
+    run = model_sizes.ARMS["sparse"](job)
+    assert run["test"] < pretraining_job.Trainee(job, []).losses()["test"]
+    assert run["published_bytes"] > 0
+
+
+def test_validation_text_chooses_the_rate_of_a_size() -> None:
+    common = {"text": "", "num_weights": 9, "learning_rate": 1, "published_bytes": 0}
+    trials = [("adamw", math.nan, math.nan), ("adamw", 3, 1.0), ("adamw", 2, 2.0), ("sparse", 2, 2.1)]
+    runs = [
+        summary.Run("", "", "", {"": common | {"arm": arm, "validation": validation, "value": test}})
+        for arm, validation, test in trials
+    ]
+    _, *rows = sizes_table.table(runs, lambda _: "")
+    assert [(row[2], row[5]) for row in rows] == [("2.000", "3"), ("2.100 (+5.0%)", "1")]
