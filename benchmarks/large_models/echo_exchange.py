@@ -6,6 +6,7 @@ import contextlib
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.manifest import Part
@@ -24,6 +25,7 @@ class EchoExchange(RankExchange):
         self, folder: Path, rank: int, chain: Sequence[ChainFile], others: Sequence[str] = ("other",)
     ) -> None:
         self.others = others
+        self._kind: dict[str, Any] = {}
         self._complete: tuple[ChainFile, ...] = ()
         self._offered: dict[str, tuple[ChainFile, ...]] = {}
         self.folder = self._frames = folder
@@ -38,7 +40,11 @@ class EchoExchange(RankExchange):
             self._offer()
 
     def _store(self, message: object) -> None:
-        if isinstance(message, FrameReady):
+        if isinstance(message, FrameReady) and message.codec.startswith("(checkpoint)"):
+            Path(message.path).unlink()
+            self.obey(FrameTaken(message.step, message.base_step, accepted=True))
+        elif isinstance(message, FrameReady):
+            self._kind = {"is_log": True} if " log=" in message.codec else {}  # earlier releases have no logs
             path = Path(message.path).rename(self._frames / f"{self._incarnation}-{message.step}.frame")
             earlier = [] if message.base_step is None else self.chain
             self.chain = [*earlier, ChainFile(self._incarnation, message.step, path.name)]
@@ -56,7 +62,7 @@ class EchoExchange(RankExchange):
         again."""
         if (chain := self._complete) != self._offered.get(name, ()):
             self._offered[name] = chain
-            self.obey(FrameOffered(Offer(name, *chain[-1].version, str(self._frames), chain)))
+            self.obey(FrameOffered(Offer(name, *chain[-1].version, str(self._frames), chain, **self._kind)))
 
 
 def anonymous_bytes(pid: int) -> int:

@@ -27,6 +27,7 @@ from p2pcodistill.core.checkpoint.codec.entries import TensorEntry
 from p2pcodistill.core.checkpoint.codec.frames import FrameHeader, read_header
 from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, BLOCK_ELEMENTS, Alphabet
 from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.log import CHECKPOINT
 from p2pcodistill.core.checkpoint.manifest import Manifest, Part, Version, digest_chunks
 from p2pcodistill.core.checkpoint.snapshot import METADATA, dtype_name
 from p2pcodistill.core.checkpoint.store.frame_files import read_manifest
@@ -326,6 +327,10 @@ def _find_chain(store: Path, origin: str | None) -> tuple[list[Path], Manifest]:
     chain = shortest_chain(own)
     if not chain:
         raise UserError(f"{store} has no keyframe of {origin}, so its frames cannot be decoded")
+    if chain[-1].log_length:
+        raise UserError(
+            f"the frames of {origin} are sparse steps: get the model with `p2pcodistill checkpoints RUN --export`"
+        )
     for manifest in chain:
         if digest_chunks(frames[manifest], manifest.chunk_bytes) != manifest.chunk_digests:
             raise UserError(f"{frames[manifest]} is damaged: it does not match its manifest")
@@ -342,7 +347,7 @@ def _list_store(store: Path) -> dict[Manifest, Path]:
             manifest = Manifest.from_bytes(body)
         except (FileNotFoundError, RefusedError):  # just removed, or half-written before a crash
             continue
-        if frame.exists() and hashlib.sha256(body).hexdigest() == path.stem:
+        if manifest.origin != CHECKPOINT and frame.exists() and hashlib.sha256(body).hexdigest() == path.stem:
             found[manifest] = frame
     return found
 

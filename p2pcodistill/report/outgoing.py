@@ -15,6 +15,7 @@ from p2pcodistill.core.telemetry.node_events import (
     MemberTrustChanged,
     NodeStarted,
     StartServed,
+    SumServed,
 )
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.site import printable
@@ -37,6 +38,7 @@ _EVENTS = frozenset(
         PartPublished,
         SumTaken,
         StartServed,
+        SumServed,
     )
 )
 
@@ -149,6 +151,10 @@ def items_of(records: Iterable[Record]) -> Iterator[Item]:
                 yield Item(time_s, frame_kind, title, num_rows, event.num_bytes, recipients)
             case StartServed():
                 yield Item(time_s, Kind.START, event.digest, None, event.num_bytes, (event.peer,))
+            case SumServed():
+                yield Item(
+                    time_s, Kind.START, "sum of all members' steps", None, event.num_bytes, (event.peer,)
+                )
             case PartPublished():
                 published.add((event.title, event.number))
                 recipients, partners = _others(event.recipients, site), _others(event.members, site)

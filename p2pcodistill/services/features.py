@@ -8,6 +8,7 @@ from p2pcodistill.core.node.service import ServiceFactory
 from p2pcodistill.services.cards import CardService
 from p2pcodistill.services.last_day import LastDayService
 from p2pcodistill.services.member_list import MemberListService
+from p2pcodistill.services.sparse_sum import SparseSumService
 from p2pcodistill.services.start import StartService
 from p2pcodistill.services.sums import SumService
 
@@ -16,6 +17,7 @@ SERVICES: tuple[ServiceFactory[NodeConfig, SiteState], ...] = (
     MemberListService.of,
     CardService.of,
     StartService.of,
+    SparseSumService.of,
     SumService.of,
 )
 """Each factory gets the configuration as the services before it have left it. So the lead's list comes before the services

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 
@@ -12,6 +12,7 @@ from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import Follower
+from p2pcodistill.core.checkpoint.log import LogFrame
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.exchange import Exchange, Inbox
@@ -29,7 +30,8 @@ class MemoryBoard:
         self.newest: dict[str, Reference] = {}
         """The newest checkpoint of each student, as its frames carry it."""
         self.chains: dict[str, dict[ChainFile, bytes]] = {}
-        """Instead of that, the frames of each student whose checkpoints travel as series."""
+        """Instead of that, the frames of each student whose checkpoints travel as series, or as a log."""
+        self.logs: set[str] = set()
 
     def exchange(
         self,
@@ -92,7 +94,9 @@ class _MemoryExchange:
             teacher: self._board.chains[teacher] for teacher in self._followers.keys() & self._board.chains
         }
         for teacher, files in ((teacher, tuple(chain)) for teacher, chain in self._chains.items()):
-            offers[teacher] = Offer(teacher, *files[-1].version, "", files)
+            offers[teacher] = Offer(
+                teacher, *files[-1].version, "", files, is_log=teacher in self._board.logs
+            )
         return Inbox(offers)
 
     def prepare(self, offer: Offer) -> Future[Reference]:
@@ -118,6 +122,23 @@ class _MemoryExchange:
                 chain = {}
             chain[ChainFile(self._incarnation, frame.step, "")] = file.getvalue()
         self._board.chains[self._student] = chain
+
+    def append(self, frame: LogFrame) -> None:
+        self._board.logs.add(self._student)
+        file = ChainFile(self._incarnation, frame.step, "")
+        self._board.chains[self._student] = self._board.chains.get(self._student, {}) | {file: frame.data}
+
+    def read(
+        self, offer: Offer, files: Sequence[ChainFile], take: Callable[[ChainFile, memoryview], None]
+    ) -> Future[None]:
+        for file in files:
+            take(file, memoryview(self._board.chains[offer.teacher][file]))
+        future: Future[None] = Future()
+        future.set_result(None)
+        return future
+
+    def store_checkpoint(self, frames: Iterable[LogFrame]) -> bool:
+        return True  # a board keeps whole logs
 
     def follow_with(self, make_follower: Callable[..., Follower]) -> None:
         self._make_follower = make_follower

@@ -169,6 +169,7 @@ class Copies:
                 seed=_seed_of(self.network.settings.seed, student),
             )
             site.sum_rules = site.ranks.sum_rules()
+            site.global_model = site.ranks.global_model
             return site.ranks
 
         self._progress: list[tuple[int, int]] = []
@@ -332,6 +333,10 @@ class _TrainingRanks:
         assert self._global_model is not None, "only a global model has stages"
         self._global_model = self._global_model.model_copy(update={"stage": self._global_model.stage + 1})
         self._hooks.drop_checkpoints(self._name)
+
+    def global_model(self) -> GlobalModelConfig | None:
+        """The table of the site's next start."""
+        return self._global_model
 
     def sum_rules(self) -> Rules | None:
         """Those of the site's next start."""

@@ -12,9 +12,12 @@ from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.teachers import device_memory
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
-from p2pcodistill.federated.global_model import outer, sparse
+from p2pcodistill.federated.global_model import outer
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.sparse import optimizer as sparse
+from p2pcodistill.federated.global_model.sparse.coding import decode_body
 from p2pcodistill.federated.global_model.training.outer_memory import orthogonalising_bytes
 from p2pcodistill.simulation.board import MemoryBoard
 
@@ -57,11 +60,11 @@ def test_the_gpu_selects_a_sparse_step(monkeypatch: pytest.MonkeyPatch) -> None:
     for device in ("cpu", "cuda"):
         layout = Layout(ModelPart(nn.Linear(12, 20, bias=False).to(device)).read())
         optimizer = sparse.SparseOptimizer(
-            GlobalModelConfig(outer_optimizer="nesterov", density=0.05), layout
+            GlobalModelConfig(outer_optimizer="nesterov", density=0.05), layout, Owners([240])
         )
-        steps += [piece for _, piece in optimizer.step(torch.arange(240.0), slice(0, 240), share=1, factor=1)]
+        steps.append(optimizer.step(torch.arange(240.0) / 240, [0], 1, 1, 1)[0])
     assert devices == ["cpu", "cuda"]
-    assert torch.equal(*steps) and steps[0].count_nonzero() == 12
+    assert steps[0] == steps[1] and decode_body(steps[0], [240])[0].places.tolist() == [*range(228, 240)]
 
 
 @pytest.mark.parametrize("shape", [(300, 40), (40, 300), (64, 64)])

@@ -50,7 +50,11 @@ def needed_bytes(config: NodeConfig, size: ModelSize, *, num_others: int, is_on_
     if not training.num_steps:  # the model comes from sums alone
         per_parameter, num_copies = 0.0, 1
     elif config.global_model is not None:
-        per_parameter = member_bytes(num_others, has_momentum=config.global_model.has_outer_optimizer)
+        per_parameter = member_bytes(
+            num_others,
+            has_momentum=config.global_model.has_outer_optimizer,
+            is_sparse=config.global_model.density is not None,
+        )
     else:
         per_parameter = teacher_bytes(
             num_others=num_others,

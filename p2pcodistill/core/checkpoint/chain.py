@@ -7,6 +7,8 @@ whose nodes are versions (plus "nothing", where keyframes start), and catching u
 The frames of a large checkpoint form a series, in which each names the frame before it as its base. Only the first frame of
 a chain has none. A series that lacks its record is on the way to a checkpoint, but replaces none.
 
+If an origin's newest frame is part of a `log`, all frames of that log make its chain, wherever they begin.
+
 Everything here is pure and concerns the frames of a single origin.
 """
 
@@ -16,6 +18,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
+from p2pcodistill.core.checkpoint.log import log_path, tail_start
 from p2pcodistill.core.checkpoint.manifest import Part, Version
 
 MAX_CHAIN_FRAMES = 64
@@ -44,6 +47,10 @@ class ChainFrame(Protocol):
     def part(self) -> Part:
         """What it holds of a checkpoint."""
 
+    @property
+    def log_length(self) -> int:
+        """0 unless it is part of a log."""
+
 
 T = TypeVar("T", bound=ChainFrame)
 
@@ -66,6 +73,8 @@ def cheapest_path(frames: Iterable[T], held: Version | None, target: Version | N
         target = ordered[-1].version
     if held == target:
         return []
+    if log := _log_in(ordered):
+        return log_path(log, held, target) or None
     ways = _ways(ordered, held).get(target)
     return min(ways, key=_Way.rank).unroll() if ways else None
 
@@ -73,6 +82,8 @@ def cheapest_path(frames: Iterable[T], held: Version | None, target: Version | N
 def shortest_chain(frames: Iterable[T]) -> list[T]:
     """The fewest frames (then the fewest bytes) that lead from nothing to the highest checkpoint that can be reached."""
     ordered = sorted(frames, key=lambda frame: frame.version)
+    if log := _log_in(ordered):
+        return log[: tail_start(log, 0)]
     ways = _ways(ordered, None)
     ends = [frame.version for frame in ordered if frame.part is not Part.FRAGMENT and frame.version in ways]
     if not ends:
@@ -82,7 +93,16 @@ def shortest_chain(frames: Iterable[T]) -> list[T]:
 
 def reachable(frames: Iterable[T]) -> Version | None:
     """The highest version that can be reached from nothing; None if there is no keyframe."""
-    return max(_ways(sorted(frames, key=lambda frame: frame.version), None), default=None)
+    ordered = sorted(frames, key=lambda frame: frame.version)
+    if log := _log_in(ordered):
+        return log[-1].version
+    return max(_ways(ordered, None), default=None)
+
+
+def _log_in(ordered: Sequence[T]) -> list[T]:
+    if not (ordered and ordered[-1].log_length):
+        return []
+    return [frame for frame in ordered[-MAX_SERIES_CHAIN_FRAMES:] if frame.log_length]
 
 
 def bypasses(path: Iterable[ChainFrame], held: Version | None) -> bool:
@@ -106,7 +126,7 @@ def worth_keeping(frames: Sequence[T], *, keyframe_bytes: int | None = None) -> 
     if not frames:
         return []
     if any(frame.part is not Part.WHOLE for frame in frames):
-        return _newest_chains(frames)
+        return _log_in(sorted(frames, key=lambda frame: frame.version)) or _newest_chains(frames)
     keyframes: dict[Version, T] = {}
     deltas: dict[Version, T] = {}
     for frame in frames:

@@ -12,7 +12,8 @@ received, never a re-encoding of it.
 
 `codec` is words with spaces between them. The first names the encoding, for people. A further word may be a `Part`;
 `stride=STEPS` if so many steps number the frames of one step of training; or `copies=STEP` if the frame only repeats what
-the origin's chain holds at that step of the same incarnation. Words that a release does not know mean nothing.
+the origin's chain holds at that step of the same incarnation. `log=VERSIONS` marks a frame of a `log`, of which
+a peer that is too far behind is given so many versions. Words that a release does not know mean nothing.
 
 This module is part of the byte plane: it does not know what is inside a frame, and imports neither torch nor numpy.
 """
@@ -65,6 +66,7 @@ _MAX_THREADS = 4
 _NUM_FIELDS = 13
 _MAX_NAMES_BYTES = 8 * MAX_NAME_CHARS + 32
 _COPIES = re.compile(r" copies=([0-9]{1,19})(?: |$)")
+_LOG = re.compile(r" log=([1-9][0-9]{0,3})(?: |$)")
 _STRIDE = re.compile(r" stride=([1-9][0-9]{0,5})(?: |$)")
 
 
@@ -78,12 +80,24 @@ class Part(StrEnum):
 
 
 def codec_words(
-    encoding: str, part: Part = Part.WHOLE, *, stride: int = 1, copied_step: int | None = None
+    encoding: str,
+    part: Part = Part.WHOLE,
+    *,
+    stride: int = 1,
+    copied_step: int | None = None,
+    log_length: int = 0,
 ) -> str:
     """The `codec` of a manifest."""
     copies = "" if copied_step is None else f"copies={copied_step}"
     steps = "" if stride == 1 else f"stride={stride}"
-    return " ".join(word for word in (encoding, part, steps, copies) if word)
+    log = f"log={log_length}" if log_length else ""
+    return " ".join(word for word in (encoding, part, steps, copies, log) if word)
+
+
+def log_length_of(codec: str) -> int:
+    """How many versions the tail of a log has; 0 if a frame with this `codec` is not part of one."""
+    found = _LOG.search(codec)
+    return 0 if found is None else int(found[1])
 
 
 class Version(NamedTuple):
@@ -165,6 +179,11 @@ class Manifest:
         """What the steps of the origin's frames are divided by before people are told of them."""
         found = _STRIDE.search(self.codec)
         return 1 if found is None else int(found[1])
+
+    @property
+    def log_length(self) -> int:
+        """See `log_length_of`."""
+        return log_length_of(self.codec)
 
     @property
     def copied(self) -> Version | None:
@@ -272,10 +291,12 @@ class SignedManifest:
     """The frame's size."""
     part: Part = field(init=False, repr=False, compare=False)
     """What the frame holds of a checkpoint."""
+    log_length: int = field(init=False, repr=False, compare=False)
+    """See `log_length_of`."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "frame_id", hashlib.sha256(self.body).hexdigest())
-        for name in ("version", "base", "num_bytes", "part"):
+        for name in ("version", "base", "num_bytes", "part", "log_length"):
             object.__setattr__(self, name, getattr(self.manifest, name))
 
 

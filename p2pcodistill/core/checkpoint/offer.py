@@ -38,6 +38,8 @@ class Offer:
     frames: tuple[ChainFile, ...]
     num_repairs: int = 0
     """How often this version has been offered again because its files were damaged and had to be fetched again."""
+    is_log: bool = False
+    """Whether the frames are part of a `log`, and so need not begin with a keyframe."""
 
     @property
     def version(self) -> Version:
@@ -50,6 +52,12 @@ class Offer:
         return bool(self.frames) and self.frames[-1].step != self.step
 
 
+def offer_fields(offer: Offer) -> tuple[object, ...]:
+    """What `read_offer` takes. Ranks of releases without logs read the offers of all other chains."""
+    fields = offer.teacher, offer.incarnation, offer.step, offer.folder, offer.frames, offer.num_repairs
+    return (*fields, True) if offer.is_log else fields
+
+
 def read_offer(
     teacher: str,
     incarnation: int,
@@ -57,7 +65,8 @@ def read_offer(
     folder: str,
     frames: Sequence[tuple[int, int, str]],
     num_repairs: int,
+    is_log: bool = False,
 ) -> Offer:
     """The offer with these fields, as they arrive in a message. Raises ValueError or TypeError for frames that are none."""
     chain = tuple(ChainFile(int(number), int(frame_step), str(name)) for number, frame_step, name in frames)
-    return Offer(teacher, incarnation, step, folder, chain, num_repairs)
+    return Offer(teacher, incarnation, step, folder, chain, num_repairs, is_log)

@@ -150,8 +150,7 @@ class Snapshot:
     not parameters. `tolerances` has the rms error that students' copies of a parameter may have, where that is limited.
     `copied` are the events that end copying from GPUs, which goes on in the background: see `wait`. `base_tag` travels in
     the tensor `START`, if that is added. `format_version` is one of frames that all its receivers are known to read.
-    If it `fits_links`, its frame is made as coarse as slow links need. If it `is_sparse`, few numbers have changed, by about
-    the same size in each tensor: its delta frame only has the signs of the changes above the `tolerances`.
+    If it `fits_links`, its frame is made as coarse as slow links need.
     """
 
     step: int
@@ -163,7 +162,6 @@ class Snapshot:
     base_tag: BaseTag | None = None
     format_version: int | None = None
     fits_links: bool = True
-    is_sparse: bool = False
 
     def wait(self) -> None:
         """Wait until the tensors have their values."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -10,8 +10,9 @@ from typing import Protocol, runtime_checkable
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import Follower
+from p2pcodistill.core.checkpoint.log import Index, LogFrame
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.series.base import Series
 from p2pcodistill.core.series.teachers import TeacherFragments
@@ -117,3 +118,20 @@ class MemberExchange(Exchange, Protocol):
 
     def after_close(self, call: Callable[[], None]) -> None:
         """Make `call` when nothing is encoded or decoded any more."""
+
+    # --- logs, on rank 0: see `checkpoint.log` -------------------------------------------------------------------------
+
+    def append(self, frame: LogFrame) -> None:
+        """Publish the next frame of this site's log. Never blocks, and skips none."""
+
+    def read(
+        self, offer: Offer, files: Sequence[ChainFile], take: Callable[[ChainFile, memoryview], None]
+    ) -> Future[None]:
+        """Give the bytes of some `files` of an offer to `take`, on the decoding thread. The future raises what that raises,
+        and OSError. Frames that are refused are fetched again."""
+
+    def store_checkpoint(self, frames: Iterable[LogFrame]) -> bool:
+        """Write a checkpoint of the logs for the node. Returns False at once if that has yet to take the last one."""
+
+    def want_checkpoint(self, needed: Index) -> None:
+        """Let the node look for a checkpoint that reaches so far, for some seconds."""

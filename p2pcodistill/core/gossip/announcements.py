@@ -216,7 +216,8 @@ class Announcements:
                 )
             if len(before) + path.num_more >= max_chain_frames(signed):
                 raise MalformedError(f"{peer} announced a path of over {max_chain_frames(signed)} frames")
-            if signed.base not in ((before[-1].version,) if before else (None, asked.held)):
+            starts = (signed.base,) if signed.log_length else (None, asked.held)
+            if signed.base not in ((before[-1].version,) if before else starts):
                 raise MalformedError(f"{peer} announced a path whose frames do not follow from one another")
             if before and signed.manifest.schema_hash != before[0].manifest.schema_hash:
                 raise SchemaMismatchError(f"{peer} announced a path whose frames have different tensors")

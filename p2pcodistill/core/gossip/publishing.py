@@ -229,7 +229,7 @@ class Publishing:
         if newest is None or newest.version.incarnation < known_incarnation:
             return None
         path = cheapest_path(self.kept, request.held)
-        if path is not None and self._keeps_chain:
+        if path is not None and self._keeps_chain and not newest.log_length:
             # After a restored backup, the peer may hold frames that this site has lost, even under the same versions.
             spans_launches = path[0].version.incarnation < newest.version.incarnation
             is_doubted = request.afresh and spans_launches and not at_any_price

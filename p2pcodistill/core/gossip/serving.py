@@ -101,7 +101,8 @@ class Serving:
         num_manifest_bytes = self._num_manifest_bytes.get(origin, 0) + len(signed.body)
         self._num_manifest_bytes[origin] = num_manifest_bytes
         is_long = len(frames) > max_chain_frames(signed) or num_manifest_bytes > max_manifest_bytes(signed)
-        if signed.base is not None and signed.part is not Part.RECORD and not is_long:
+        may_replace = signed.base is None or (signed.part is Part.RECORD and not signed.log_length)
+        if not (may_replace or is_long):
             self._held[signed.frame_id] = signed.manifest
             self._offered.setdefault(origin, {})[signed.frame_id] = None
             return

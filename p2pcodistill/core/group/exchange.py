@@ -17,7 +17,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
@@ -26,8 +26,9 @@ from typing import Protocol
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import EarlierChain, Follower
+from p2pcodistill.core.checkpoint.log import Index, LogFrame
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.core.codistill.exchange import NO_VERSION, Inbox
 from p2pcodistill.core.config.site import CoreSpec, LaunchSpec
@@ -38,6 +39,7 @@ from p2pcodistill.core.group.job.broadcast import FrameBroadcast
 from p2pcodistill.core.group.job.link import JobLink
 from p2pcodistill.core.group.link import RankLink
 from p2pcodistill.core.group.link_messages import (
+    CheckpointWanted,
     CopyWanted,
     FrameOffered,
     FrameTaken,
@@ -111,7 +113,7 @@ class RankExchange:
         self._trusted_from: dict[str, Version] = {}
         self._finished: frozenset[str] = frozenset()
         self._stop_requested = self._has_recovered = False
-        self.ask_service: Callable[[ServiceRequest], None] | None = None
+        self.ask_service: Callable[[ServiceRequest | CheckpointWanted], None] | None = None
         """Sends a request to the node without waiting; None on ranks other than 0."""
         self.service_client: ServiceClient | None = None
         """Hears the answers. Whoever asks sets it first."""
@@ -123,6 +125,8 @@ class RankExchange:
     def inbox(self) -> Inbox:
         """The newest offers, the versions that teachers have announced, who may be trusted, and whether to stop."""
         now_s = self._clock()
+        if self._sender is not None:
+            self._sender.log.retry()
         with self._lock:
             known_ages_s = {
                 teacher: {version: now_s - time_s for version, time_s in since_s.items()}
@@ -142,6 +146,27 @@ class RankExchange:
         """Read and decode a teacher's frames on the decoding thread; see `FrameReceiver.prepare` for what the caller must
         ensure."""
         return self._receiver.prepare(offer)
+
+    def read(
+        self, offer: Offer, files: Sequence[ChainFile], take: Callable[[ChainFile, memoryview], None]
+    ) -> Future[None]:
+        """See `MemberExchange`."""
+        return self._receiver.read(offer, files, take)
+
+    def append(self, frame: LogFrame) -> None:
+        """See `MemberExchange`."""
+        assert self._sender is not None
+        self._sender.log.append(frame)
+
+    def store_checkpoint(self, frames: Iterable[LogFrame]) -> bool:
+        """See `MemberExchange`."""
+        assert self._sender is not None
+        return self._sender.log.store_checkpoint(frames)
+
+    def want_checkpoint(self, needed: Index) -> None:
+        """See `MemberExchange`."""
+        assert self.ask_service is not None
+        self.ask_service(CheckpointWanted(needed.encode()))
 
     def last_sent(self) -> Reference | None:
         """See `MemberExchange`."""

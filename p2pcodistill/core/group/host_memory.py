@@ -16,11 +16,14 @@ _CGROUP_LINE = re.compile(r"^\d+:([^:\n]*):(.*)$", re.MULTILINE)
 _HELD_LINE = re.compile(r"^(?:anon|shmem|total_rss|total_shmem) (\d+)$", re.MULTILINE)
 # For each trained parameter.
 _SHARED_MODEL_BYTES, _MEMBER_BYTES, _MOMENTUM_BYTES = 15, 4, 4
+_SPARSE_BYTES = 15
 _PUBLISHING_BYTES, _REFERENCE_BYTES = 6, 2
 
 
-def member_bytes(num_others: int, *, has_momentum: bool) -> float:
+def member_bytes(num_others: int, *, has_momentum: bool, is_sparse: bool = False) -> float:
     """What a member of a shared model takes for each parameter that its ranks on a machine own."""
+    if is_sparse:
+        return _SPARSE_BYTES
     return _SHARED_MODEL_BYTES + _MEMBER_BYTES * num_others + (_MOMENTUM_BYTES if has_momentum else 0)
 
 

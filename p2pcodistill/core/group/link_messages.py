@@ -14,7 +14,7 @@ from typing import Any, TypeAlias, get_args
 import msgpack
 
 from p2pcodistill.core.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
-from p2pcodistill.core.checkpoint.offer import Offer, read_offer
+from p2pcodistill.core.checkpoint.offer import Offer, offer_fields, read_offer
 from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes, Record
 from p2pcodistill.errors import MalformedError
 
@@ -187,9 +187,18 @@ class CopyWanted:
     copied_step: int
 
 
-RankMessage: TypeAlias = (
+@dataclass(frozen=True, slots=True)
+class CheckpointWanted:
+    """rank -> node, repeated while it holds: logs have gaps, so the ranks need a checkpoint that reaches as far as this
+    encoded `log.Index`."""
+
+    index: bytes
+
+
+_FirstRankMessage: TypeAlias = (
     Joined | FrameReady | ReferenceReady | ChainBroken | EventHappened | Stepping | Left | ServiceRequest
 )
+RankMessage: TypeAlias = _FirstRankMessage | CheckpointWanted
 NodeOrder: TypeAlias = (
     FrameOffered
     | VersionKnown
@@ -205,7 +214,8 @@ NodeOrder: TypeAlias = (
 )
 """What the node sends after its welcome."""
 NodeMessage: TypeAlias = Welcome | NodeOrder
-_TYPES: tuple[type[Any], ...] = (*get_args(RankMessage), *get_args(NodeMessage))
+_TYPES: tuple[type[Any], ...] = (*get_args(_FirstRankMessage), *get_args(NodeMessage), CheckpointWanted)
+"""New types go last, since a job and its node may be of different releases."""
 _PLAIN_TYPES: dict[str, tuple[type, ...]] = {
     "str": (str,),
     "int": (int,),
@@ -220,6 +230,10 @@ def encode_link_message(message: RankMessage | NodeMessage) -> bytes:
         fields: tuple[Any, ...] = (message.record,)
     elif isinstance(message, ServiceRequest | ServiceAnswer):
         fields = message.fields
+    elif isinstance(message, FrameOffered):
+        fields = (offer_fields(message.offer),)
+    elif isinstance(message, Welcome):
+        fields = ([*map(offer_fields, message.offers)], [*map(astuple, message.known)], message.revoked)
     else:
         fields = astuple(message)
     return bytes(msgpack.packb([_TYPES.index(type(message)), *fields]))
@@ -267,7 +281,7 @@ def _read_offer(*fields: Any) -> Offer:
 
 def _check_types(message: RankMessage | NodeMessage) -> None:
     """Check the types of a rank's message, which may come from a user's own script: nothing else may get into the node."""
-    if isinstance(message, FrameReady | ReferenceReady | ChainBroken):
+    if isinstance(message, FrameReady | ReferenceReady | ChainBroken | CheckpointWanted):
         for field in dataclasses.fields(message):
             value = getattr(message, field.name)
             if type(value) not in _PLAIN_TYPES[str(field.type)]:

@@ -8,12 +8,13 @@ from pinned memory while training goes on.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import functools
 import logging
 import mmap
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
@@ -172,6 +173,17 @@ class FrameReceiver:
         self.forget(offer.teacher)  # whole frames of an earlier launch
         return fragments.expect(offer.teacher)
 
+    def read(
+        self, offer: Offer, files: Sequence[ChainFile], take: Callable[[ChainFile, memoryview], None]
+    ) -> Future[None]:
+        """See `MemberExchange`."""
+
+        def deliver() -> None:
+            with self._reporting_damage(offer):
+                self._own_source.deliver(replace(offer, frames=tuple(files)), files, take)
+
+        return submit(self._thread, deliver)
+
     def follower_of(self, origin: str) -> Follower | None:
         """What has decoded the last offer of `origin`. It must not be used while another one is being prepared."""
         return self._followers.get(origin)
@@ -235,18 +247,23 @@ class FrameReceiver:
         return reference
 
     def _follow(self, follower: Follower, offer: Offer, source: FrameSource) -> Reference:
-        try:
+        with self._reporting_damage(offer):
             files = follower.remaining(offer.frames)
             source.deliver(offer, files, lambda file, frame: follower.apply(file.version, frame))
             reference = follower.reference
+        self._thread.put(lambda: self._copy_if_due(offer.teacher))
+        return reference
+
+    @contextlib.contextmanager
+    def _reporting_damage(self, offer: Offer) -> Iterator[None]:
+        try:
+            yield
         except Exception as error:
             if self._send is not None and self._is_damaged(offer, error):
                 self._send(ChainBroken(offer.teacher, *offer.frames[-1].version))
             raise
         self._unreadable.discard(offer.teacher)
         self._missing.pop(offer.teacher, None)
-        self._thread.put(lambda: self._copy_if_due(offer.teacher))
-        return reference
 
     def _is_damaged(self, offer: Offer, error: Exception) -> bool:
         """Whether the stored frames are at fault and have to be fetched again: they were refused, or unreadable

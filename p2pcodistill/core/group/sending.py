@@ -24,6 +24,7 @@ from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group.link_messages import EventHappened, FrameReady, FrameTaken
+from p2pcodistill.core.group.log_sending import LogSender
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
 from p2pcodistill.core.runfolder import FULL_DISK, is_full_disk
 from p2pcodistill.core.series.base import ChainEncoder, PendingFrame, Series
@@ -72,6 +73,8 @@ class FrameSender:
         self._on_trial: Series | None = None  # until the node has taken that frame
         self._has_begun_again = False
         self._thread = machine.start_thread("p2pcodistill-send")
+        self.log = LogSender(outbox, send, machine, self._thread)
+        """For a site that publishes a log instead."""
 
     def publish(self, checkpoint: Snapshot | Series) -> int | None:
         """Encode `checkpoint` as soon as the node has taken the previous frame, unless a newer one comes first. Returns
@@ -129,7 +132,8 @@ class FrameSender:
         self._is_closing = True
         self._thread.put(self._encode_next)
         while not self._thread.is_closed and submit(self._thread, self._awaits_answer).result():
-            if not self._answered.wait(timeout_s + self._num_untaken_bytes / _SLOW_DISK_BYTES_PER_S):
+            num_bytes = max(self._num_untaken_bytes, self.log.largest_bytes)
+            if not self._answered.wait(timeout_s + num_bytes / _SLOW_DISK_BYTES_PER_S):
                 break  # the node has ended or is too slow
         self._thread.put(self._say_farewell)
         self._thread.close()
@@ -138,7 +142,7 @@ class FrameSender:
 
     def _awaits_answer(self) -> bool:
         self._answered.clear()
-        return self._untaken is not None
+        return self._untaken is not None or self.log.untaken is not None
 
     def _encode_next(self) -> None:
         """Send what is due, unless the node has yet to take the previous frame."""
@@ -237,6 +241,7 @@ class FrameSender:
 
     def _begin_again(self, before: Callable[[], None]) -> None:
         before()
+        self.log.begin_again()
         self._untaken, self._keyframe_wanted = None, False
         self._earlier, self._on_trial, self._has_begun_again = None, None, True
         self._answered.set()
@@ -255,6 +260,9 @@ class FrameSender:
         self._encode_next()
 
     def _go_on(self, taken: FrameTaken) -> None:
+        if self.log.untaken is not None:
+            self.log.go_on(taken)
+            self._answered.set()
         untaken = self._untaken
         if untaken is None or (taken.step, taken.base_step) != (untaken.step, untaken.base_step):
             return

@@ -24,11 +24,19 @@ class Offers:
     """Begins with what `store` has of `teachers`. Other origins, whose frames are only relayed, are ignored.
 
     For a global model, the site itself is among the `teachers`: its ranks read what they have published. Only they are told
-    the `steps_of_frames`. Other ranks get steps of training, which differ for a teacher in fragments."""
+    the `steps_of_frames`. Other ranks get steps of training, which differ for a teacher in fragments. Of a log, only the
+    `needed` part is offered."""
 
     def __init__(
-        self, teachers: Collection[str], store: AnyStore, clock: Callable[[], float], *, steps_of_frames: bool
+        self,
+        teachers: Collection[str],
+        store: AnyStore,
+        clock: Callable[[], float],
+        *,
+        steps_of_frames: bool,
+        needed: Callable[[str, tuple[Frame, ...]], tuple[Frame, ...]] = lambda _origin, log: log,
     ) -> None:
+        self._needed = needed
         self._store, self._steps_of_frames = store, steps_of_frames
         self._offered: dict[str, list[tuple[Frame, ...]]] = {teacher: [] for teacher in teachers}
         self._ages = AgeClock(clock, max_versions=_MAX_VERSIONS_KNOWN)
@@ -41,15 +49,28 @@ class Offers:
         chain = self._store.chain(teacher)
         if not chain:
             return None
+        if chain[-1].log_length:
+            chain = self._needed(teacher, chain)
         offer = self._describe(chain)
-        if len(chain) > MAX_CHAIN_FRAMES and not (offer.is_series or self._steps_of_frames):
+        if len(chain) > MAX_CHAIN_FRAMES and chain[-1].part is Part.WHOLE and not self._steps_of_frames:
             return None  # the ranks would pass all of it on to each other
-        self._offered[teacher] = [*self._offered[teacher], chain][-_NUM_OFFERS_KEPT:]
+        self._offered[teacher] = [*self._offered.get(teacher, ()), chain][-_NUM_OFFERS_KEPT:]
         self._ages.forget(teacher, offer.version)
         return offer
 
+    def renew_logs(self) -> list[Offer]:
+        """Another part of each log is needed. Returns the offers that begin earlier than before."""
+        renewed = []
+        for origin, chains in self._offered.items():
+            offer = self.extend(origin) if chains and chains[-1][-1].log_length else None
+            if offer is not None and offer.frames[0].version < chains[-1][0].version:
+                renewed.append(offer)
+        return renewed
+
     def _describe(self, chain: Sequence[Frame]) -> Offer:
         offer = self._store.medium.describe(chain)
+        if chain[-1].log_length:
+            return replace(offer, is_log=True)
         return replace(offer, step=self._told_step(offer.step, chain[-1].signed.manifest.stride))
 
     def _told_step(self, step: int, stride: int) -> int:

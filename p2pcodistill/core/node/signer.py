@@ -9,6 +9,9 @@ reads such frames. Where this is not sound, the frame is turned down, and the ra
 
 Keyframes with which the ranks replace a teacher's chain take the same path, but only into the store. Those that are
 `copies` of a frame that is being fetched take the place of its chunks.
+
+A frame of a `log` follows whatever the store has last, since the ranks check for themselves what builds on what. Their
+checkpoints of the logs only go into the store.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pcodistill.core.checkpoint.chain import worth_keeping
+from p2pcodistill.core.checkpoint.log import CHECKPOINT
 from p2pcodistill.core.checkpoint.manifest import (
     DEFAULT_CHUNK_BYTES,
     MAX_CREDIBLE_INCARNATION,
@@ -31,8 +35,10 @@ from p2pcodistill.core.checkpoint.manifest import (
     SignedManifest,
     Version,
     digest_chunks,
+    log_length_of,
     verify_manifest,
 )
+from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.group.link_messages import FrameReady, FrameTaken, ReferenceReady
 from p2pcodistill.core.node.copies import Copies
@@ -71,7 +77,9 @@ class Signer:
         announce: Callable[[SignedManifest], Awaitable[None]],
         chunk_bytes: Callable[[int], int],
         copies: Copies | None = None,
+        keep_checkpoint: Callable[[Manifest, Path | bytes], Awaitable[None]] | None = None,
     ) -> None:
+        self._keep_checkpoint = keep_checkpoint
         self._copies = copies
         self._role, self._world, self._store = role, world, world.store
         self._gossip_lock, self._announce, self._chunk_bytes = gossip_lock, announce, chunk_bytes
@@ -138,6 +146,9 @@ class Signer:
                     await self._keep(frame, ready.origin, Version(ready.incarnation, ready.step))
                 elif launch <= self._muted_launch:
                     self._store.medium.discard(source)
+                elif launch == self._launch and self._keep_checkpoint and ready.codec.startswith(CHECKPOINT):
+                    manifest = self._manifest(frame, CHECKPOINT, Version(0, ready.step), base=None)
+                    await self._keep_checkpoint(manifest, source)
                 elif launch == self._launch:
                     accepted = await self._publish(frame, ready.base_step)
         except FileNotFoundError:
@@ -154,11 +165,11 @@ class Signer:
         """Store the own frames worth keeping again under `incarnation`, and return them, oldest first.
 
         Needs `gossip_lock`. Does nothing until this launch has published something: older frames may have higher steps than
-        those that it will publish.
+        those that it will publish. A log is never renewed.
         """
         renewed: list[SignedManifest] = []
         self._is_chain_doubted = True
-        if self._last is None:
+        if self._last is None or any(each.log_length for each in self._store.chain(self._role.name)):
             return renewed
         max_bytes = sys.maxsize if self._role.neighbours_of is not None else None  # members need whole chains
         for stored in worth_keeping(self._store.frames(self._role.name), keyframe_bytes=max_bytes):
@@ -188,7 +199,9 @@ class Signer:
             name = Path(ready.path).name
             raise MalformedError(f"the ranks announced {name}, which is not in the outbox") from None
         chunk_bytes = self._chunk_bytes(num_bytes)
-        if Part.FRAGMENT in ready.codec.split(" "):  # the manifests of a long chain have a cap
+        if ready.codec.startswith(CHECKPOINT):
+            chunk_bytes = PIECE_BYTES
+        elif Part.FRAGMENT in ready.codec.split(" "):  # the manifests of a long chain have a cap
             chunk_bytes = max(chunk_bytes, min(DEFAULT_CHUNK_BYTES, num_bytes // _MAX_SMALL_CHUNKS))
         syncing = aside(medium.sync_source, source)
         try:
@@ -200,7 +213,10 @@ class Signer:
     async def _publish(self, frame: _Hashed, base_step: int | None) -> bool:
         """Returns False if the frame cannot continue the chain of an earlier launch. Raises RefusedError."""
         base = None if base_step is None else self._last
-        if base_step is not None and base is None and self._role.neighbours_of is not None:
+        if log_length_of(frame.ready.codec):
+            if base_step is not None and base is None and (last := self._last_stored(frame.ready)):
+                base = last.version
+        elif base_step is not None and base is None and self._role.neighbours_of is not None:
             if (base := self._earlier_base(frame.ready, base_step)) is None:
                 self._store.medium.discard(frame.source)
                 return False
@@ -223,20 +239,22 @@ class Signer:
 
     def _earlier_base(self, ready: FrameReady | ReferenceReady, base_step: int) -> Version | None:
         """The site's newest stored version, if the first frame of a launch may build on it."""
-        frames = self._store.frames(self._role.name)
-        if self._is_chain_doubted or not frames:
-            return None
-        last = frames[-1].signed
-        try:  # members drop what a former key has signed
-            verify_manifest(last.body, last.signature, self._role.identity.public)
-        except SignatureError:
+        if self._is_chain_doubted or (last := self._last_stored(ready)) is None:
             return None
         # Steps rise all along a chain, so that it can be renewed under a single incarnation.
         is_next = last.version.step == base_step < ready.step
-        is_whole = last.version == self._store.held(self._role.name)
-        return (
-            last.version if is_next and is_whole and last.manifest.schema_hash == ready.schema_hash else None
-        )
+        return last.version if is_next and last.version == self._store.held(self._role.name) else None
+
+    def _last_stored(self, ready: FrameReady | ReferenceReady) -> SignedManifest | None:
+        """The site's newest frame, unless it has other tensors. Members drop what a former key has signed."""
+        if not (frames := self._store.frames(self._role.name)):
+            return None
+        last = frames[-1].signed
+        try:
+            verify_manifest(last.body, last.signature, self._role.identity.public)
+        except SignatureError:
+            return None
+        return last if last.manifest.schema_hash == ready.schema_hash else None
 
     async def _keep(self, frame: _Hashed, origin: str, version: Version) -> None:
         """Store a keyframe of a teacher's checkpoint, unless the teacher's chain no longer contains this version."""
@@ -255,7 +273,10 @@ class Signer:
             self._store.medium.discard(frame.source)  # the chain itself will do for a while
 
     def _sign(self, frame: _Hashed, origin: str, version: Version, *, base: Version | None) -> SignedManifest:
-        manifest = Manifest(
+        return self._world.sign(self._manifest(frame, origin, version, base=base), self._role.identity)
+
+    def _manifest(self, frame: _Hashed, origin: str, version: Version, *, base: Version | None) -> Manifest:
+        return Manifest(
             run=self._role.run,
             origin=origin,
             version=version,
@@ -267,7 +288,6 @@ class Signer:
             chunk_bytes=frame.chunk_bytes,
             chunk_digests=frame.digests,
         )
-        return self._world.sign(manifest, self._role.identity)
 
     def _refuse(self, source: Path | bytes, error: RefusedError) -> None:
         self._store.medium.discard(source)

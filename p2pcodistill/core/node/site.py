@@ -17,11 +17,14 @@ import contextlib
 import math
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, assert_never
 
+from p2pcodistill.core.checkpoint.log import CHECKPOINT
 from p2pcodistill.core.checkpoint.manifest import (
     DEFAULT_CHUNK_BYTES,
     MIN_CHUNK_BYTES,
+    Manifest,
     Part,
     SignedManifest,
     Version,
@@ -41,6 +44,7 @@ from p2pcodistill.core.group.link_messages import (
     RankMessage,
     TeachersFinished,
 )
+from p2pcodistill.core.node.compaction import Compaction, in_checkpoint
 from p2pcodistill.core.node.copies import Copies
 from p2pcodistill.core.node.link_meter import LinkMeter, Measurements
 from p2pcodistill.core.node.offers import Offers
@@ -111,8 +115,14 @@ class Site:
         """Set whenever gossip has been fed."""
         self._refusals = RefusalLog(self._report_refusal, REFUSAL_INTERVAL_S)
         self._reads_own = role.neighbours_of is not None
-        offered = [*role.teachers, *([role.name] if self._reads_own else [])]
-        self.offers = Offers(offered, store, world.clock, steps_of_frames=self._reads_own)
+        self.compaction = Compaction(role.name, store)
+        self._checkpoint_number = 0  # of the one that the ranks hand over
+        offered = [*role.teachers, CHECKPOINT]
+        if self._reads_own or any(each.log_length for each in store.chain(role.name)):  # also at a lone site
+            offered.append(role.name)
+        self.offers = Offers(
+            offered, store, world.clock, steps_of_frames=self._reads_own, needed=self.compaction.uncovered
+        )
         self._through: dict[str, str] = {}  # the relay of each peer whose last session had one
         self.uploads = Uploads(world, role.caps, self._refusals, self._through)
         self._links = LinkMeter(
@@ -134,6 +144,7 @@ class Site:
             announce=self._announce,
             chunk_bytes=self._chunk_bytes,
             copies=self._copies,
+            keep_checkpoint=self._keep_checkpoint,
         )
         self._finished_teachers: tuple[str, ...] = ()
         self._series_bytes: dict[str, int] = {}  # by origin: the size of its checkpoints in fp16
@@ -227,8 +238,14 @@ class Site:
 
     async def break_chain(self, broken: ChainBroken) -> None:
         """The ranks could not decode a teacher's checkpoint, or the site's own."""
-        if self.offers.is_broken_by(broken):
-            await self.feed(gossip.ChainBroken(broken.origin))
+        if not self.offers.is_broken_by(broken):
+            return
+        async with self._lock:
+            if broken.origin == CHECKPOINT:
+                await self.perform(gossip.DropChain(CHECKPOINT))
+                await self.offer_checkpoint()
+            else:
+                await self.feed_locked(gossip.ChainBroken(broken.origin))
 
     async def pass_to_services(self, message: RankMessage) -> None:
         """Give the services a message of rank 0. If no service takes it, nothing of the message leaves the site."""
@@ -258,8 +275,32 @@ class Site:
         """A frame of this site's ranks is in the store."""
         await self.feed_locked(gossip.FramePublished(signed))
         is_checkpoint = signed.part is not Part.FRAGMENT
-        if self._reads_own and is_checkpoint and (offer := self.offers.extend(self.role.name)):
+        if (
+            (self._reads_own or signed.log_length)
+            and is_checkpoint
+            and (offer := self.offers.extend(self.role.name))
+        ):
             await self.world.ranks.send(FrameOffered(offer))
+
+    async def _keep_checkpoint(self, manifest: Manifest, source: Path | bytes) -> None:
+        """Store a frame of the ranks' checkpoint of the logs, and prune these after the last. Raises RefusedError."""
+        if not manifest.version.step:
+            self._checkpoint_number = self.compaction.next_number()
+        signed = self.world.sign(
+            in_checkpoint(manifest, self._checkpoint_number, manifest.version.step), self.role.identity
+        )
+        await self.world.aside(self._store.adopt, signed, source, may_evict=False)
+        if signed.part is Part.RECORD:
+            self._store.remove(self.compaction.surplus())
+            await self.offer_checkpoint()
+            await self._prune(self.world.clock())
+
+    async def offer_checkpoint(self) -> None:
+        """With the lock: the store has another checkpoint of the logs, or none."""
+        self.offers.withdraw(CHECKPOINT)
+        for offer in (*self.offers.renew_logs(), self.offers.extend(CHECKPOINT)):
+            if offer is not None:
+                await self.world.ranks.send(FrameOffered(offer))
 
     async def perform(self, action: gossip.Action) -> Sequence[gossip.Event]:
         """Carry out `action`, and return the events that gossip has to hear of."""
@@ -367,6 +408,9 @@ class Site:
         # Whatever is part of a teacher's chain stays in any case.
         kept = self.gossip.frames_in_use(now_s) | self.offers.frame_ids(store.loose_origins)
         relayed = store.origins.difference(self.role.teachers, [self.role.name])
+        if self.compaction.is_in_use:
+            relayed.discard(CHECKPOINT)
+        kept = kept.union(*self.compaction.pinned.values())
         for frame_id in store.prune(keep_frame_ids=kept, relayed_origins=relayed):
             await self.feed_locked(gossip.FrameLost(frame_id))
 

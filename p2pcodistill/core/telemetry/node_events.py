@@ -135,6 +135,24 @@ class StartServed(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class SumServed(Event):
+    """The site has begun to send `peer` its checkpoint of the sum of all members' sparse steps."""
+
+    name: ClassVar[str] = "sum-served"
+    peer: str
+    num_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class SumFetched(Event):
+    """The site has fetched such a checkpoint from `peer`, because it lacked steps that have been pruned."""
+
+    name: ClassVar[str] = "sum-fetched"
+    peer: str
+    num_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class AdmissionAwaited(Event):
     """The site cannot train before the lead has admitted a member, or before it has the checkpoint to start from.
     `in_words` is the end of a sentence."""

@@ -26,6 +26,9 @@ class Partitions:
     """The times that `site` trains apart from other members, and its amounts when each of them began. A scalar stands for
     amounts that are all the same."""
 
+    needs_amounts = True
+    """Whether scaling back is a guess without `before`."""
+
     def __init__(
         self, site: str, before: Mapping[str, Amounts | Tensor], max_share: float | None, owners: Owners
     ) -> None:
@@ -57,9 +60,9 @@ class Partitions:
         """The metadata of `own`, which is about to grow by an interval without the `absent`. The members that are `level`
         with it are taken to have it as it is."""
         apart = dict(own.metadata.history.apart)
-        amounts = own.amounts if own.metadata.num_exchanges else _nothing()
+        amounts = self._as_now(own)
         self._shared |= dict.fromkeys(level, amounts)
-        self._in_memory = {*level} if own.metadata.num_exchanges else set()
+        self._in_memory = {*level} if isinstance(amounts, Amounts) else set()
         for name in absent:
             shared = self._shared.pop(name, amounts)
             if not apart.get(name, Apart()).num_open:
@@ -90,6 +93,7 @@ class Partitions:
             own.metadata.is_final
             and 0 < known.num_open < own.metadata.num_exchanges
             and name not in self.before
+            and self.needs_amounts
         ):
             return None  # no training would follow to mend a guess, so the site stays `unsettled`
         amounts = own.amounts
@@ -121,6 +125,9 @@ class Partitions:
         self.before = {each: before for each, before in self.before.items() if each in still_apart}
         self._shared.clear()
         return replace(own, metadata=metadata, amounts=amounts)
+
+    def _as_now(self, own: Contribution) -> Amounts | Tensor:
+        return own.amounts if own.metadata.num_exchanges else _nothing()
 
     def _scaled_back(self, own: Contribution, name: str, kept_share: float) -> Amounts:
         if name not in self.before:  # no training checkpoint has it, so take the growth to have been even

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future, wait
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.core.checkpoint.initial_weights import Start
@@ -21,7 +23,8 @@ from p2pcodistill.federated.global_model.contribution import (
     SpreadReference,
     are_finite,
 )
-from p2pcodistill.federated.global_model.vectors import Amounts, is_large
+from p2pcodistill.federated.global_model.sparse.logs import Logged, LogReader
+from p2pcodistill.federated.global_model.vectors import Amounts, Joined, is_large
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import Inbox, MemberExchange
@@ -39,6 +42,20 @@ class OtherStartError(SchemaMismatchError):
         self.metadata = metadata
 
 
+class OtherKindError(OtherStartError):
+    """A member's steps are dense and this site's are sparse, or the other way round."""
+
+
+def of_kind(arrived: Contribution | RefusedError, *, is_sparse: bool) -> Contribution | RefusedError:
+    """`arrived`, or why a site cannot add it to its own kind of steps."""
+    if isinstance(arrived, RefusedError) or isinstance(arrived, Logged) == is_sparse:
+        return arrived
+    why = "its steps are sparse, and this site's are not: give all sites the same global_model.density"
+    if is_sparse:
+        why = "it neither sends nor reads sparse steps: update p2pcodistill there, and give it this global_model.density"
+    return OtherKindError(why, arrived.metadata)
+
+
 class Arrivals:
     """The newest frames of `members`, this site included: the node offers its own, too. For rank 0.
 
@@ -50,7 +67,8 @@ class Arrivals:
         self, exchange: MemberExchange, members: Collection[str], layout: Layout, start: Start
     ) -> None:
         self._exchange, self._members, self._layout, self._start = exchange, [*members], layout, start
-        self._decoding: dict[str, tuple[Offer, Future[Reference]]] = {}
+        self._decoding: dict[str, tuple[Offer, Future[Reference] | Future[None]]] = {}
+        self._logs: dict[str, LogReader] = {}
         self._settled: dict[str, Offer] = {}
         self._fitting: dict[str, object] = {}
         self._num_failures: dict[str, int] = {}
@@ -96,17 +114,25 @@ class Arrivals:
 
     def wait(self, timeout_s: float) -> bool:
         """Wait so long at most for the frames that are being decoded. Returns whether there are any."""
-        wait([decoded for _, decoded in self._decoding.values()], timeout_s, "FIRST_COMPLETED")
+        futures: list[Future[Any]] = [decoded for _, decoded in self._decoding.values()]
+        wait(futures, timeout_s, "FIRST_COMPLETED")
         return bool(self._decoding)
 
     def leave_out(self, member: str) -> None:
         """Take nothing more of `member`, and free what its frames have decoded to."""
         self._members.remove(member)
+        self._logs.pop(member, None)
         self._queued = [name for name in self._queued if name != member]
         if (amounts := self._uncopied.pop(member, None)) is not None:
             amounts.copy_parts()
         if self._decoding.pop(member, None) or member in self._settled:
             self._exchange.forget(member)
+
+    def repeat(self, members: Iterable[str], at_s: float) -> None:
+        """Take the last offers of these `members` once more, from this time on."""
+        for name in members:
+            self._settled.pop(name, None)
+            self._retry_s[name] = at_s
 
     def take(self, now_s: float) -> Iterator[tuple[Offer, Contribution | RefusedError]]:
         """What has been decoded since the last call, or why it is refused. Never waits."""
@@ -121,7 +147,8 @@ class Arrivals:
             offer, decoded = self._decoding.pop(name)
             result: Contribution | RefusedError
             try:
-                result = self._read(name, decoded.result())
+                reference = decoded.result()
+                result = self._read_log(offer) if reference is None else self._read(name, reference)
             except RefusedError as error:
                 result = error
             except OSError as error:  # newer frames have replaced these, or the node will fetch them again
@@ -140,6 +167,12 @@ class Arrivals:
 
     def _decode(self, offer: Offer) -> None:
         name = offer.teacher
+        if offer.is_log:
+            self._decoding[name] = (
+                offer,
+                self._logs.setdefault(name, LogReader(self._exchange)).prepare(offer),
+            )
+            return
         if (amounts := self._uncopied.get(name)) is not None:
             if self._copied is not None:
                 self._queued.append(name)
@@ -163,14 +196,27 @@ class Arrivals:
         contribution = self._layout.from_reference(reference)
         if not (math.isfinite(contribution.amounts.rms) and are_finite(contribution.buffers)):
             raise NonFiniteError("its contribution is not finite")
-        if not is_known and not self._start.is_same(start):
-            raise OtherStartError(
-                "it began with other weights than this site: give all sites the same training.seed or, in a script, call "
-                "torch.manual_seed with the same number before the model is built. If that does not help, as with unlike "
-                "numbers of ranks, let one site give its weights to all with global_model.initial_weights_from",
-                contribution.metadata,
-            )
+        if not is_known:
+            self._require_start(start, contribution.metadata)
         self._fitting[member] = outline
         if is_large(self._layout.num_weights) and not isinstance(reference, SpreadReference):
             self._uncopied[member] = contribution.amounts
         return contribution
+
+    def _read_log(self, offer: Offer) -> Logged:
+        entries = self._logs[offer.teacher].entries(offer)
+        metadata = entries[-1].metadata
+        outline = next((entry.outline for entry in reversed(entries) if entry.outline is not None), None)
+        if outline is not None and outline is not self._fitting.get(offer.teacher):
+            self._require_start(outline.check(self._layout.schema), metadata)
+            self._fitting[offer.teacher] = outline
+        return Logged(metadata, Amounts(), Joined(), {}, entries)
+
+    def _require_start(self, start: Tensor | None, metadata: Metadata) -> None:
+        if not self._start.is_same(start):
+            raise OtherStartError(
+                "it began with other weights than this site: give all sites the same training.seed or, in a script, call "
+                "torch.manual_seed with the same number before the model is built. If that does not help, as with unlike "
+                "numbers of ranks, let one site give its weights to all with global_model.initial_weights_from",
+                metadata,
+            )

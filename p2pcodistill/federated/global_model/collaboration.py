@@ -541,7 +541,12 @@ class GlobalModel(Collaboration):
             history=History(
                 config.stage, heard={}, rollback=config.rollback, checkpoint=config.checkpoint or ""
             ),
-            work=Work(self._config.outer_optimizer, self._budget_tokens, density=config.density),
+            work=Work(
+                self._config.outer_optimizer,
+                self._budget_tokens,
+                density=config.density,
+                serves_checkpoints=config.serves_checkpoints and config.density is not None,
+            ),
         )
         empty = layout.nothing(metadata, self._state.start.buffers, self._owners)
         saved = None

@@ -56,7 +56,8 @@ class GlobalModelConfig(StrictModel):
     without them. 0: write none."""
     serves_checkpoints: bool = False
     """Whether this site sends the checkpoint of a rollback, which reveals the initial weights, to members that lack it.
-    Otherwise, it only sends one that a command at this site has chosen."""
+    Otherwise, it only sends one that a command at this site has chosen. With `density`, it also sends the sum of all steps
+    to members that join or were long away, which lets all sites prune old steps early."""
     initial_weights_from: SiteName | None = None
     """The member whose initial weights all others fetch; the same at all sites. none: each site builds the same ones."""
     shares_initial_weights: bool = False
@@ -142,6 +143,11 @@ class GlobalModelConfig(StrictModel):
     def has_outer_optimizer(self) -> bool:
         """Whether sites take a step on their progress."""
         return self.outer_optimizer != "none"
+
+    @property
+    def tells_importance(self) -> bool:
+        """Whether shares go by importance."""
+        return self.uses_importance and not self.has_outer_optimizer
 
     @property
     def may_correct_label_shift(self) -> bool:

@@ -85,11 +85,15 @@ class Metadata:
         """This metadata, with these fields of its history replaced."""
         return replace(self, history=replace(self.history, **changes))
 
-    def encode(self, num_members: int = 1) -> Tensor:
-        """The tensor called `METADATA`, in a run of so many members."""
+    def to_bytes(self) -> bytes:
+        """As msgpack."""
         plain = [getattr(self, each.name) for each in fields(self)[:_NUM_PLAIN_FIELDS]]
         work = [] if self.work == Work() else [self.work.encode()]
-        body = msgpack.packb([*plain, self.history.encode(), *work])
+        return bytes(msgpack.packb([*plain, self.history.encode(), *work]))
+
+    def encode(self, num_members: int = 1) -> Tensor:
+        """The tensor called `METADATA`, in a run of so many members."""
+        body = self.to_bytes()
         least_bytes = max(len(body), _MIN_METADATA_BYTES, num_members * _METADATA_BYTES_PER_MEMBER)
         num_bytes = 1 << (least_bytes - 1).bit_length()
         return torch.frombuffer(bytearray(body.ljust(num_bytes, b"\0")), dtype=torch.uint8)
@@ -99,9 +103,14 @@ class Metadata:
         """The inverse of `encode`, for untrusted bytes. Raises MalformedError."""
         if tensor is None:
             raise MalformedError("its checkpoints are no contributions to a global model")
+        return cls.from_bytes(tensor.numpy().tobytes())
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> Metadata:
+        """The inverse of `to_bytes`, for untrusted bytes. Raises MalformedError."""
         unpacker = msgpack.Unpacker(max_buffer_size=MAX_METADATA_BYTES, max_array_len=64, max_map_len=0)
         try:
-            unpacker.feed(tensor.numpy().tobytes())
+            unpacker.feed(data)
             values = unpacker.unpack()
         except (ValueError, msgpack.UnpackException):
             values = None
@@ -159,8 +168,8 @@ class Layout:
         """Raises ConfigError for parameters that are not real numbers."""
         self._num_members = num_members
         names = sorted(state.tensors)
-        self._dtypes = {name: state.tensors[name].dtype for name in names if name not in state.buffers}
-        for name, dtype in self._dtypes.items():
+        self.dtypes = {name: state.tensors[name].dtype for name in names if name not in state.buffers}
+        for name, dtype in self.dtypes.items():
             if not dtype.is_floating_point:
                 raise ConfigError(f"the parameter {name!r} is {dtype}, but a global model needs real numbers")
         self._buffers = {
@@ -170,9 +179,9 @@ class Layout:
         }
         self.num_buffer_bytes = sum(shape.numel() * dtype.itemsize for shape, dtype in self._buffers.values())
         self._base_tag = state.base_tag
-        self.devices = {name: state.tensors[name].device for name in self._dtypes}
+        self.devices = {name: state.tensors[name].device for name in self.dtypes}
         """Where this rank keeps each parameter, or its shard of it."""
-        self._place({name: tuple(state.tensors[name].shape) for name in self._dtypes})
+        self._place({name: tuple(state.tensors[name].shape) for name in self.dtypes})
         sizes = dict(zip(self.shapes, self._sizes, strict=True))
         self.fragments = cut(sizes)
         """The names in each fragment of the whole model."""
@@ -185,9 +194,9 @@ class Layout:
         ends = itertools.pairwise([0, *itertools.accumulate(self._sizes)])
         self.places = {name: slice(*place) for name, place in zip(shapes, ends, strict=True)}
         self._coarse = [
-            (place, self._dtypes[name])
+            (place, self.dtypes[name])
             for name, place in self.places.items()
-            if self._dtypes[name].itemsize < 4
+            if self.dtypes[name].itemsize < 4
         ]
         self.is_exact = not self._coarse
         """Whether the weights can hold any float32."""

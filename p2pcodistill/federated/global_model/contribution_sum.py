@@ -8,7 +8,9 @@ import statistics
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
@@ -16,7 +18,7 @@ from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution import Contribution
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.shares import capped
-from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector, pieces
+from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector, as_tensor, pieces
 
 
 @remote
@@ -46,6 +48,14 @@ class Sum(NamedTuple):
             sum_P += term.of(piece)
         return sum_P.add_(self.start_N[piece])
 
+    def at(self, place: slice, where: NDArray[np.int64] | slice) -> Tensor:
+        """Some of its numbers within a `place`, with the bits that `of` gives."""
+        start_K = as_tensor(self.start_N)[place].numpy()[where]
+        sum_K = torch.zeros(len(start_K), dtype=torch.float32, device="cpu")
+        for term in self.terms.values():
+            sum_K += torch.from_numpy(term.amounts[place].numpy()[where]).float().mul_(term.factor)
+        return sum_K.add_(torch.from_numpy(start_K))
+
     def fill(self, vector_N: Tensor) -> None:
         """Write it into this rank's vector."""
         for piece in pieces(len(vector_N)):
@@ -62,6 +72,9 @@ class ContributionSum:
     With `max_share`, a contribution that is longer than that share of all is shortened to it. Without `owners`,
     the model is one fragment.
     """
+
+    is_separable = True
+    """Whether a member's contribution can be left out of the `sum`."""
 
     def __init__(
         self, start_N: Tensor | StoredVector, max_share: float | None = None, owners: Owners | None = None

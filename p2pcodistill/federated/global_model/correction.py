@@ -70,6 +70,7 @@ class CorrectionVector:
 
     def zero(self, turns: Collection[int]) -> None:
         """Clear these `turns`."""
+        self._wait()
         for turn in turns:
             self.vector_N[self._owners.turns[turn]].zero_()
 
@@ -162,6 +163,14 @@ class Correction:
     def synced_weights(self) -> SyncedWeights:
         """What the weights would be without their pseudo-gradient, until the global model or the correction changes."""
         return self._known.owners.make(self._vector.synced_weights, self.base(), self.excess)
+
+    def open(self, turns: Collection[int]) -> frozenset[int]:
+        """The `base` is about to change in place. Returns those of these `turns` from whose excess the caller has to
+        subtract that change."""
+        followed = frozenset() if self.replaces else frozenset(turns) - self._unfollowed
+        self._each(self._vector.zero, followed - self.excess)
+        self.excess |= followed
+        return followed
 
     def follow(self, before: Sum, turns: Collection[int]) -> None:
         """The `base` has changed in these `turns`. Subtract that change from the excess."""

@@ -7,7 +7,6 @@ frames, and goes on from there. The run ends at all sites when the tokens of all
 from __future__ import annotations
 
 import itertools
-import math
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -84,12 +83,12 @@ class BudgetPace(Pace):
         for name, version in newest.items():
             if is_copy(member.origin.layout, version.step) and member.arrivals.is_newer_coming(name):
                 self._copy_steps[name] = version.step
-        return {*self._copy_steps, *([member.roster.site] if member.publisher.is_copying else [])}
+        return {*self._copy_steps, *([member.roster.site] if member.steps.is_copying else [])}
 
     def _round_of(self, name: str, frame_step: int) -> int:
         metadata = self._member.vetting.told.get(name)
         interval_steps = self._interval_steps if metadata is None else metadata.interval_steps
-        return min(self._member.publisher.number_of(frame_step), MAX_COUNT) // interval_steps
+        return min(self._member.number_of(frame_step), MAX_COUNT) // interval_steps
 
     def on_frame(self, offer: Offer) -> None:
         name = offer.teacher
@@ -213,7 +212,6 @@ class BudgetPace(Pace):
     def on_giving_way(self) -> None:
         self._has_given_way = True
         self._progress = 0.0
-        self._member.skip(math.inf)
 
     def sits_out(self) -> bool:
         """The site notices a slow download by itself, and hears of a slow upload from the others."""
@@ -260,7 +258,8 @@ class BudgetPace(Pace):
         num_missed = rounds.newest - rounds.own
         if num_missed > rounds.max_missed:
             self._member.unpublished = None  # it was learnt on a model that is long gone
-        self._member.skip(num_missed / self._num_turns)
+        if num_missed:
+            self._member.steps.skip(num_missed / self._num_turns)
         rounds.join(rounds.newest)
         self._joined_round = rounds.own
         self._has_given_way = False

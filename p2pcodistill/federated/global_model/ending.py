@@ -53,6 +53,8 @@ class Ending:
         member = self._member
         has_changed = bool(member.listen())
         now_s = member.clock()
+        if member.awaits_checkpoint():
+            return None
         if self._result is None:
             awaited = member.pace.worth_awaiting(
                 {*self._unfinished(), *unsettled(member.vetting.metadata_of)}
@@ -107,7 +109,7 @@ class Ending:
                     return False
                 self._is_sent_in_doubt = not is_encoded
             member.repeat()
-            member.apply(member.roster.site, member.own)
+            member.steps.apply(member.roster.site, member.own)
         self._has_sent = True
         return True
 

@@ -49,9 +49,9 @@ def gives_way(name: str, own: Metadata, other: str, told: Metadata) -> bool:
     if ours is None or theirs is None or own.is_final:
         return False
     num_shared = own.num_exchanges - own.history.apart.get(other, Apart()).num_open
-    if _num_heard(told, name) > num_shared or told.history.apart.get(name, Apart()).num_met:
+    if num_heard(told, name) > num_shared or told.history.apart.get(name, Apart()).num_met:
         return False  # the other side has built on it
-    ratio = MAX_RATIO if _num_heard(own, other) else MAX_RATIO_OF_STRANGERS
+    ratio = MAX_RATIO if num_heard(own, other) else MAX_RATIO_OF_STRANGERS
     return ours.num_of_side < ratio * theirs.num_of_side
 
 
@@ -72,6 +72,7 @@ def without_time_apart(own: Metadata, other: str) -> Metadata:
     return replace(own, work=work).with_history(apart=apart, tokens_apart=tokens_apart)
 
 
-def _num_heard(metadata: Metadata, name: str) -> int:
+def num_heard(metadata: Metadata, name: str) -> int:
+    """On how many exchanges of the member `name` a contribution has been trained."""
     heard = metadata.history.heard or {}
     return sum(version.num_exchanges for alias, version in heard.items() if name_of(alias) == name)

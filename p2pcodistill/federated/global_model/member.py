@@ -20,13 +20,18 @@ from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
 from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
 from p2pcodistill.federated.global_model import latecomers, resuming
-from p2pcodistill.federated.global_model.absence import Partitions
-from p2pcodistill.federated.global_model.arrivals import Arrivals, OtherStartError
+from p2pcodistill.federated.global_model.arrivals import (
+    RETRY_S,
+    Arrivals,
+    OtherKindError,
+    OtherStartError,
+    of_kind,
+)
 from p2pcodistill.federated.global_model.checkpoints.store import Manifest
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
-from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, Term
-from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
+from p2pcodistill.federated.global_model.correction import CorrectionVector
+from p2pcodistill.federated.global_model.dense import DenseSteps
 from p2pcodistill.federated.global_model.events import (
     ContributionLeftOut,
     TrainingBegunAgain,
@@ -37,15 +42,16 @@ from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, Spike
 from p2pcodistill.federated.global_model.guards.vetting import Vetting
 from p2pcodistill.federated.global_model.guards.waste import Waste
 from p2pcodistill.federated.global_model.history import Roster as Roster
-from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.pace import Pace
-from p2pcodistill.federated.global_model.publishing import ContributionPublisher
 from p2pcodistill.federated.global_model.rebalancing import age_warning
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
-from p2pcodistill.federated.global_model.sparse import LOOKAHEAD, SparseOptimizer
+from p2pcodistill.federated.global_model.series import steps_per_version
+from p2pcodistill.federated.global_model.sparse.gaps import Gaps
+from p2pcodistill.federated.global_model.sparse.steps import SparseSteps
 from p2pcodistill.federated.global_model.states import TRANSITIONS, State, Trigger
-from p2pcodistill.federated.global_model.stepping import Peers, Stepper, has_fixed_rate
+from p2pcodistill.federated.global_model.stepping import Stepper, has_fixed_rate
+from p2pcodistill.federated.global_model.steps import OuterSteps, Peers
 from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector
 from p2pcodistill.federated.global_model.work import Interval, Work
 
@@ -109,8 +115,17 @@ class Member:
         self._stored: Offer | None = None
         self.owners = owners = origin.owners
         start_rms = owners.rms(origin.weights_N, owners.all_turns)
-        self.known = ContributionSum(origin.weights_N, config.max_share, owners)
-        self.correction = Correction(self.known, vector)
+        self.steps: OuterSteps
+        self._gaps: Gaps | None = None
+        before = {} if saved is None else saved.before
+        if config.density is None:
+            self.steps = DenseSteps(roster.site, config, origin, before, vector, exchange)
+        else:
+            self.steps = SparseSteps(roster.site, config, origin, before, vector, exchange, clock)
+            self._gaps = Gaps(self, self.steps, exchange)
+        self.known = self.steps.known
+        self.correction = self.steps.correction
+        self.partitions = self.steps.partitions
         self.vetting = Vetting(roster, config, self.known, start_rms, owes_all=origin.is_pooled)
         self.guard = SpikeGuard(self.known, origin.held, origin.output_layer)
         spikes = self.guard if self._guards_spikes else None
@@ -119,20 +134,9 @@ class Member:
         )
         self._waste = Waste(owners.num_turns, origin.empty.metadata.interval_steps)
         self._troubles: dict[str, str] = {}
-        self.partitions = Partitions(
-            roster.site, {} if saved is None else saved.before, config.max_share, owners
-        )
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
         self.arrivals.before_copy = self.partitions.free_memory
-        self.outer: OuterOptimizer | SparseOptimizer | None = None
-        if config.density is not None:
-            self.outer = owners.make(SparseOptimizer, config, origin.held)
-        elif config.has_outer_optimizer:
-            self.outer = owners.make(OuterOptimizer, config, origin.held)
-        self._stepper = Stepper(roster.site, config, owners, self.outer)
-        self.publisher = ContributionPublisher(
-            origin, exchange, self.outer, tells_importance=self._stepper.uses_importance
-        )
+        self._stepper = Stepper(config, owners, self.steps)
         self._open_turns: frozenset[int] = frozenset()  # those with steps that have not been contributed
         self.stop_requested = self.has_trained = False
         self.news: frozenset[int] = frozenset()
@@ -141,7 +145,7 @@ class Member:
         self._own_refusal: RefusedError | None = None
         self._unjudged: dict[str, tuple[Offer, Contribution | RefusedError]] = {}
         self.deferred: dict[str, tuple[Offer, Contribution]] = {}
-        """The versions that the `pace` defers, until it no longer does or a newer one arrives."""
+        """The versions that do not count yet, until they do or a newer one arrives."""
         self._unlike: set[str] = set()
         self.last_number = -1  # of this site's versions
         self.before_taking: Callable[[str, Metadata], None] = lambda _name, _metadata: None
@@ -200,26 +204,41 @@ class Member:
             self.fire(Trigger.OWN_FRAMES_READ)
         self.arrivals.remember(inbox)
         self.pace.on_inbox()
-        return not self.has_greeted or bool(self._released()) or self.arrivals.has_work(self.clock())
+        if not self.has_greeted or (self._gaps is not None and self._gaps.has_work):
+            return True
+        return bool(self._released()) or self.arrivals.has_work(self.clock())
 
     def _released(self) -> list[str]:
         """The members whose `deferred` versions may count now."""
         deferred = self.deferred.values()
-        return [offer.teacher for offer, arrived in deferred if not self.pace.defers(offer, arrived.metadata)]
+        return [offer.teacher for offer, arrived in deferred if not self._defers(offer, arrived)]
+
+    def _defers(self, offer: Offer, arrived: Contribution) -> bool:
+        if self._gaps is not None and self._gaps.defers(offer.teacher, arrived):
+            return True
+        return self.pace.defers(offer, arrived.metadata)
 
     def listen(self) -> set[str]:
         """Take in what has arrived. Returns the members that have changed the global model. Never waits.
 
         Raises ConfigError if this site's earlier contribution belongs to another model, and like `read_inbox`.
         """
-        changed = self._take_arrivals() if self.read_inbox() else set()
+        if not self.read_inbox():
+            return set()
+        changed = self._take_arrivals()
         while self.arrivals.is_next_turn_due:
             changed |= self._take_arrivals()
+        if self.has_greeted and self._gaps is not None and (own := self._gaps.poll()) is not None:
+            self._go_on_from(own)
+            self.news = self.owners.all_turns
+            self.arrivals.repeat(self.roster.others, self.clock())
+            changed |= {self.roster.site, *self.listen()}
         return changed
 
     def _take_arrivals(self) -> set[str]:
         site = self.roster.site
-        for offer, arrived in self.arrivals.take(self.clock()):
+        for offer, decoded in self.arrivals.take(self.clock()):
+            arrived = of_kind(decoded, is_sparse=self.config.density is not None)
             if offer.teacher == site:
                 self._take_own(offer, arrived)
             else:
@@ -239,7 +258,7 @@ class Member:
         while self._unjudged:
             offer, arrived = self._unjudged.pop(next(iter(self._unjudged)))
             self.deferred.pop(offer.teacher, None)
-            if isinstance(arrived, Contribution) and self.pace.defers(offer, arrived.metadata):
+            if isinstance(arrived, Contribution) and self._defers(offer, arrived):
                 self.deferred[offer.teacher] = offer, arrived
             else:
                 changed |= self._take(offer, arrived)
@@ -253,7 +272,7 @@ class Member:
             self.fire(Trigger.OWN_FRAMES_READ)
         # No two versions have the same number, even if the last one has never been completed.
         newest = self.arrivals.newest.get(offer.teacher, offer.version)
-        self.last_number = max(self.last_number, self.publisher.number_of(max(offer.step, newest.step)))
+        self.last_number = max(self.last_number, self.number_of(max(offer.step, newest.step)))
         if isinstance(arrived, Contribution | OtherStartError):
             if arrived.metadata.history.rollback < self.config.rollback:
                 self._stepper.had_fixed_rate = has_fixed_rate(arrived.metadata)
@@ -263,6 +282,10 @@ class Member:
         self._own_refusal = None if isinstance(arrived, Contribution) else arrived
         if isinstance(arrived, Contribution):
             self._published = arrived
+
+    def number_of(self, frame_step: int) -> int:
+        """The number of the version to which a frame belongs."""
+        return frame_step // steps_per_version(self.origin.layout)
 
     def _greet(self) -> bool:
         """Publish the contribution with which this launch begins. Returns False if that has to wait for other members."""
@@ -275,6 +298,12 @@ class Member:
                 published, refusal = replace(origin.empty, metadata=metadata), None
         if refusal is not None and not self._may_replace(refusal):
             return False
+        also = [] if saved is None else [saved.own.metadata]
+        if self._gaps is not None:
+            published = self._gaps.restore(published, *also)
+            if self._gaps.needed:
+                return False
+            also += self._gaps.summed
         if saved is not None and (
             why := resuming.why_stale(
                 saved.own.metadata, published.metadata if published else None, self.config.stage
@@ -284,13 +313,13 @@ class Member:
         own, self.unpublished = resuming.resume(origin.empty, saved, published, num_spent=origin.num_spent)
         has_importance = own.metadata.has_importance and self.config.uses_importance
         self.own = replace(own, metadata=replace(own.metadata, has_importance=has_importance))
-        without = self.vetting.without(own.metadata, *([] if saved is None else [saved.own.metadata]))
+        without = self.vetting.without(own.metadata, *also)
         if without == own.metadata.history.without:
             if saved is not None:
                 self._resume_outer(saved)
             if published is not None:
                 aliases = [self.roster.alias(name) for name in self.trusted]
-                self.publisher.continue_chain(self.roster.site, published.metadata, aliases)
+                self.steps.continue_chain(published.metadata, aliases)
             # Amounts that only a training checkpoint holds travel as their lost frame would have.
             self.publish(is_exact=published is None or own.amounts is published.amounts)
         elif own.metadata.history.heard is None and origin.num_spent:
@@ -307,20 +336,24 @@ class Member:
         if self._guards_spikes:
             self.guard.resume(self.own.metadata.work)
         self.arrivals.leave_out(self.roster.site)
-        self.apply(self.roster.site, self.own)
+        self.steps.apply(self.roster.site, self.own)
         return True
 
     def _resume_outer(self, saved: Saved) -> None:
         before = saved.own.metadata
-        if self.outer is None or saved.outer is None or resuming.has_left_model(before, self.own.metadata):
+        if saved.outer is None or resuming.has_left_model(before, self.own.metadata):
             return
         num_lost = math.ceil((self.own.metadata.num_exchanges - before.num_exchanges) / self.owners.num_turns)
-        self.owners.each(self.outer.resume, *saved.outer, saved.own.amounts, self.own.amounts, num_lost)
-        self._look_ahead(self.owners.all_turns)
+        self.steps.resume(saved, self.own, num_lost)
 
     def _may_replace(self, refusal: RefusedError) -> bool:
         """Whether this launch may publish in place of frames that it cannot use. If so, it says what is lost."""
         why = f"cannot be read ({refusal})"
+        if isinstance(refusal, OtherKindError):
+            raise ConfigError(
+                "this run has begun with another kind of outer steps: set global_model.density as it was, or go on from the "
+                "newest checkpoint with `p2pcodistill continue FILE --from DIGEST`"
+            )
         if isinstance(refusal, OtherStartError):
             why = "began with other weights than the members"
             # Some member has to show that the start is right this time.
@@ -343,6 +376,8 @@ class Member:
     def _begin_again(self, without: tuple[str, ...]) -> None:
         """Publish an empty contribution, which only adds up with those of members that train `without` the same ones."""
         empty, before = self.origin.empty, self.own.metadata
+        if self._gaps is not None:
+            self._gaps.begin_again()
         metadata = replace(empty.metadata, serial=before.serial).with_history(without=without)
         self.own = resuming.begin(empty, replace(empty, metadata=metadata), num_spent=self.origin.num_spent)
         self.unpublished = None
@@ -359,7 +394,7 @@ class Member:
 
     def _take(self, offer: Offer, arrived: Contribution | RefusedError) -> set[str]:
         name, step, now_s = offer.teacher, self.own.metadata.step, self.clock()
-        version = offer.incarnation, self.publisher.number_of(offer.step)
+        version = offer.incarnation, self.number_of(offer.step)
         if self.vetting.is_outdated(name, self.own.metadata):
             return set()
         arrived = self.vetting.judge(name, arrived, self.own.metadata, now_s)
@@ -368,7 +403,15 @@ class Member:
             return set()
         num_known = self.others.get(name, Metadata()).num_exchanges
         self.before_taking(name, arrived.metadata)
-        turns = self.apply(name, arrived)
+        try:
+            turns = self.steps.apply(name, arrived, self.vetting.size_limit(name, arrived.metadata))
+        except RefusedError as error:
+            return {name, *self._take(offer, error)}
+        except OSError:  # the node is away, or will fetch the frames again
+            if self._gaps is None:
+                raise
+            self.arrivals.repeat([name], now_s + RETRY_S)
+            return {name}
         changed = {name} if turns else set()
         is_next = 0 < arrived.metadata.num_exchanges - num_known <= self.owners.num_turns
         if not (is_next and self.pace.is_early(offer, arrived.metadata)):
@@ -382,7 +425,7 @@ class Member:
             changed.add(self.roster.site)
         if (own := self.partitions.meet(self.own, name, arrived.metadata, self.known.weights)) is not None:
             self.own = own
-            if turns := self.apply(self.roster.site, own):
+            if turns := self.steps.apply(self.roster.site, own):
                 self.pace.returned_s.setdefault(name, now_s)
                 self.news |= turns
                 changed.add(self.roster.site)
@@ -397,12 +440,17 @@ class Member:
             f"{num_tokens:,} tokens that it has trained on meanwhile to the budget"
         )
         self.report(WorkerWarned(warning))
-        self.own = self.partitions.give_way(self.own, name)
+        self._go_on_from(self.partitions.give_way(self.own, name))
+
+    def _go_on_from(self, own: Contribution) -> None:
+        """The global model has become one that the site has not trained on, in which this is its `own` contribution."""
+        self.own = own
         self.unpublished = None
         self.guard.forget()
         self.pace.on_giving_way()
         self.correction.replace()
-        self.news |= self.apply(self.roster.site, self.own)
+        self.steps.skip(math.inf)
+        self.news |= self.steps.apply(self.roster.site, self.own)
         self.repeat("")
 
     def _compare_settings(self, name: str, told: Work) -> None:
@@ -440,6 +488,10 @@ class Member:
             return False
         return True
 
+    def awaits_checkpoint(self) -> bool:
+        """Whether the site lacks steps that have been pruned; see `Gaps`."""
+        return self._gaps is not None and bool(self._gaps.needed)
+
     def must_wait(self, interval: Interval) -> bool:
         """Whether the update after this `interval` has to wait for other members.
 
@@ -449,7 +501,9 @@ class Member:
         self.pace.interval = interval
         if self.stop_requested:
             return False
-        if self.outer is not None and (
+        if self.awaits_checkpoint() or self.steps.is_throttled:
+            return True
+        if self.config.has_outer_optimizer and (
             why := self.vetting.why_hopeless(self.own.metadata, self.trusted, self.clock())
         ):
             raise ConfigError(f"this site stops, since it cannot end with a global model. {why}")
@@ -502,7 +556,7 @@ class Member:
         """An outer step: judge, step, publish, apply. The `interval` has the updates since the last exchange of any turn."""
         turns = gradient.turns
         work = self.pace.begin_exchange(interval, is_final=is_final)
-        if interval.num_steps and self.outer is not None:
+        if interval.num_steps and self.config.has_outer_optimizer:
             work = work.after(interval)
         gradient = replace(gradient, turns=self._close_turns(turns, interval))
         if gradient.turns:
@@ -514,14 +568,14 @@ class Member:
             else:
                 self._drop(judgement)
             work = self.guard.close(gradient.turns, judgement.verdict, work)
-            if self.outer is not None:
+            if self.config.has_outer_optimizer:
                 work = work.without(self._waste.count(interval, gradient.turns, judgement))
             self.pace.end_interval(interval)
         if is_final:
             self.partitions.end()
         self.tell(is_final=is_final, work=work)
         self.publish(is_exact=not gradient.turns)
-        self.news |= turns | self.apply(self.roster.site, self.own)
+        self.news |= turns | self.steps.apply(self.roster.site, self.own)
         self.pace.end_exchange(turns)
         self._report_troubles()
 
@@ -547,7 +601,10 @@ class Member:
         along = [name for name in others if self.pace.is_present(name)]
         is_only = is_final and not self.own.metadata.num_exchanges
         clips_unvetted = bool(others.keys() - self.absent) and not is_only
-        return self._intervals.judge(gradient, self.own, others, along, clips_unvetted=clips_unvetted)
+        room = self.steps.room(self.own, gradient.turns)
+        return self._intervals.judge(
+            gradient, self.own.metadata, others, along, room=room, clips_unvetted=clips_unvetted
+        )
 
     def _drop(self, judgement: Judgement) -> None:
         """The last sound version of the contribution stays."""
@@ -578,29 +635,8 @@ class Member:
             metadata = latecomers.count_tokens(metadata, self.others, absent, interval.num_tokens)
         own = replace(self.own, metadata=metadata)
         self.own = self._stepper.step(own, gradient, judgement, Peers(counted, present, gone))
-        self._look_ahead(gradient.turns)
-        if advice := age_warning(self.own, self.owners):
+        if self.known.is_separable and (advice := age_warning(self.own, self.owners)):
             self.report(WorkerWarned(advice))
-
-    def skip(self, num_intervals: float) -> None:
-        """The run has made so many intervals without this site, which makes its outer optimizer's state as much older."""
-        if self.outer is not None and num_intervals:
-            self.owners.each(self.outer.skip, num_intervals)
-            self._look_ahead(self.owners.all_turns)
-
-    def _look_ahead(self, turns: frozenset[int]) -> None:
-        """With sparse steps, let the weights follow the error, which has changed in these `turns`."""
-        if isinstance(self.outer, SparseOptimizer):
-            error = self.owners.make(self.outer.velocity)
-            self.correction.look_ahead(Term(error, LOOKAHEAD[self.config.outer_optimizer]), turns)
-
-    def apply(self, name: str, contribution: Contribution) -> frozenset[int]:
-        """Make a version of a member's contribution part of the global model, and of the `correction`, which
-        `GlobalModel._sync` subtracts from the weights. Returns the turns that have changed."""
-        before = self.correction.base()
-        turns = self.known.put(name, contribution)
-        self.correction.follow(before, turns)
-        return turns
 
     def _report_troubles(self) -> None:
         active = {self.roster.site, *self.trusted} - self.vetting.refused.keys()
@@ -628,17 +664,17 @@ class Member:
     def take_sent(self) -> bool:
         """Once the node has stored this site's last frame: replace its contribution by what that decodes to, which is what
         the others add. Returns whether it has."""
-        if self._stored is None or self.publisher.number_of(self._stored.step) != self.last_number:
+        if self._stored is None or self.number_of(self._stored.step) != self.last_number:
             return False
         return self.take_encoded()
 
     def take_encoded(self) -> bool:
         """The same once that frame has been encoded, whether the node has it or not."""
-        return self.publisher.take_encoded(self.last_number, self._adopt)
+        return self.steps.take_encoded(self.last_number, self._adopt)
 
     def _adopt(self, amounts: Amounts) -> None:
         self.own = replace(self.own, amounts=amounts)
-        self.apply(self.roster.site, self.own)
+        self.steps.apply(self.roster.site, self.own)
 
     def publish(self, *, is_exact: bool) -> None:
         """Send the contribution as it is. Unless it `is_exact`, error feedback puts the residual into later frames."""
@@ -648,7 +684,7 @@ class Member:
         self.own = replace(self.own, metadata=metadata.with_history(frames_version=RAW_CODES_VERSION))
         self.last_number = max(self.last_number + 1, self.pace.least_number)
         readers = [*map(self.others.get, self.trusted)]
-        self.publisher.publish(
+        self.steps.publish(
             self.own, self.last_number, readers, is_exact=is_exact, fits_links=self.pace.fits_links
         )
         if self.state is State.RESUMING:

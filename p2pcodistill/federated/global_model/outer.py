@@ -166,7 +166,7 @@ class OuterOptimizer:
         """The run has made so many intervals without this site, which makes its momentum as much older."""
         self._velocity_N.mul_(self._momentum**num_intervals)
 
-    def velocity(self) -> Tensor | Amounts:
+    def velocity(self) -> Tensor:
         """For a training checkpoint, which also needs the `share`."""
         return self._velocity_N.view(-1)
 

@@ -27,8 +27,6 @@ HORIZON_INTERVALS = 128
 _PLAIN_HORIZONS = 4
 """Without an outer optimizer, it is left so many times as long. Most such runs end before, so that `guards.harm` can tell
 what each member has added."""
-_SPARSE_HORIZONS = 8
-"""With sparse steps, the horizon is so many times as long. Their few numbers are large, and moves add to their frames."""
 _UNIT = 2.0**-24
 """Rates are whole multiples of this, so that their sums are exact."""
 _MAX_SIZE_RATIO = 1024
@@ -62,22 +60,19 @@ def plan(
     others: Mapping[str, Contribution],
     lengths: Mapping[int, float],
     owners: Owners,
-    *,
-    is_sparse: bool = False,
 ) -> tuple[list[Move], dict[str, tuple[int, ...]]]:
     """The moves of `site` towards the `others`, and its `History.rebalanced` after them. `lengths` has the size
     (rms) of a whole outer step in each turn that is exchanged. The moves shrink with it as the learning rate decays."""
     ledger = dict(own.metadata.history.rebalanced)
     oldest = max(each.metadata.num_exchanges for each in (own, *others.values()))
     num_horizons = _PLAIN_HORIZONS if own.metadata.work.outer_optimizer == "none" else 1
-    horizon = HORIZON_INTERVALS * (_SPARSE_HORIZONS if is_sparse else 1)
-    if oldest < num_horizons * horizon * owners.num_turns:
+    if oldest < num_horizons * HORIZON_INTERVALS * owners.num_turns:
         return [], ledger
     moves = []
     for turn, length in lengths.items():
         own_rms = owners.rms(own.amounts, [turn])
         for name, other in others.items():
-            rate = length and length / max(horizon * length, own_rms + other.amounts.rms)
+            rate = length and length / max(HORIZON_INTERVALS * length, own_rms + other.amounts.rms)
             ours = [*ledger.get(name, [0] * owners.num_turns)]
             theirs = dict(enumerate(other.metadata.history.rebalanced.get(site, ()))).get(turn, 0)
             units = int(rate / (1 + len(others)) / _UNIT) - max(0, ours[turn] - theirs)

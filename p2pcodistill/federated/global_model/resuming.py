@@ -44,7 +44,7 @@ class Saved:
         """Plain data and spread vectors, without what is `unpublished`."""
         metadata, outer = self.own.metadata, self.outer
         return {
-            "amounts": self.own.amounts,
+            "amounts": None if metadata.work.density else self.own.amounts,  # sparse steps are in the log
             **{key: getattr(metadata, key) for key in (*_COUNTERS, "weight")},
             "history": metadata.history.encode().decode(),
             "before": dict(self.before),
@@ -68,7 +68,9 @@ class Saved:
             history=History.decode(state["history"].encode()) if "history" in state else History(),
             work=Work.decode(state["work"].encode()) if "work" in state else Work(),
         )
-        own = replace(empty, metadata=metadata, amounts=amounts_of(state["amounts"]))
+        own = replace(empty, metadata=metadata)
+        if state["amounts"] is not None:
+            own = replace(own, amounts=amounts_of(state["amounts"]))
         before = {
             name: amounts_of(each) if each.ndim else each.cpu()
             for name, each in state.get("before", {}).items()

@@ -84,7 +84,6 @@ class Publication(Series):
     tolerances: Mapping[str, float]
     format_version: int
     fits_links: bool
-    is_sparse: bool
 
 
 class SeriesEncoder(FragmentEncoder[Publication]):
@@ -161,7 +160,6 @@ class SeriesEncoder(FragmentEncoder[Publication]):
         bytes_per_weight = series.fits_links * (limit_bytes or 0) * owners.num_turns / owners.num_weights
         options = (
             series.is_exact,
-            series.is_sparse,
             series.tolerances,
             series.format_version,
             bytes_per_weight,
@@ -219,7 +217,6 @@ class _FragmentEncoders:
         amounts: Amounts,
         importance_N: Tensor | Joined | None,
         is_exact: bool,
-        is_sparse: bool,
         tolerances: Mapping[str, float],
         format_version: int,
         bytes_per_weight: float,
@@ -234,7 +231,6 @@ class _FragmentEncoders:
                 snapshot,
                 buffers=exact,
                 tolerances=told or tolerances_of(weights),
-                is_sparse=is_sparse and bool(told),
             )
         self._encoders[index].limit(math.ceil(bytes_per_weight * (place.stop - place.start)) or None)
         return into_bytes(functools.partial(self._encoders[index].encode, snapshot))

@@ -46,6 +46,7 @@ _TROUBLES = {
 _WAITS = {
     "start": "to start",
     "present": "to send the present model",
+    "checkpoint": "to send a checkpoint in place of pruned steps",
     "pace": "to catch up",
     "end": "to finish",
     "sum": "to add to a sum",
@@ -168,6 +169,8 @@ def wait_in_words(members: Sequence[str], reason: str) -> str:
 def event_in_words(event: Event, site: str) -> str | None:
     """What `site` tells its user when one of `GLOBAL_MODEL_EVENTS` happens; None if there is nothing to say."""
     match event:
+        case MembersAwaited(reason="checkpoint") if event.members:
+            return wait_in_words(event.members, event.reason)
         case MembersAwaited() if event.members:
             silence = (
                 "" if event.silence_s is None else f", or until {event.silence_s:g} s pass without a frame"

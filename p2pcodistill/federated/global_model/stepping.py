@@ -1,39 +1,23 @@
-"""Adds an outer step to a site's contribution. Rank 0 finds the site's share, and each owning rank does the arithmetic."""
+"""What goes with an outer step of any kind: the site's share and rate, and what its metadata and importance then tell."""
 
 from __future__ import annotations
 
-import copy
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import NamedTuple
 
 from torch import Tensor
 
-from p2pcodistill.core.distributed.calls import remote
-from p2pcodistill.federated.global_model import rebalancing
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
-from p2pcodistill.federated.global_model.contribution_sum import digest_of
 from p2pcodistill.federated.global_model.guards.intervals import Judgement, PseudoGradient
 from p2pcodistill.federated.global_model.history import MAX_BRANCHES, Branch
-from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.shares import Shares, capped, highest_exponent, with_importance
-from p2pcodistill.federated.global_model.sparse import SparseOptimizer
-from p2pcodistill.federated.global_model.vectors import Amounts, StochasticRounding, empty_halves
+from p2pcodistill.federated.global_model.shares import capped, highest_exponent, with_importance
+from p2pcodistill.federated.global_model.steps import OuterSteps, Peers, StepPlan
 from p2pcodistill.federated.global_model.work import interval_sizes
 
 IMPORTANCE_INTERVALS = 3
-
-
-class Peers(NamedTuple):
-    """The other members' contributions that are `counted`. The site shares its step with those that are `present`. Those
-    that are `gone` are sound, but their members do not train."""
-
-    counted: Mapping[str, Contribution]
-    present: Sequence[Contribution]
-    gone: Sequence[Contribution]
 
 
 def has_fixed_rate(metadata: Metadata) -> bool:
@@ -42,20 +26,12 @@ def has_fixed_rate(metadata: Metadata) -> bool:
 
 
 class Stepper:
-    """Within one launch of `site`. Without an `outer` optimizer, a step is the site's `Shares` of its pseudo-gradient."""
+    """Within one launch of a site."""
 
-    def __init__(
-        self,
-        site: str,
-        config: GlobalModelConfig,
-        owners: Owners,
-        outer: OuterOptimizer | SparseOptimizer | None,
-    ) -> None:
-        self._site = site
+    def __init__(self, config: GlobalModelConfig, owners: Owners, steps: OuterSteps) -> None:
         self._config = config
         self._owners = owners
-        self._outer = outer
-        self.uses_importance = config.uses_importance and outer is None
+        self._steps = steps
         self._highest_exponents: dict[int, float] = {}  # of the turns whose importance this launch has told
         self._has_branched = False
         self.had_fixed_rate = False
@@ -65,36 +41,13 @@ class Stepper:
         self, own: Contribution, gradient: PseudoGradient, judgement: Judgement, peers: Peers
     ) -> Contribution:
         """The site's `own` contribution after the outer step."""
-        owners = self._owners
-        metadata = own.metadata
-        moves: list[rebalancing.Move] = []
-        if self._config.max_share is None:  # a cap would undo the balance
-            gain = self._config.outer_gain * judgement.factor
-            lengths = {turn: gain * length for turn, length in judgement.lengths.items()}
-            moves, ledger = rebalancing.plan(
-                self._site, own, peers.counted, lengths, owners, is_sparse=self._config.density is not None
-            )
-            metadata = metadata.with_history(rebalanced=ledger)
         share, num_members = self._share(own, peers.present)
-        rate_scale = 1.0
-        if self._scales_rate([own, *peers.counted.values()]):
-            rate_scale = self._config.rate_scale(num_members)
-            metadata = metadata.with_history(scales_rate=True)
-        amounts = owners.make(
-            with_step,
-            owners,
-            own.amounts,
-            self._outer or Shares(own, peers.present, peers.gone, self._config.max_share, owners),
-            gradient.values_N,
-            gradient.turns,
-            share=share,
-            rate_scale=rate_scale,
-            factor=judgement.factor,
-            moves=moves,
-            num_intervals=metadata.num_exchanges // owners.num_turns,
-        )
-        if not self._has_branched:
-            metadata = self._branched(metadata, amounts, gradient.turns)
+        scales_rate = self._scales_rate([own, *peers.counted.values()])
+        rate_scale = self._config.rate_scale(num_members) if scales_rate else 1.0
+        own = self._steps.step(own, StepPlan(gradient, judgement, peers, share, rate_scale))
+        metadata = own.metadata.with_history(scales_rate=True) if scales_rate else own.metadata
+        if not self._has_branched or not metadata.history.line:
+            metadata = self._branched(metadata, self._steps.name_of_step(own, gradient.turns))
         sound_size = 0.0 if judgement.verdict.why else judgement.vetted_size
         metadata = replace(
             metadata,
@@ -102,7 +55,7 @@ class Stepper:
             largest_progress=max(metadata.largest_progress, sound_size),
             discarded_progress=judgement.size - judgement.vetted_size,
         )
-        own = Contribution(metadata, amounts, own.importance_N, gradient.buffers)
+        own = Contribution(metadata, own.amounts, own.importance_N, gradient.buffers)
         if gradient.exponents_N is not None and judgement.vetted_size:
             own = self._with_importance(own, gradient.exponents_N, gradient.turns)
         return own
@@ -111,7 +64,7 @@ class Stepper:
         if self._config.density is not None:
             return True
         is_fixed = self.had_fixed_rate or any(has_fixed_rate(each.metadata) for each in contributions)
-        return self._outer is not None and not is_fixed
+        return self._config.has_outer_optimizer and not is_fixed
 
     def _share(self, own: Contribution, present: Sequence[Contribution]) -> tuple[float, float]:
         """The site's share of the tokens of an interval, and the effective number of members: one that has nearly all
@@ -121,11 +74,9 @@ class Stepper:
         total = sum(counted.values())
         return counted["0"] / total, total**2 / sum(size**2 for size in counted.values())
 
-    def _branched(self, metadata: Metadata, amounts: Amounts, turns: frozenset[int]) -> Metadata:
-        """`metadata` with the `Branch` of this launch, whose first step has led to these `amounts`."""
+    def _branched(self, metadata: Metadata, name: str) -> Metadata:
+        """`metadata` with the `Branch` of this launch, whose first step has this `name`."""
         self._has_branched = True
-        digests = self._owners.each(_digest_of_turns, self._owners, amounts, turns)
-        name = f"{sum(int(digest[:8], 16) for digest in digests) % 16**8:08x}"
         branches = (*metadata.history.branches, Branch(name, metadata.num_exchanges))[-MAX_BRANCHES:]
         return metadata.with_history(line=metadata.history.line or name, branches=branches)
 
@@ -137,7 +88,7 @@ class Stepper:
             num_intervals = own.step // own.interval_steps  # one exchange may sync several turns
         is_due = num_intervals % IMPORTANCE_INTERVALS == 0
         is_incomplete = 0 < len(self._highest_exponents) < num_turns
-        return self.uses_importance and (is_due or is_incomplete)
+        return self._config.tells_importance and (is_due or is_incomplete)
 
     def _with_importance(self, own: Contribution, exponents_N: Tensor, turns: frozenset[int]) -> Contribution:
         """`own` with these `root_exponents`, if they are an importance. Some turns may have none, such as the matrices
@@ -151,46 +102,3 @@ class Stepper:
             own = replace(own, metadata=replace(own.metadata, has_importance=True))
         importance_N = owners.make(with_importance, owners, own.importance_N, exponents_N, turns)
         return replace(own, importance_N=importance_N)
-
-
-# --- at each owning rank ---------------------------------------------------------------------------------------------
-
-
-@remote
-def with_step(
-    owners: Owners,
-    amounts: Amounts,
-    outer: OuterOptimizer | SparseOptimizer | Shares,
-    pseudo_gradient_N: Tensor,
-    turns: Collection[int],
-    *,
-    share: float,
-    rate_scale: float = 1.0,
-    factor: float,
-    moves: Sequence[rebalancing.Move],
-    num_intervals: int,
-) -> Amounts:
-    """`amounts` with the step of these `turns` added, after so many intervals. Each fragment is rounded by itself, so its
-    bits do not depend on who owns it."""
-    grown = copy.copy(amounts)  # a new version, even if this rank owns nothing of these turns
-    for index, place in owners.places.items():
-        if (turn := owners.turn_of[index]) not in turns:
-            continue
-        if isinstance(outer, Shares):  # these have a share for each weight
-            steps = outer.step(pseudo_gradient_N, place, factor=factor)
-        else:
-            steps = outer.step(pseudo_gradient_N, place, share=share, factor=factor, rate_scale=rate_scale)
-        own_moves = [move for move in moves if move.turn == turn]
-        grown_F = empty_halves(place.stop - place.start)
-        rounded = StochasticRounding(len(grown_F), num_intervals)
-        for piece, step_P in steps:
-            rebalancing.add_moves(step_P, own_moves, amounts, piece)
-            sum_P = rounded(amounts[piece].float().add_(step_P))
-            grown_F[piece.start - place.start : piece.stop - place.start] = sum_P
-        grown = grown.replaced(place, grown_F)
-    return grown
-
-
-@remote
-def _digest_of_turns(owners: Owners, amounts: Amounts, turns: Collection[int]) -> str:
-    return digest_of(amounts[piece] for piece in owners.pieces(turns))

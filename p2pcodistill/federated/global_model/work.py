@@ -73,6 +73,8 @@ class Work:
     """With a budget: the members whose links it finds too slow, maybe itself. None: its release never sits out."""
     density: Annotated[float, Field(gt=0, le=1)] | None = None
     """Of its outer steps, if these are sparse."""
+    serves_checkpoints: bool = False
+    """With sparse steps: whether the others can fetch its sum, and so need not keep old steps."""
 
     def after(self, interval: Interval) -> Work:
         """This work, and one more `interval`."""

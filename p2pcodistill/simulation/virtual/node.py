@@ -18,6 +18,7 @@ from p2pcodistill.core.gossip.messages import Payload
 from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.group.link_messages import (
     ChainBroken,
+    CheckpointWanted,
     CopyWanted,
     FrameReady,
     KeyframeWanted,
@@ -39,9 +40,11 @@ from p2pcodistill.core.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.core.transport.base import Closed, Opened, Rejected
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.sums.records import SumId
 from p2pcodistill.federated.sums.rules import Rules
 from p2pcodistill.federated.sums.store import StoredSum
+from p2pcodistill.services.sparse_sum import SparseSumService
 from p2pcodistill.services.sums import SumService
 from p2pcodistill.simulation.virtual.disk import empty_store
 from p2pcodistill.simulation.virtual.ranks import Ranks
@@ -69,6 +72,8 @@ class VirtualNode:
         """To be set before the run."""
         self.sum_rules: Rules | None = None
         """To be set before the run, for a site with `[sums]`."""
+        self.global_model: Callable[[], GlobalModelConfig | None] = lambda: None
+        """The table with which the site starts next."""
         self._sum_store: dict[SumId, StoredSum] = {}
         self.num_starts = 0
         self.shut_out: dict[str, bool] = {}
@@ -111,8 +116,9 @@ class VirtualNode:
             sign=around.sign,
             verify=around.verify,
         )
-        services = [] if self.sum_rules is None else [SumService(self.sum_rules, self._sum_store)]
-        self._site = Site(self._role, world, services)
+        sums = None if self.sum_rules is None else SumService(self.sum_rules, self._sum_store)
+        services = SparseSumService.of_table(self.global_model()), sums
+        self._site = Site(self._role, world, [service for service in services if service is not None])
         neighbours = list(dict.fromkeys((*self.teachers, *self.students)))
         self.report(NodeStarted(self.name, self._role.run, "virtual", self.store.incarnation, neighbours, 0))
         for member, is_retired in self.shut_out.items():
@@ -202,7 +208,7 @@ class VirtualNode:
         """The ranks could not decode a teacher's checkpoint."""
         self._run(Site.break_chain, broken)
 
-    def ask_service(self, request: ServiceRequest) -> None:
+    def ask_service(self, request: ServiceRequest | CheckpointWanted) -> None:
         """The ranks ask a service, for example for a sum."""
         self._run(Site.pass_to_services, request)
 

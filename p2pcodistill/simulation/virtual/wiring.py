@@ -116,7 +116,7 @@ class _Frames:
         pass
 
     def _find(self, offer: Offer, file: ChainFile) -> MemoryFrame:
-        for frame in self._store.frames(offer.teacher):
+        for frame in reversed(self._store.frames(offer.teacher)):
             if frame.signed.frame_id == file.file_name:
                 return frame
         raise FileNotFoundError(file.file_name)

@@ -19,6 +19,7 @@ class Frame(NamedTuple):
     base: Version | None
     num_bytes: int
     part: Part = Part.WHOLE
+    log_length: int = 0
 
 
 def at(step: int) -> Version:

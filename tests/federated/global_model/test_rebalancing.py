@@ -11,9 +11,9 @@ from torch import Tensor
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.federated.global_model import rebalancing
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
+from p2pcodistill.federated.global_model.dense import with_step
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.shares import Shares
-from p2pcodistill.federated.global_model.stepping import with_step
 from p2pcodistill.federated.global_model.vectors import Amounts, rms
 from p2pcodistill.federated.global_model.work import Work
 

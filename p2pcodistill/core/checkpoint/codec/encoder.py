@@ -40,12 +40,7 @@ from p2pcodistill.core.checkpoint.codec.pieces import (
     lossless_jobs,
     write_entries,
 )
-from p2pcodistill.core.checkpoint.codec.quantize import (
-    ALPHABETS,
-    BLOCK_ELEMENTS,
-    SEGMENT_ELEMENTS,
-    Quantizers,
-)
+from p2pcodistill.core.checkpoint.codec.quantize import BLOCK_ELEMENTS, SEGMENT_ELEMENTS, Quantizers
 from p2pcodistill.core.checkpoint.codec.rate import (
     MIN_SAMPLES,
     NUM_SAMPLES,
@@ -81,8 +76,6 @@ _KEYFRAME_DTYPES = {
 }
 _LARGEST_CODED = 1e15  # squares of larger numbers exceed the range of fp32
 _LARGEST = {dtype: float(torch.finfo(dtype).max) for dtype in CODABLE_DTYPES}
-_SIGNS = Plan(ALPHABETS["ternary"], step=1.0, error=0.0, left_share=0.0, tolerance_ratio=0.0, num_bytes=0.0)
-"""The plan for a sparse snapshot, which needs no predictions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -282,12 +275,10 @@ class FrameEncoder:
     def _plan(
         self, snapshot: Snapshot, reference: Reference, coded: list[str], num_whole_bytes: int
     ) -> tuple[Plan | None, dict[str, float]]:
-        """Plan how coarse the codes are. Also returns the unit of the plan's step for each coded tensor, which is usually
-        the rms of its difference. Without codes, there is no plan."""
+        """Plan how coarse the codes are. Also returns the rms of each coded tensor's difference. Without codes, there is no
+        plan."""
         if self._rate is None or not coded:
             return None, {}
-        if snapshot.is_sparse and self._config.delta_budget_bytes is None:
-            return _SIGNS, {name: snapshot.tolerances[name] for name in coded}
         sizes = {name: snapshot.tensors[name].numel() for name in coded}
         num_elements = sum(sizes.values())
         samples: dict[str, Sample] = {}

@@ -40,6 +40,11 @@ class Frame:
         """What the frame holds of a checkpoint."""
         return self.signed.part
 
+    @property
+    def log_length(self) -> int:
+        """0 unless the frame is part of a log."""
+        return self.signed.log_length
+
 
 class Partial(Protocol):
     """A frame that is being fetched."""

@@ -26,6 +26,8 @@ from pathlib import Path
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from p2pcodistill.core.checkpoint.chain import max_chain_frames, reachable, shortest_chain
+from p2pcodistill.core.checkpoint.fragments import MAX_TURNS
+from p2pcodistill.core.checkpoint.log import CHECKPOINT
 from p2pcodistill.core.checkpoint.manifest import Part, SignedManifest, Version
 from p2pcodistill.core.checkpoint.store.backend import Frame, Medium, Partial, Source
 from p2pcodistill.core.checkpoint.store.frame_files import FrameFiles, StoredFrame
@@ -277,9 +279,10 @@ class Store(Generic[F_co, Source]):
     def held(self, origin: str) -> Version | None:
         """The version on which the next frame of `origin` can build: the end of its `chain`, or a fragment beyond that."""
         with self._lock:
-            if any(stored.part is Part.FRAGMENT for stored in self._of_origin.get(origin, {}).values()):
-                return reachable(self._frames(origin))
             chain = self._chain(origin)
+            frames = self._of_origin.get(origin, {}).values()
+            if len(frames) > len(chain) and any(stored.part is Part.FRAGMENT for stored in frames):
+                return reachable(self._frames(origin))
             return chain[-1].version if chain else None
 
     def prune(
@@ -325,6 +328,11 @@ class Store(Generic[F_co, Source]):
                 [one.signed for one in self._frames(origin)], key=lambda one: one.base is not None
             ):
                 self._remove(signed.frame_id)
+
+    def remove(self, frame_ids: Sequence[str]) -> None:
+        """Remove these frames. The next `prune` reports them."""
+        with self._lock:
+            self._evict(frame_ids)
 
     def close(self) -> None:
         """Close partial frames. Their chunks stay, as leftovers for the next process. Safe to call twice."""
@@ -395,6 +403,8 @@ class Store(Generic[F_co, Source]):
         manifests = [stored.signed.manifest for stored in own]
         fragments = itertools.takewhile(lambda manifest: manifest.part is Part.FRAGMENT, manifests)
         num_fp16_bytes = sum(manifest.num_fp16_bytes for manifest in fragments)
+        if own and own[-1].log_length:  # a version stands for the fragments of one turn
+            num_fp16_bytes = MAX_TURNS * max(manifest.num_fp16_bytes for manifest in manifests)
         return beside_own_series_bytes(num_fp16_bytes, len(self._of_origin))
 
     def _evict(self, frame_ids: Sequence[str]) -> None:
@@ -437,7 +447,7 @@ class Store(Generic[F_co, Source]):
                 self._chains[origin] = (*chain, stored)
                 self.is_prunable |= origin == self._site
                 return
-            if signed.base is None:
+            if signed.base is None and not signed.log_length:
                 self._chains[origin] = (stored,)
         self.is_prunable = True
 
@@ -476,8 +486,12 @@ class FrameStore(Store[StoredFrame, Path]):
         record = SiteRecord(folder / "site.json")
         # The signature of a local keyframe does not tell under which key its origin signed the frames that it is made of.
         suspect = record.members_with_new_keys(keys)
+        own_keys = (keys[site], *record.keys_of(site))
         complete, partial = files.heal(
-            keys, (keys[site], *record.keys_of(site)), no_local_of=suspect, former_keys=former_keys
+            {**keys, CHECKPOINT: keys[site]},
+            own_keys,
+            no_local_of=suspect,
+            former_keys={**(former_keys or {}), CHECKPOINT: own_keys},
         )
         record.save_keys(keys)
         super().__init__(

@@ -336,6 +336,8 @@ class Plan:
         for fetched in (head, []):
             start = fetched[-1].version if fetched else self.held
             onward = [frame for frame in frames if start is None or frame.version > start]
+            if onward and onward[0].signed.log_length and not fetched:  # a log may go on after a gap
+                self.held = start = onward[0].base or start
             if not onward or onward[0].base in (None, start):
                 self.frames = [*fetched, *onward]
                 # The peer may be behind. Anything newer is asked for once this path has been fetched.

@@ -47,6 +47,7 @@ from p2pcodistill.core.group.job.messages import (
 )
 from p2pcodistill.core.group.link_messages import (
     ChainBroken,
+    CheckpointWanted,
     EventHappened,
     FrameOffered,
     FrameReady,
@@ -289,7 +290,7 @@ class AttachedWorkers:
                 # A site's time is the latest in its log: a machine whose clock is ahead would freeze it.
                 stamp = {"time_unix_s": min(record["time_unix_s"], time.time())}
                 await self._node.hear(EventHappened(record | stamp))
-            case FrameReady() | ReferenceReady() | ChainBroken() | ServiceRequest():
+            case FrameReady() | ReferenceReady() | ChainBroken() | ServiceRequest() | CheckpointWanted():
                 await self._node.hear(message)
             case OutboxPart():
                 await self._keep(message)

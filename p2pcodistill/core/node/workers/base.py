@@ -8,6 +8,7 @@ from typing import Protocol, TypeAlias
 
 from p2pcodistill.core.group.link_messages import (
     ChainBroken,
+    CheckpointWanted,
     EventHappened,
     FrameReady,
     Left,
@@ -18,7 +19,9 @@ from p2pcodistill.core.group.link_messages import (
 )
 from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes
 
-RankNews: TypeAlias = EventHappened | FrameReady | ReferenceReady | ChainBroken | ServiceRequest | Left
+RankNews: TypeAlias = (
+    EventHappened | FrameReady | ReferenceReady | ChainBroken | ServiceRequest | CheckpointWanted | Left
+)
 """The messages of rank 0 that concern the node."""
 
 

@@ -28,7 +28,7 @@ MIN_LOSS_GAIN = 0.1
 
 def suspects_of(site: str, known: ContributionSum) -> list[str]:
     """The other members whose contributions point most against that of `site`."""
-    counted = known.counted
+    counted = known.counted if known.is_separable else {}
     own = counted.get(site)
     if own is None or len(counted) < 3:  # of two that disagree, either may be right
         return []

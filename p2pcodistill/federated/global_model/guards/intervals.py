@@ -7,18 +7,15 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.scan import find_largest
 from p2pcodistill.core.distributed.calls import remote
-from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
+from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.guards.soundness import MAX_UNVETTED_RATIO, progress_limit
 from p2pcodistill.federated.global_model.guards.spikes import SpikeGuard, Verdict
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts
-
-_MAX_AMOUNT = torch.finfo(torch.float16).max
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,17 +63,17 @@ class IntervalJudge:
     def judge(
         self,
         gradient: PseudoGradient,
-        own: Contribution,
+        metadata: Metadata,
         others: Mapping[str, Metadata],
         along: Collection[str],
         *,
+        room: float,
         clips_unvetted: bool,
     ) -> Judgement:
-        """`along` names those of the `others` that train at the same time."""
+        """`along` names those of the `others` that train at the same time. No weight's step may exceed `room`."""
         values_N = gradient.values_N
         lengths = {turn: self.owners.rms(values_N, [turn]) for turn in sorted(gradient.turns)}
         size = lengths[min(lengths)] if len(lengths) == 1 else self.owners.rms(values_N, gradient.turns)
-        metadata = own.metadata
         limit = math.inf  # the first steps before a stop say nothing about an interval
         if metadata.step - self.first_step >= metadata.interval_steps:
             limit = progress_limit(metadata, others.values(), start_rms=self.start_rms)
@@ -87,7 +84,7 @@ class IntervalJudge:
 
         verdict = Verdict()
         broken = [name for name, buffer in gradient.buffers.items() if not buffer.isfinite().all()]
-        if not (math.isfinite(size) and self._fits(gradient, size, factor, own.amounts)):
+        if not (math.isfinite(size) and self._fits(gradient, size, room / (factor * self.gain))):
             verdict = Verdict(0.0, "its weights are no longer finite, or huge")
         elif broken:
             verdict = Verdict(0.0, f"its buffer {broken[0]} is no longer finite")
@@ -98,16 +95,14 @@ class IntervalJudge:
             verdict = min(self.spikes.judge(values_N, *each, metadata, works) for each in lengths.items())
         return Judgement(verdict, size, lengths, factor)
 
-    def _fits(self, gradient: PseudoGradient, size: float, factor: float, amounts: Amounts) -> bool:
-        """Whether float16 can hold the `amounts` after the step."""
+    def _fits(self, gradient: PseudoGradient, size: float, room: float) -> bool:
         owners = self.owners
-        largest_amount = max(owners.each(_largest, owners, amounts, gradient.turns))
-        room = (_MAX_AMOUNT - largest_amount) / (factor * self.gain)
         if size * math.sqrt(owners.num_weights) < room:
             return True
-        return max(owners.each(_largest, owners, gradient.values_N, gradient.turns)) < room
+        return max(owners.each(largest_in, owners, gradient.values_N, gradient.turns)) < room
 
 
 @remote
-def _largest(owners: Owners, vector_N: Tensor | Amounts, turns: Collection[int]) -> float:
+def largest_in(owners: Owners, vector_N: Tensor | Amounts, turns: Collection[int]) -> float:
+    """At one rank: the largest absolute value in these `turns`."""
     return max((find_largest(vector_N[piece]) for piece in owners.pieces(turns)), default=0.0)

@@ -22,6 +22,8 @@ REPAIR_WAIT_S = 30.0
 MAX_LACKING_EXCHANGES = 2
 """So much of a contribution may be on its way, or be made again after a crash, although others have trained on it. It
 counts for each turn of the fragments."""
+JUMPED = "it has jumped farther than training goes: check that site, or revoke it"
+REPLACED = "it has replaced the contribution on which this site has trained"
 
 
 class UnfitError(SchemaMismatchError):
@@ -128,7 +130,7 @@ class Vetting:
         ):
             arrived = UnfitError(why)
         if isinstance(arrived, Contribution):
-            arrived = self._unfit(name, arrived, own) or arrived
+            arrived = self.unfit(name, arrived, own) or arrived
         (self.replaced.add if isinstance(arrived, ReplacedError) else self.replaced.discard)(name)
         if isinstance(arrived, RefusedError):
             self.refused[name] = str(arrived)
@@ -145,18 +147,14 @@ class Vetting:
             self._num_discarded[name] = 0
         elif arrived.metadata.step > held.metadata.step:
             self._num_discarded[name] += 1
-        if arrived.metadata.history.stage < own.history.stage:  # it has not begun this one
-            work = replace(arrived.metadata.work, num_tokens=0, spent_tokens=0)
-            return replace(
-                arrived, metadata=replace(arrived.metadata, step=0, is_final=False, digest="", work=work)
-            )
-        return arrived
+        return in_stage(arrived, own.history.stage)
 
     def is_diverging(self, name: str) -> bool:
         """Whether `name` has discarded its last intervals, and not just one."""
         return self._num_discarded[name] > 1
 
-    def _unfit(self, name: str, arrived: Contribution, own: Metadata) -> UnfitError | None:
+    def unfit(self, name: str, arrived: Contribution, own: Metadata) -> UnfitError | None:
+        """Why `arrived` would be refused, if it would."""
         history, held = arrived.metadata.history, self._known.counted.get(name)
         if names := Counter(history.without) - Counter(own.history.without):
             return UnfitError(
@@ -171,8 +169,8 @@ class Vetting:
             heard is not None
             and num_lacking(heard, history, arrived.metadata.num_exchanges) > self._max_lacking
         ):
-            return ReplacedError("it has replaced the contribution on which this site has trained")
-        if held is None or arrived.amounts.rms <= (limit := self._limit(name, arrived.metadata)):
+            return ReplacedError(REPLACED)
+        if held is None or arrived.amounts.rms <= (limit := self.size_limit(name, arrived.metadata)):
             return None
         owners = self._known.owners
         jump = math.sqrt(
@@ -180,9 +178,10 @@ class Vetting:
         )
         if jump <= limit:
             return None
-        return UnfitError("it has jumped farther than training goes: check that site, or revoke it")
+        return UnfitError(JUMPED)
 
-    def _limit(self, name: str, metadata: Metadata) -> float:
+    def size_limit(self, name: str, metadata: Metadata) -> float:
+        """The size (rms) that training cannot have given the contribution of `name`."""
         if self._config.max_share is not None:  # which holds any contribution to a fair size
             return math.inf
         others = [each for other, each in self.metadata_of.items() if other != name]
@@ -196,7 +195,7 @@ class Vetting:
         return [
             name
             for name, each in self._known.counted.items()
-            if name != self._roster.site and each.amounts.rms > self._limit(name, each.metadata)
+            if name != self._roster.site and each.amounts.rms > self.size_limit(name, each.metadata)
         ]
 
     def lost(self) -> dict[str, list[str]]:
@@ -226,6 +225,15 @@ class Vetting:
     def worth_awaiting(self, members: Iterable[str], now_s: float) -> list[str]:
         """These `members`, without those whose models have been refused for a while."""
         return [name for name in members if self._refused_s.get(name, math.inf) > now_s - REPAIR_WAIT_S]
+
+
+def in_stage(contribution: Contribution, stage: int) -> Contribution:
+    """`contribution` as it counts in this `stage`, which its member may not have begun."""
+    metadata = contribution.metadata
+    if metadata.history.stage >= stage:
+        return contribution
+    work = replace(metadata.work, num_tokens=0, spent_tokens=0)
+    return replace(contribution, metadata=replace(metadata, step=0, is_final=False, digest="", work=work))
 
 
 @remote

@@ -37,7 +37,11 @@ class MemberCapacity(Capacity):
 
     def _host_bytes(self, part: ModelPart, ranks: Ranks, local_ranks: range) -> float:
         num_owned = sum(owned_weights(self._sizes, ranks.world_size)[local_ranks.start : local_ranks.stop])
-        return num_owned * member_bytes(len(self._others), has_momentum=self._config.has_outer_optimizer)
+        return num_owned * member_bytes(
+            len(self._others),
+            has_momentum=self._config.has_outer_optimizer,
+            is_sparse=self._config.density is not None,
+        )
 
     def _require_device_memory(self, part: ModelPart) -> None:
         """The other members' contributions stay on the host."""

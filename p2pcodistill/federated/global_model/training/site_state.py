@@ -59,7 +59,6 @@ class SiteState:
     ) -> dict[str, Any]:
         """On rank 0: the state as plain data and spread vectors. `unsynced` has the updates since the last exchange, and
         is None if the site has contributed all that it has learnt."""
-        owners = self._owners
         if coordinator is not None:
             coordinator.collect()
         state: dict[str, Any] = {
@@ -77,8 +76,7 @@ class SiteState:
             if member.has_trained or (unsynced is not None and unsynced.num_steps):
                 state["data_digest"] = self.data_digest
             state["gone"] = coordinator.gone
-            outer = None if member.outer is None else (owners.make(member.outer.velocity), member.outer.share)
-            saved = Saved(member.own, before=member.partitions.before, outer=outer)
+            saved = Saved(member.own, before=member.partitions.before, outer=member.steps.outer_state())
             state["own"] = saved.state_dict() | {
                 "unpublished": self._describe_unpublished(coordinator, unsynced, sharded=sharded)
             }

@@ -12,15 +12,17 @@ from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model import rebalancing
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.history import History
-from p2pcodistill.federated.global_model.sparse import SparseOptimizer, largest_places
-from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.sparse.coding import UNIT
+from p2pcodistill.federated.global_model.sparse.optimizer import SparseOptimizer, largest_places
+from p2pcodistill.federated.global_model.sparse.total import Total, add
 from p2pcodistill.federated.global_model.work import Work
 
 LAYOUT = Layout(ModelPart(nn.Linear(100, 40)).read())
+OWNERS = Owners(LAYOUT.fragment_sizes)
 BIAS, MATRIX = LAYOUT.places.values()
 KILL = [{"kind": "kill", "sites": ("c",), "at_step": 52}, {"kind": "restart", "sites": ("c",), "at_s": 6.0}]
 
@@ -30,12 +32,15 @@ def noise(seed: int, size: int = LAYOUT.num_weights) -> Tensor:
 
 
 def optimizer(name: Any = "nesterov") -> SparseOptimizer:
-    return SparseOptimizer(GlobalModelConfig(outer_optimizer=name, density=0.03, outer_rate=4.0), LAYOUT)
+    return SparseOptimizer(
+        GlobalModelConfig(outer_optimizer=name, density=0.03, outer_rate=4.0), LAYOUT, OWNERS
+    )
 
 
 def step_of(outer: SparseOptimizer, gradient_N: Tensor) -> Tensor:
-    steps = outer.step(gradient_N, slice(0, LAYOUT.num_weights), share=0.5, factor=1.0)
-    return torch.cat([piece for _, piece in steps])
+    total = Total(LAYOUT, OWNERS)
+    add(OWNERS, total, outer.step(gradient_N, [0], 0.5, 1.0, 1.0))
+    return total.amounts().flat_N * UNIT
 
 
 def sparse(**options: Any) -> Run:
@@ -50,6 +55,7 @@ def calm() -> Run:
 def test_the_largest_are_sent_as_signs_and_the_rest_waits() -> None:
     outer = optimizer()
     error_T = torch.zeros(4000)
+    unsent_B = torch.zeros(40)
     for seed in range(3):
         step_N = step_of(outer, noise(seed))
         error_T = 0.95 * error_T + noise(seed)[MATRIX]
@@ -57,9 +63,10 @@ def test_the_largest_are_sent_as_signs_and_the_rest_waits() -> None:
         sent_T = torch.zeros(4000).index_put((places_K,), error_T[places_K].sign() * sizes_K.mean())
 
         torch.testing.assert_close(step_N[MATRIX], 2 * sent_T, rtol=0.005, atol=0)
-        assert torch.equal(step_N[BIAS], 0.5 * noise(seed)[BIAS])
-        torch.testing.assert_close(outer.velocity()[MATRIX].float(), error_T - sent_T, rtol=0, atol=0.02)
-        error_T = outer.velocity()[MATRIX].float()
+        unsent_B += noise(seed)[BIAS] - 2 * step_N[BIAS]
+        assert unsent_B.abs().max() < 0.35, "biases go in full, and rounding does not add up"
+        torch.testing.assert_close(outer.error()[MATRIX].float(), error_T - sent_T, rtol=0, atol=0.02)
+        error_T = outer.error()[MATRIX].float()
 
 
 @pytest.mark.parametrize("name", ["nesterov", "orthogonal"])
@@ -67,7 +74,7 @@ def test_weights_that_have_not_moved_stay(name: str) -> None:
     outer = optimizer(name)
 
     assert not step_of(outer, torch.zeros(LAYOUT.num_weights)).any()
-    assert not outer.velocity().flat_N.any()
+    assert not outer.error().flat_N.any()
 
 
 def test_a_sample_finds_the_density_of_a_large_matrix_with_unequal_rows() -> None:
@@ -78,14 +85,18 @@ def test_a_sample_finds_the_density_of_a_large_matrix_with_unequal_rows() -> Non
 
 def test_what_was_sent_after_the_last_training_checkpoint_is_not_sent_again() -> None:
     alive = optimizer()
-    saved_N = step_of(alive, noise(0))
-    error_N = alive.velocity().flat_N
-    lost_N = step_of(alive, torch.zeros(LAYOUT.num_weights))
+    step_of(alive, noise(0))
     resumed = optimizer()
-    resumed.resume(error_N, 0.5, Amounts(saved_N.half()), Amounts((saved_N + lost_N).half()), 1)
+    resumed.resume(alive.error(), 1)
+    lost = alive.step(torch.zeros(LAYOUT.num_weights), [0], 0.5, 1.0, 1.0)
+    total = Total(LAYOUT, OWNERS)
+    add(OWNERS, total, lost)
+    total.stage(lost)
+    resumed.forget_staged(total)
 
-    assert not resumed.velocity().flat_N[lost_N != 0].any()
-    torch.testing.assert_close(resumed.velocity().flat_N[lost_N == 0], alive.velocity().flat_N[lost_N == 0])
+    is_sent = total.amounts()[MATRIX] != 0
+    assert is_sent.any() and not resumed.error()[MATRIX][is_sent].any()
+    torch.testing.assert_close(resumed.error()[MATRIX][~is_sent], alive.error()[MATRIX][~is_sent])
 
 
 def test_frames_are_smaller_and_all_end_with_one_model(calm: Run) -> None:
@@ -99,7 +110,10 @@ def test_frames_are_smaller_and_all_end_with_one_model(calm: Run) -> None:
 
 def test_the_metadata_of_many_members_grows_without_a_keyframe() -> None:
     run = sparse(
-        names=[f"laboratory-of-the-city-{index}" for index in range(9)], num_steps=3, interval_steps=1
+        names=[f"laboratory-of-the-city-{index}" for index in range(9)],
+        num_steps=3,
+        interval_steps=1,
+        density=None,
     )
 
     assert {event.kind for event in run.of(FramePublished, "laboratory-of-the-city-0")[1:]} == {"delta"}
@@ -114,15 +128,14 @@ def test_the_error_survives_a_kill(calm: Run) -> None:
     assert (errors[0] - errors[1]).norm() < 0.25 * errors[1].norm()
 
 
-def test_unequal_sites_with_fragments_and_a_budget_beat_averaging(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rebalancing, "HORIZON_INTERVALS", 1)
+def test_unequal_sites_with_fragments_and_a_budget_beat_averaging() -> None:
     with in_fragments(4200):
         run = sparse(
-            num_tokens=BUDGET // 2, interval_steps=8, late_steps=1, step_time_s={"b": 2 * STEP_S}, faults=KILL
+            num_tokens=BUDGET, interval_steps=8, late_steps=1, step_time_s={"b": 2 * STEP_S}, faults=KILL
         )
 
     assert run.differ() == []
-    assert run.loss() < train(outer_optimizer="none", interval_steps=20, num_steps=100).loss()
+    assert run.loss() < train(outer_optimizer="none", interval_steps=20).loss()
 
 
 @pytest.mark.parametrize("table", [{"max_share": 0.4}, {"outer_momentum": 0.9}, {"outer_optimizer": "none"}])

@@ -1,0 +1,93 @@
+"""Logs: chains whose frames are added up, so that no later frame makes up for an earlier one.
+
+A log has no keyframes. Instead, a site's ranks now and then store one *checkpoint* of what all logs add up to, and the
+node then prunes the old frames that it covers. So a log may begin anywhere, and a peer that is too far behind is only given
+its tail. The node does not mind such a gap. The ranks notice it, and ask for another site's checkpoint.
+
+The store keeps the checkpoint as a series of the origin `CHECKPOINT`, whose record is an `Index`. Everything here is pure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
+
+from pydantic import BaseModel, Field, ValidationError
+
+from p2pcodistill.core.checkpoint.manifest import Part, Version
+from p2pcodistill.errors import MalformedError
+
+if TYPE_CHECKING:
+    from p2pcodistill.core.checkpoint.chain import ChainFrame
+
+CHECKPOINT = "(checkpoint)"
+"""No site can have this name. It is also the encoding by which the ranks mark the frames of a checkpoint."""
+
+T = TypeVar("T", bound="ChainFrame")
+
+
+class LogFrame(NamedTuple):
+    """A frame as the ranks hand it over: its bytes, and what its manifest will say. `base_step` is None if the frame
+    makes the log so far worthless."""
+
+    data: bytes
+    step: int
+    base_step: int | None
+    codec: str
+    schema_hash: bytes
+    num_fp16_bytes: int
+
+
+class Index(BaseModel, frozen=True, strict=True):
+    """How far a checkpoint reaches, or has to."""
+
+    epoch: Annotated[str, Field(max_length=64)]
+    """It differs whenever the logs have begun again."""
+    steps: Annotated[dict[str, int], Field(max_length=1024)]
+    """For each origin, the step of the last record that has been added."""
+
+    def encode(self) -> bytes:
+        """As JSON."""
+        return self.model_dump_json().encode()
+
+    @classmethod
+    def decode(cls, data: bytes) -> Index:
+        """The inverse of `encode`, for untrusted bytes. Raises MalformedError."""
+        try:
+            return cls.model_validate_json(data)
+        except ValidationError:
+            raise MalformedError("the index of a checkpoint cannot be read") from None
+
+    def num_met(self, needed: Index) -> int:
+        """For how many origins this reaches as far as `needed`."""
+        if self.epoch != needed.epoch:
+            return 0
+        return sum(self.steps.get(origin, -1) >= step for origin, step in needed.steps.items())
+
+
+def tail_start(log: Sequence[ChainFrame], num_versions: int) -> int:
+    """The index at which the last so many versions of a `log` begin."""
+    ends = [index + 1 for index, frame in enumerate(log) if frame.part is not Part.FRAGMENT]
+    return ends[-num_versions - 1] if len(ends) > num_versions else 0
+
+
+def num_covered(log: Sequence[ChainFrame], step: int | None) -> int:
+    """How many frames of a `log` are in a checkpoint that reaches to this `step`."""
+    for index in reversed(range(len(log))):
+        if log[index].version.step == step:
+            return index + 1
+    return 0
+
+
+def log_path(log: Sequence[T], held: Version | None, target: Version) -> list[T]:
+    """The frames that lead from `held` to the `target`, or else the tail that ends there."""
+    by_version = {frame.version: frame for frame in log}
+    path: list[T] = []
+    version: Version | None = target
+    while version is not None and version != held and version in by_version:
+        path.append(by_version[version])
+        version = path[-1].base
+    path.reverse()
+    if not path or (held is not None and version == held):
+        return path
+    return path[tail_start(path, path[-1].log_length) :]

@@ -1,0 +1,70 @@
+"""A node's checkpoint of the members' logs, and the pruning of what it covers; see `checkpoint.log`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+
+from p2pcodistill.core.checkpoint.log import CHECKPOINT, Index, num_covered, tail_start
+from p2pcodistill.core.checkpoint.manifest import Manifest, Version
+from p2pcodistill.core.checkpoint.store.backend import Frame
+from p2pcodistill.core.checkpoint.store.store import AnyStore
+from p2pcodistill.errors import MalformedError
+
+
+class Compaction:
+    """For the `store` of `site`. Its checkpoints are numbered, and their frames have that number as their incarnation."""
+
+    def __init__(self, site: str, store: AnyStore) -> None:
+        self._site = site
+        self._store = store
+        self._last_number = max((each.version.incarnation for each in store.frames(CHECKPOINT)), default=0)
+        self._indexed: tuple[Frame, Index] | None = None
+        self.pinned: dict[str, Collection[str]] = {}
+        """The ids of the frames that each peer is fetching, which outlast a newer checkpoint."""
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the site's own frames are a log, or may yet become one."""
+        return all(each.log_length for each in self._store.chain(self._site)[-1:])
+
+    @property
+    def index(self) -> Index | None:
+        """That of the stored checkpoint; None if there is none."""
+        if not (chain := self._store.chain(CHECKPOINT)):
+            return None
+        if self._indexed is None or self._indexed[0] is not chain[-1]:
+            self._indexed = None
+            with contextlib.suppress(MalformedError):
+                data = self._store.read_chunk(chain[-1].signed.frame_id, 0)
+                self._indexed = chain[-1], Index.decode(data or b"")
+        return self._indexed and self._indexed[1]
+
+    def next_number(self) -> int:
+        """The number of a checkpoint that begins to be stored."""
+        self._last_number += 1
+        return self._last_number
+
+    def uncovered(self, origin: str, log: tuple[Frame, ...]) -> tuple[Frame, ...]:
+        """What the ranks need of a `log` beside the checkpoint. They may have to take back any of their own frames."""
+        if origin == self._site or (index := self.index) is None:
+            return log
+        return log[max(0, num_covered(log, index.steps.get(origin)) - 1) :]
+
+    def surplus(self) -> Sequence[str]:
+        """The ids of the frames that the checkpoint covers, except for as long a tail as the site keeps of its own log."""
+        own = self._store.chain(self._site)
+        if (index := self.index) is None or not own:
+            return []
+        frames: list[Frame] = []
+        for origin, step in index.steps.items():
+            if (log := self._store.chain(origin)) and log[-1].log_length:
+                frames += log[: min(num_covered(log, step), tail_start(log, max(1, own[-1].log_length)))]
+        return [each.signed.frame_id for each in frames]
+
+
+def in_checkpoint(manifest: Manifest, number: int, position: int) -> Manifest:
+    """`manifest` for the frame at this `position` of the site's checkpoint with this `number`."""
+    base = Version(number, position - 1) if position else None
+    return replace(manifest, origin=CHECKPOINT, version=Version(number, position), base=base)

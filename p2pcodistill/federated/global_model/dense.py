@@ -1,0 +1,216 @@
+"""A member's outer steps if they are dense: they add up in its contribution, which every site holds."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION, RAW_CODES_VERSION
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.federated.global_model import rebalancing
+from p2pcodistill.federated.global_model.absence import Partitions
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
+from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, digest_of
+from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
+from p2pcodistill.federated.global_model.guards.intervals import largest_in
+from p2pcodistill.federated.global_model.outer import OuterOptimizer
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.resuming import Saved
+from p2pcodistill.federated.global_model.series import Publication, SeriesEncoder
+from p2pcodistill.federated.global_model.shares import Shares
+from p2pcodistill.federated.global_model.steps import OuterSteps, StepPlan
+from p2pcodistill.federated.global_model.vectors import Amounts, StochasticRounding, empty_halves, is_large
+
+if TYPE_CHECKING:
+    from p2pcodistill.core.codistill.exchange import MemberExchange
+    from p2pcodistill.federated.global_model.member import Origin
+
+
+_MAX_AMOUNT = torch.finfo(torch.float16).max
+
+
+class DenseSteps(OuterSteps):
+    """See `OuterSteps`. Without an outer optimizer, a step is the site's `Shares` of its pseudo-gradient."""
+
+    def __init__(
+        self,
+        site: str,
+        config: GlobalModelConfig,
+        origin: Origin,
+        before: Mapping[str, Amounts | Tensor],
+        vector: CorrectionVector,
+        exchange: MemberExchange,
+    ) -> None:
+        self._site = site
+        self._config = config
+        self._layout = origin.layout
+        self._owners = owners = origin.owners
+        self._start = origin.samples.describe()
+        self._exchange = exchange
+        self.known = ContributionSum(origin.weights_N, config.max_share, owners)
+        self.correction = Correction(self.known, vector)
+        self.partitions = Partitions(site, before, config.max_share, owners)
+        self._outer = owners.make(OuterOptimizer, config, origin.held) if config.has_outer_optimizer else None
+        self._series: SeriesEncoder | None = None
+        if len(origin.layout.fragments) > 1:
+            self._series = SeriesEncoder(
+                origin.layout, origin.held, owners, tells_importance=config.tells_importance
+            )
+
+    # --- step ----------------------------------------------------------------------------------------------------------
+
+    def room(self, own: Contribution, turns: Collection[int]) -> float:
+        return _MAX_AMOUNT - max(self._owners.each(largest_in, self._owners, own.amounts, turns))
+
+    def step(self, own: Contribution, plan: StepPlan) -> Contribution:
+        owners = self._owners
+        metadata = own.metadata
+        moves: list[rebalancing.Move] = []
+        if self._config.max_share is None:  # a cap would undo the balance
+            gain = self._config.outer_gain * plan.judgement.factor
+            lengths = {turn: gain * length for turn, length in plan.judgement.lengths.items()}
+            moves, ledger = rebalancing.plan(self._site, own, plan.peers.counted, lengths, owners)
+            metadata = metadata.with_history(rebalanced=ledger)
+        amounts = owners.make(
+            with_step,
+            owners,
+            own.amounts,
+            self._outer or Shares(own, plan.peers.present, plan.peers.gone, self._config.max_share, owners),
+            plan.gradient.values_N,
+            plan.gradient.turns,
+            share=plan.share,
+            rate_scale=plan.rate_scale,
+            factor=plan.judgement.factor,
+            moves=moves,
+            num_intervals=metadata.num_exchanges // owners.num_turns,
+        )
+        return replace(own, metadata=metadata, amounts=amounts)
+
+    def name_of_step(self, own: Contribution, turns: Collection[int]) -> str:
+        digests = self._owners.each(_digest_of_turns, self._owners, own.amounts, turns)
+        return f"{sum(int(digest[:8], 16) for digest in digests) % 16**8:08x}"
+
+    # --- publish -------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_copying(self) -> bool:
+        return self._series is not None and self._series.is_copying
+
+    def continue_chain(self, published: Metadata, aliases: Collection[str]) -> None:
+        """A member that has joined since may run a release that lacks the faster `_frames_version`."""
+        are_known = all(alias in (published.history.heard or {}) for alias in aliases)
+        if are_known or self._series is not None or not is_large(self._layout.num_weights):
+            self._exchange.continue_chain(self._site)
+
+    def publish(
+        self,
+        own: Contribution,
+        number: int,
+        readers: Collection[Metadata | None],
+        *,
+        is_exact: bool,
+        fits_links: bool,
+    ) -> None:
+        tolerances: dict[str, float] = {}
+        if self._outer is not None:
+            for of_rank in self._owners.each(self._outer.tolerances, is_last=own.metadata.is_final):
+                tolerances |= of_rank
+        version = self._frames_version(readers)
+        if self._series is None:
+            snapshot = self._layout.to_snapshot(
+                own, step=number, start=self._start, is_exact=is_exact, tolerances=tolerances
+            )
+            self._exchange.publish(replace(snapshot, format_version=version, fits_links=fits_links))
+        else:
+            series = Publication(
+                self._series, number, own, self._start, is_exact, tolerances, version, fits_links
+            )
+            self._exchange.publish(series)
+
+    def take_encoded(self, number: int, adopt: Callable[[Amounts], None]) -> bool:
+        if self._series is not None and (amounts := self._series.sent(number)) is not None:
+            adopt(amounts)
+            return True
+        reference = self._exchange.last_sent()
+        if reference is None or reference.step != number:
+            return False
+        amounts = self._layout.from_reference(reference).amounts
+        adopt(amounts)
+        amounts.copy_parts()  # into the memory of those that they replace
+        return True
+
+    def _frames_version(self, readers: Collection[Metadata | None]) -> int:
+        """The faster one if the model is large, and all `readers` have said that they read it."""
+        are_able = all(each and each.history.frames_version >= RAW_CODES_VERSION for each in readers)
+        return RAW_CODES_VERSION if are_able and is_large(self._layout.num_weights) else FORMAT_VERSION
+
+    # --- apply ---------------------------------------------------------------------------------------------------------
+
+    def apply(self, name: str, contribution: Contribution, max_size: float = math.inf) -> frozenset[int]:
+        before = self.correction.base()
+        turns = self.known.put(name, contribution)
+        self.correction.follow(before, turns)
+        return turns
+
+    # --- the momentum --------------------------------------------------------------------------------------------------
+
+    def outer_state(self) -> tuple[Tensor | Amounts, float] | None:
+        return None if self._outer is None else (self._owners.make(self._outer.velocity), self._outer.share)
+
+    def resume(self, saved: Saved, own: Contribution, num_lost: int) -> None:
+        if self._outer is not None and saved.outer is not None:
+            self._owners.each(self._outer.resume, *saved.outer, saved.own.amounts, own.amounts, num_lost)
+
+    def skip(self, num_intervals: float) -> None:
+        if self._outer is not None:
+            self._owners.each(self._outer.skip, num_intervals)
+
+
+# --- at each owning rank ---------------------------------------------------------------------------------------------
+
+
+@remote
+def with_step(
+    owners: Owners,
+    amounts: Amounts,
+    outer: OuterOptimizer | Shares,
+    pseudo_gradient_N: Tensor,
+    turns: Collection[int],
+    *,
+    share: float,
+    rate_scale: float = 1.0,
+    factor: float,
+    moves: Sequence[rebalancing.Move],
+    num_intervals: int,
+) -> Amounts:
+    """`amounts` with the step of these `turns` added, after so many intervals. Each fragment is rounded by itself, so its
+    bits do not depend on who owns it."""
+    grown = copy.copy(amounts)  # a new version, even if this rank owns nothing of these turns
+    for index, place in owners.places.items():
+        if (turn := owners.turn_of[index]) not in turns:
+            continue
+        if isinstance(outer, Shares):  # these have a share for each weight
+            steps = outer.step(pseudo_gradient_N, place, factor=factor)
+        else:
+            steps = outer.step(pseudo_gradient_N, place, share=share, factor=factor, rate_scale=rate_scale)
+        own_moves = [move for move in moves if move.turn == turn]
+        grown_F = empty_halves(place.stop - place.start)
+        rounded = StochasticRounding(len(grown_F), num_intervals)
+        for piece, step_P in steps:
+            rebalancing.add_moves(step_P, own_moves, amounts, piece)
+            sum_P = rounded(amounts[piece].float().add_(step_P))
+            grown_F[piece.start - place.start : piece.stop - place.start] = sum_P
+        grown = grown.replaced(place, grown_F)
+    return grown
+
+
+@remote
+def _digest_of_turns(owners: Owners, amounts: Amounts, turns: Collection[int]) -> str:
+    return digest_of(amounts[piece] for piece in owners.pieces(turns))

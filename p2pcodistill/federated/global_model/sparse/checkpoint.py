@@ -1,0 +1,128 @@
+"""A checkpoint of the sum as frames: the members' cursors, a frame for each fragment, and the index for the node.
+
+It has neither the initial weights nor anything else that the members' logs have not told.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from pydantic import StrictBytes, TypeAdapter
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.log import CHECKPOINT, Index, LogFrame
+from p2pcodistill.core.checkpoint.manifest import Part, codec_words
+from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.errors import MalformedError, SchemaMismatchError
+from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.federated.global_model.sparse.coding import unpacked
+from p2pcodistill.federated.global_model.sparse.entries import (
+    Frame,
+    Link,
+    Outline,
+    changed_buffers,
+    read_frame,
+    sealed,
+    unsealed,
+    with_buffers,
+)
+from p2pcodistill.federated.global_model.sparse.total import Cursor, StepSum, Total, add
+
+if TYPE_CHECKING:
+    from p2pcodistill.core.codistill.exchange import MemberExchange
+    from p2pcodistill.federated.global_model.member import Origin
+
+_MAX_AT_ONCE = 8
+"""So many ranks encode at the same time at most, since rank 0 holds their bodies."""
+
+
+class _Row(NamedTuple):
+    """A cursor, with the buffers that differ from those of the row before."""
+
+    name: str
+    tip: Link
+    step: int
+    metadata: StrictBytes
+    buffers: dict[str, StrictBytes]
+
+
+_TABLE = TypeAdapter(tuple[Outline, list[_Row]])
+
+
+def epoch_of(metadata: Metadata) -> str:
+    """Only the steps of members that agree in this add up."""
+    history = metadata.history
+    told = " ".join((str(history.rollback), history.checkpoint, *history.without))
+    return hashlib.sha256(told.encode()).hexdigest()[:16]
+
+
+def frames_of(known: StepSum, origin: Origin, epoch: str) -> Iterator[LogFrame]:
+    """The frames of a checkpoint of `known`, which must not change until all have been made."""
+    schema_hash = origin.layout.schema.hash
+    last = len(origin.layout.fragments) + 1
+    for position, data in enumerate(_contents(known, origin, epoch)):
+        codec = codec_words(CHECKPOINT, Part.RECORD if position == last else Part.FRAGMENT)
+        yield LogFrame(data, position, None, codec, schema_hash, 0)
+
+
+def _contents(known: StepSum, origin: Origin, epoch: str) -> Iterator[bytes]:
+    rows = []
+    before: Mapping[str, Tensor] = {}
+    for name, cursor in known.cursors.items():
+        buffers = changed_buffers(cursor.buffers, before)
+        rows.append(_Row(name, cursor.tip, cursor.step, cursor.metadata.to_bytes(), buffers))
+        before = cursor.buffers
+    yield sealed((Outline.of(origin.layout.schema, origin.samples.describe()), rows))
+    left = dict(enumerate(known.owners.rank_of))
+    while left:
+        wave = [*{rank: index for index, rank in left.items()}.items()][:_MAX_AT_ONCE]
+        bodies = known.owners.at({rank: functools.partial(known.total.body, index) for rank, index in wave})
+        for rank, index in wave:
+            del left[index]
+            yield sealed(Frame(b"", {}, [(index, bodies.pop(rank))]))
+    yield Index(epoch=epoch, steps={row.name: row.step for row in rows}).encode()
+
+
+class StoredCheckpoint:
+    """The one that the node has on `offer`. Making and reading it wait for the node, and raise RefusedError or OSError."""
+
+    def __init__(self, offer: Offer, exchange: MemberExchange, origin: Origin) -> None:
+        self.offer = offer
+        self._exchange = exchange
+        self._origin = origin
+        self.cursors: dict[str, Cursor] = {}
+        self._read(offer.frames[:1], self._take_table)
+        epochs = {epoch_of(cursor.metadata) for cursor in self.cursors.values()}
+        if len(epochs) != 1:
+            raise MalformedError("its members do not add up")
+        self.index = Index(epoch=epochs.pop(), steps={name: each.step for name, each in self.cursors.items()})
+
+    def _take_table(self, data: memoryview) -> None:
+        outline, rows = unpacked(unsealed(data), _TABLE)
+        if not self._origin.samples.is_same(outline.check(self._origin.layout.schema)):
+            raise SchemaMismatchError("it belongs to other initial weights")
+        buffers = self._origin.empty.buffers
+        for row in rows:
+            buffers = with_buffers(buffers, row.buffers)
+            self.cursors[row.name] = Cursor(row.tip, row.step, Metadata.from_bytes(row.metadata), buffers)
+
+    def add_to(self, total: Total) -> None:
+        """Add its sum."""
+        indices: list[int] = []
+
+        def take(data: memoryview) -> None:
+            bodies = dict(read_frame(data).bodies)
+            indices.extend(bodies)
+            add(self._origin.owners, total, bodies)
+
+        self._read(self.offer.frames[1:-1], take)
+        if sorted(indices) != [*range(len(self._origin.layout.fragments))]:
+            raise MalformedError("it has other fragments than this model")
+
+    def _read(self, files: Sequence[ChainFile], take: Callable[[memoryview], None]) -> None:
+        for file in files:
+            self._exchange.inbox()  # the node takes this for a sign of life
+            self._exchange.read(self.offer, [file], lambda _file, data: take(data)).result()

@@ -1,0 +1,209 @@
+"""The entries of a member's log, and the frames in which they travel.
+
+An entry has the member's metadata, and usually a step. It names the step before it by a hash, so a reader knows whether it
+has all of them. It is one frame, its record, unless the step is so large that some bodies go ahead in frames of their own.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple, TypeAlias
+
+import msgpack
+import numpy as np
+import torch
+from blake3 import blake3
+from pydantic import StrictBytes, TypeAdapter
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.base_tag import BaseTag
+from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
+from p2pcodistill.core.checkpoint.snapshot import Schema
+from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError, SchemaMismatchError
+from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.federated.global_model.sparse.coding import unpacked
+
+MAGIC = b"P2PS\x01"
+MAX_SHARED_BYTES = 64 << 20
+"""Bodies share a frame up to this size."""
+_ID_BYTES = 8
+_MAX_HEAD_BYTES = 16 << 20
+
+Bodies: TypeAlias = Mapping[int, bytes]
+"""By the index of the fragment."""
+
+
+class Link(NamedTuple):
+    """Names a frame of a log by its hash. The default stands for the beginning of the log."""
+
+    id: StrictBytes = b""
+    step: int = -1
+
+
+class Outline(NamedTuple):
+    """What members have to agree in: the schema of the model, and the float32 bytes of the tensor `START`."""
+
+    tensors: list[tuple[str, str, tuple[int, ...]]]
+    start: StrictBytes
+
+    @classmethod
+    def of(cls, schema: Schema, start: Tensor) -> Outline:
+        """That of this site."""
+        tagged = start if schema.base_tag is None else schema.base_tag.write_into(start)
+        return cls([(name, *spec) for name, spec in schema.tensors.items()], tagged.numpy().tobytes())
+
+    def check(self, own: Schema) -> Tensor:
+        """Returns the start. Raises SchemaMismatchError unless the schema is this site's `own`."""
+        start = torch.from_numpy(np.frombuffer(self.start, np.float32, len(self.start) // 4).copy())
+        own.check(Schema.of(self.tensors, {}, BaseTag.read_from(start)))
+        return start
+
+
+class _Head(NamedTuple):
+    parent: Link
+    parts: list[Link]
+    metadata: StrictBytes
+    outline: Outline | None
+
+
+class Frame(NamedTuple):
+    """What a frame holds. Only a record has a `head`."""
+
+    head: StrictBytes
+    buffers: dict[str, StrictBytes]
+    bodies: list[tuple[int, StrictBytes]]
+
+
+_HEAD = TypeAdapter(_Head)
+_FRAME = TypeAdapter(Frame)
+
+
+@dataclass(slots=True)
+class Entry:
+    """One version of a member. It has the `buffers` that have changed, and now and then the `outline`."""
+
+    frames: Sequence[Link]
+    """The record comes last."""
+    parent: Link
+    has_step: bool
+    metadata: Metadata
+    buffers: Mapping[str, bytes]
+    outline: Outline | None
+    bodies: Bodies | None
+    """None if they are not in memory."""
+
+    @property
+    def tip(self) -> Link:
+        """The member's last step with this entry."""
+        return self.frames[-1] if self.has_step else self.parent
+
+    @property
+    def step(self) -> int:
+        """That of its record."""
+        return self.frames[-1].step
+
+
+def sealed(content: object) -> bytes:
+    """The frame with this plain `content`."""
+    packed: bytes = msgpack.packb(content)
+    return b"".join((MAGIC, blake3(packed).digest(_ID_BYTES), packed))
+
+
+def id_of(data: bytes | memoryview) -> bytes:
+    """The hash that a frame claims."""
+    return bytes(data[len(MAGIC) : len(MAGIC) + _ID_BYTES])
+
+
+def unsealed(data: bytes | memoryview) -> memoryview:
+    """The packed content of a frame. Raises RefusedError."""
+    if data[: len(MAGIC) - 1] == MAGIC[:-1] and data[: len(MAGIC)] != MAGIC:
+        raise SchemaMismatchError("its steps have a newer format: update p2pcodistill at this site")
+    packed = memoryview(data)[len(MAGIC) + _ID_BYTES :]
+    if blake3(packed).digest(_ID_BYTES) != id_of(data):
+        raise ChecksumError("one of its steps does not match its hash")
+    return packed
+
+
+def read_frame(data: bytes | memoryview) -> Frame:
+    """Raises RefusedError."""
+    return unpacked(unsealed(data), _FRAME)
+
+
+def write_entry(
+    step: int,
+    parent: Link,
+    metadata: Metadata,
+    buffers: Mapping[str, bytes],
+    outline: Outline | None,
+    bodies: Bodies,
+) -> tuple[Entry, list[bytes]]:
+    """An entry whose record has this `step`, and its frames. Those before the record have the steps just below."""
+    groups: list[list[tuple[int, bytes]]] = [[]]
+    for index, body in sorted(bodies.items()):
+        if groups[-1] and len(body) + sum(len(each) for _, each in groups[-1]) > MAX_SHARED_BYTES:
+            groups.append([])
+        groups[-1].append((index, body))
+    frames = [sealed(Frame(b"", {}, group)) for group in groups[:-1]]
+    parts = [Link(id_of(data), number) for number, data in enumerate(frames, step - len(frames))]
+    head = zlib.compress(msgpack.packb(_Head(parent, parts, metadata.to_bytes(), outline)))
+    frames.append(sealed(Frame(head, dict(buffers), groups[-1])))
+    links = [*parts, Link(id_of(frames[-1]), step)]
+    return Entry(links, parent, bool(bodies), metadata, buffers, outline, bodies), frames
+
+
+def read_entry(step: int, data: bytes | memoryview, *, keeps_bodies: bool) -> Entry | None:
+    """The entry of the frame with this `step`; None if that is no record. Raises RefusedError."""
+    frame = read_frame(data)
+    if not frame.head:
+        return None
+    try:
+        head = unpacked(zlib.decompressobj().decompress(frame.head, _MAX_HEAD_BYTES), _HEAD)
+    except zlib.error:
+        raise MalformedError("one of its steps cannot be read") from None
+    return Entry(
+        frames=[*head.parts, Link(id_of(data), step)],
+        parent=head.parent,
+        has_step=bool(frame.bodies),
+        metadata=Metadata.from_bytes(head.metadata),
+        buffers=frame.buffers,
+        outline=head.outline,
+        bodies=dict(frame.bodies) if keeps_bodies and not head.parts else None,
+    )
+
+
+def steps_since(entries: Sequence[Entry], tip: Link) -> list[Entry] | Link:
+    """The entries with the steps that lead from `tip` to the last of `entries`, or else the newest step that is missing.
+    That is the beginning of the log if its steps go past `tip`."""
+    by_id = {entry.tip.id: entry for entry in entries if entry.has_step}
+    found = []
+    wanted = entries[-1].tip
+    while wanted.id != tip.id:
+        if (entry := by_id.pop(wanted.id, None)) is None:
+            return wanted
+        found.append(entry)
+        wanted = entry.parent
+    return found[::-1]
+
+
+def changed_buffers(buffers: Mapping[str, Tensor], before: Mapping[str, Tensor]) -> dict[str, bytes]:
+    """The bytes of the `buffers` that are not as `before`."""
+    return {
+        name: raw_bytes(buffer.contiguous()).numpy().tobytes()
+        for name, buffer in buffers.items()
+        if buffer.numel() and not (name in before and torch.equal(buffer, before[name]))
+    }
+
+
+def with_buffers(before: Mapping[str, Tensor], changed: Mapping[str, bytes]) -> dict[str, Tensor]:
+    """The inverse of `changed_buffers`. Raises RefusedError."""
+    buffers = dict(before)
+    for name in changed.keys() & before.keys():
+        like = before[name]
+        if not like.nbytes or len(changed[name]) != like.nbytes:
+            raise MalformedError(f"its buffer {name!r} has another size")
+        buffers[name] = torch.frombuffer(bytearray(changed[name]), dtype=like.dtype).view(like.shape)
+        if not buffers[name].isfinite().all():
+            raise NonFiniteError("its contribution is not finite")
+    return buffers
