@@ -18,7 +18,7 @@ Bytes are TCP payload. For the nodes, relays between them count all of it, with 
 the kernel counts what the sites receive from other processes, which leaves out what they send to the lighthouse.
 Sixteen nodes have no relays. `published_bytes` are all frames of one site with their headers, as the mean over the sites.
 
-All arms take about three hours of one core. With `--store`, arms and seeds that are run one by one add up in the summary.
+All arms take several hours of one core. With `--store`, arms and seeds that are run one by one add up in the summary.
 """
 
 from __future__ import annotations
