@@ -34,8 +34,10 @@ from p2pcodistill.core.checkpoint.store.frame_files import read_manifest
 from p2pcodistill.core.series.teachers import SeriesReader
 from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import RefusedError, UserError
+from p2pcodistill.federated.global_model.sparse.entries import MAGIC as SPARSE_MAGIC
 
 _SPARE_BYTES = 1 << 30
+_SPARSE = "sparse steps, which make no checkpoint: get the model with `p2pcodistill checkpoints RUN --export`"
 _MAX_RATIO = 64
 _MAX_ATTEMPTS = 3  # to read a store from which a running node removes superseded frames
 
@@ -328,9 +330,7 @@ def _find_chain(store: Path, origin: str | None) -> tuple[list[Path], Manifest]:
     if not chain:
         raise UserError(f"{store} has no keyframe of {origin}, so its frames cannot be decoded")
     if chain[-1].log_length:
-        raise UserError(
-            f"the frames of {origin} are sparse steps: get the model with `p2pcodistill checkpoints RUN --export`"
-        )
+        raise UserError(f"the frames of {origin} are {_SPARSE}")
     for manifest in chain:
         if digest_chunks(frames[manifest], manifest.chunk_bytes) != manifest.chunk_digests:
             raise UserError(f"{frames[manifest]} is damaged: it does not match its manifest")
@@ -366,6 +366,8 @@ def _map(path: Path) -> memoryview:
     with path.open("rb") as file:
         if not path.stat().st_size:
             raise UserError(f"{path} is empty")
+        if file.read(len(SPARSE_MAGIC)) == SPARSE_MAGIC:
+            raise UserError(f"{path} holds {_SPARSE}")
         return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
 
 

@@ -27,6 +27,7 @@ from p2pcodistill.core.checkpoint.manifest import (
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.core.checkpoint.store.store import FrameStore
 from p2pcodistill.core.identity import Identity
+from p2pcodistill.federated.global_model.sparse.entries import sealed
 
 BERLIN = Identity.from_secrets(b"\1" * 32, b"\1" * 32)
 TOKYO = Identity.from_secrets(b"\2" * 32, b"\2" * 32)
@@ -385,6 +386,15 @@ def test_places_that_cannot_be_written_to_are_named(
     dtypes = GOLDEN / "v3" / "keyframe-dtypes.frame"
     assert "complex128" in refused(capsys, "decode", dtypes, "--out", tmp_path / "out")
     assert not list(tmp_path.glob("out*"))
+
+
+def test_a_sparse_step_is_not_taken_for_a_damaged_file(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    step = tmp_path / "step.frame"
+    step.write_bytes(sealed([]))
+    for command in (["inspect", step], ["decode", step, "--out", tmp_path / "out"]):
+        assert "holds sparse steps" in refused(capsys, *command)
 
 
 def test_the_cap_can_be_set(files: list[Path], tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

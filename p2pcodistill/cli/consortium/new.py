@@ -141,11 +141,12 @@ def new(options: argparse.Namespace) -> None:
 def _write_run(options: argparse.Namespace) -> None:
     """Write the run's file, and the lead's own file and key. Nothing is written unless all is in order."""
     folder: Path = options.folder
-    run, source = _run_of(folder), "the command line"
+    source = "the command line"
+    table = _whole_table(options, _run_of(folder))
+    run = str(table["run"])  # which `--set` may have named
     run_path, path = folder / (run + SUFFIX), folder / f"{check_site_name(options.name)}.toml"
     if existing := [file for file in (run_path, path) if file.exists()]:
         raise ConfigError(f"{existing[0]} exists already: give another folder, or remove the file")
-    table = _whole_table(options, run)
     told = table.pop("consortium", {})
     if _is_pretraining(table) and not options.no_global_model:
         table["global_model"] = _OF_PRETRAINING | table.get("global_model", {})
