@@ -9,6 +9,8 @@ from __future__ import annotations
 import contextlib
 import math
 import re
+from collections import defaultdict
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -27,9 +29,11 @@ from p2pcodistill.core.gossip.serving import READER_IDLE_S
 from p2pcodistill.core.group.link_messages import CheckpointWanted, RankMessage
 from p2pcodistill.core.node.compaction import in_checkpoint
 from p2pcodistill.core.node.service import Service
+from p2pcodistill.core.runfolder import FULL_DISK, is_full_disk
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import PeerDisconnected, Refused, SumFetched, SumServed
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.core.transport.rate_limit import TokenBucket
 from p2pcodistill.errors import ChecksumError, MalformedError, NoRoomError, OversizedError, RefusedError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 
@@ -38,9 +42,23 @@ MARK = b"sum-of-all-steps"
 PATIENCE_S = 10.0
 """After so long, a checkpoint will do that only closes some gaps. Without any, the user is told."""
 SILENCE_S = 120.0
-"""A download is given up if nothing of it has arrived for so long. A peer whose checkpoint is refused rests as long."""
+"""Another peer is tried if a connected one is silent for so long. A peer whose checkpoint is refused rests as long."""
+MAX_QUESTIONS_PER_S = 5.0
+"""Of one peer, beyond those for one checkpoint. The answers are larger, and do not wait for the caps on uploads."""
+_TURN_S = 2.0
+"""A peer whose checkpoint is gone rests for so long, which gives the others a turn."""
+_MAX_FRAMES = MAX_FRAGMENTS + 2
 _BODY_ID = re.compile(MARK.hex() + "[0-9a-f]{32}")
 _MAX_PIECES = 1 << 20
+
+
+@dataclass(slots=True)
+class _Upload:
+    """The `frames` of a checkpoint by the ids of their bodies, which have the steps of these `origins`."""
+
+    frames: dict[str, SignedManifest]
+    origins: Collection[str]
+    read_s: float
 
 
 @dataclass(slots=True)
@@ -50,7 +68,9 @@ class _Download:
     peer: str
     bodies: list[str]
     number: int
+    begun_s: float
     heard_s: float
+    asked_s: float = -math.inf  # for the manifest
     position: int = 0
     signed: SignedManifest | None = None
     missing: dict[int, None] = field(default_factory=dict)
@@ -62,19 +82,21 @@ class _Download:
 
 
 class SparseSumService(Service[NodeConfig, SiteState]):
-    """A site that `serves` hands its checkpoint to any member that asks."""
+    """A site that `serves` hands its checkpoint to any member that asks, and that may have all steps in it."""
 
     def __init__(self, *, serves: bool) -> None:
         self._serves = serves
-        self._read_s: dict[str, float] = {}
+        self._uploads: dict[str, _Upload] = {}
+        self._questions = defaultdict[str, TokenBucket](lambda: TokenBucket(MAX_QUESTIONS_PER_S, _MAX_FRAMES))
         self._needed: Index | None = None
         self._wanted_s = -math.inf
         self._waiting_s = 0.0
         self._has_warned = False
         self._download: _Download | None = None
         self._requests = PieceRequests()
-        self._failed_s: dict[str, float] = {}
-        self._fetched = ""  # the last body of the last checkpoint
+        self._silence_s = SILENCE_S
+        self._rests_until_s: dict[str, float] = {}
+        self._source: str | None = None  # of the last checkpoint
 
     @classmethod
     def of(cls, config: NodeConfig, base_folder: Path) -> SparseSumService | None:
@@ -100,26 +122,33 @@ class SparseSumService(Service[NodeConfig, SiteState]):
                 await self._hear(peer, message.data[len(MARK) :])
         except RefusedError as error:
             await self._fail(peer, error)
+            return [gossip.TransportRefused(peer, error.reason)] if isinstance(error, MalformedError) else []
         except OSError as error:
-            await self._fail(peer, NoRoomError(error.strerror or str(error)))
+            await self._fail(peer, NoRoomError(FULL_DISK if is_full_disk(error) else str(error)))
         return []
 
     async def _hear(self, peer: str, data: bytes) -> None:
         try:
-            message = msgpack.unpackb(data, max_array_len=MAX_FRAGMENTS + 4, max_map_len=0, max_ext_len=0)
+            message = msgpack.unpackb(data, max_array_len=_MAX_FRAMES + 2, max_map_len=0, max_ext_len=0)
         except (ValueError, msgpack.UnpackException):
             message = None
         match message:
+            case ["ask" | "describe", *_] if not self._questions[peer].take(self.site.world.clock()):
+                pass
             case ["ask"]:
-                await self._offer(peer)
-            case ["describe", str(body_id)]:
-                await self._describe(peer, body_id)
-            case ["want", str(body_id), int(index)] if (
-                _BODY_ID.fullmatch(body_id) and 0 <= index < _MAX_PIECES
+                if (upload := self._newest_for(peer)) and (reach := self.site.compaction.index):
+                    await self._send(peer, "have", reach.encode(), *upload.frames)
+            case ["describe", body_id] if _is_body_id(body_id):
+                signed = await self._grant(peer, body_id)
+                await self._send(peer, "manifest", body_id, b"" if signed is None else signed.body)
+            case ["want", body_id, index] if (
+                _is_body_id(body_id) and type(index) is int and 0 <= index < _MAX_PIECES
             ):
-                self._read_s[peer] = self.site.world.clock()
-                self.site.uploads.serve(peer, body_id, index, self._read_piece)
-            case ["have", bytes(index), *bodies] if bodies and all(type(each) is str for each in bodies):
+                read = self._read_piece if await self._grant(peer, body_id) else _read_nothing
+                self.site.uploads.serve(peer, body_id, index, read)
+            case ["done"]:
+                self._release(peer)
+            case ["have", bytes(index), *bodies] if bodies and all(map(_is_body_id, bodies)):
                 await self._consider(peer, Index.decode(index), bodies)
             case ["manifest", str(body_id), bytes(manifest)]:
                 await self._begin_frame(peer, body_id, manifest)
@@ -131,33 +160,42 @@ class SparseSumService(Service[NodeConfig, SiteState]):
 
     # --- serving -----------------------------------------------------------------------------------------------------
 
-    async def _offer(self, peer: str) -> None:
-        if self._serves and (index := self.site.compaction.index) is not None:
-            frame_ids = [each.signed.frame_id for each in self.site.world.store.chain(CHECKPOINT)]
-            await self._send(peer, "have", index.encode(), *map(_body_id, frame_ids))
+    def _newest_for(self, peer: str) -> _Upload | None:
+        index = self.site.compaction.index
+        if index is None or not self._may_have(peer, index.steps):
+            return None
+        world = self.site.world
+        frames = {_body_id(each.signed.frame_id): each.signed for each in world.store.chain(CHECKPOINT)}
+        return _Upload(frames, index.steps, world.clock())
 
-    async def _describe(self, peer: str, body_id: str) -> None:
-        """The peer's first request pins the checkpoint, which may take longer to travel than newer ones take to come."""
-        signed = self._find(body_id)
-        if signed is not None:
-            stored = self.site.world.store.frames(CHECKPOINT)
-            frames = [
-                each.signed for each in stored if each.version.incarnation == signed.version.incarnation
-            ]
-            frame_ids = [each.frame_id for each in frames]
-            self._read_s[peer] = self.site.world.clock()
-            if self.site.compaction.pinned.get(peer) != frame_ids:
-                self.site.compaction.pinned[peer] = frame_ids
-                await self.site.report(SumServed(peer, sum(each.num_bytes for each in frames)))
-        await self._send(peer, "manifest", body_id, b"" if signed is None else signed.body)
+    def _may_have(self, peer: str, origins: Collection[str]) -> bool:
+        return self._serves and all(self.site.gossip.may_pass_on(origin, peer) for origin in origins)
 
-    def _find(self, body_id: str) -> SignedManifest | None:
-        frames = self.site.world.store.frames(CHECKPOINT) if self._serves else ()
-        return next((each.signed for each in frames if _body_id(each.signed.frame_id) == body_id), None)
+    async def _grant(self, peer: str, body_id: str) -> SignedManifest | None:
+        """The frame, if the peer gets it. Its first request is recorded, and pins the checkpoint, which may take longer to
+        travel than newer ones take to come."""
+        upload = self._uploads.get(peer)
+        if upload is None or body_id not in upload.frames:
+            upload = self._newest_for(peer)
+            if upload is None or body_id not in upload.frames:
+                return None
+            self._uploads[peer] = upload
+            await self.site.report(SumServed(peer, sum(each.num_bytes for each in upload.frames.values())))
+            self._release(peer)
+        if peer not in self.site.compaction.pinned:
+            self.site.compaction.pinned[peer] = [each.frame_id for each in upload.frames.values()]
+        upload.read_s = self.site.world.clock()
+        return upload.frames[body_id] if self._may_have(peer, upload.origins) else None
+
+    def _release(self, peer: str) -> None:
+        self.site.compaction.pinned.pop(peer, None)
 
     def _read_piece(self, body_id: str, index: int) -> bytes:
-        signed = self._find(body_id)
-        return (signed and self.site.world.store.read_chunk(signed.frame_id, index)) or b""
+        for upload in self._uploads.values():
+            with contextlib.suppress(KeyError, OSError):
+                frame_id = upload.frames[body_id].frame_id
+                return self.site.world.store.read_chunk(frame_id, index, verify=True) or b""
+        return b""
 
     # --- fetching ----------------------------------------------------------------------------------------------------
 
@@ -167,13 +205,16 @@ class SparseSumService(Service[NodeConfig, SiteState]):
             return
         site = self.site
         now_s = site.world.clock()
-        if now_s - self._wanted_s > PATIENCE_S or self._download is not None:
+        if now_s - self._wanted_s > PATIENCE_S or self._is_arriving(now_s):
             self._waiting_s = now_s
             self._has_warned = False
         self._wanted_s = now_s
         with contextlib.suppress(MalformedError):
             self._needed = Index.decode(message.index)
-        for peer in site.gossip.peers_ready if self._download is None else ():
+        if self._source is not None and site.compaction.index is None:  # the ranks have refused it
+            self._rests_until_s[self._source] = now_s + SILENCE_S
+            self._source = None
+        for peer in () if self._is_arriving(now_s) else site.gossip.peers_ready:
             if any(each.log_length for each in site.world.store.chain(peer)[-1:]):
                 await self._send(peer, "ask")
         if now_s - self._waiting_s > 2 * PATIENCE_S and not self._has_warned:
@@ -184,25 +225,39 @@ class SparseSumService(Service[NodeConfig, SiteState]):
             )
             await site.report(WorkerWarned(warning))
 
+    def _is_arriving(self, now_s: float) -> bool:
+        """Whether a download is worth waiting for. Another peer's checkpoint would begin from nothing, so an outage may last
+        as long as the download has taken."""
+        if (download := self._download) is None:
+            return False
+        least_s = self._silence_s if download.peer in self.site.gossip.peers_ready else PATIENCE_S
+        return now_s - download.heard_s <= max(least_s, download.heard_s - download.begun_s)
+
     async def _consider(self, peer: str, index: Index, bodies: list[str]) -> None:
         now_s = self.site.world.clock()
-        if self._needed is None or self._download is not None or now_s - self._wanted_s > PATIENCE_S:
+        if self._needed is None or self._is_arriving(now_s) or now_s - self._wanted_s > PATIENCE_S:
             return
-        if bodies[-1] == self._fetched or now_s - self._failed_s.get(peer, -math.inf) < SILENCE_S:
+        stalled = self._download
+        if now_s < self._rests_until_s.get(peer, -math.inf) or (stalled and stalled.peer == peer):
             return
         num_met = index.num_met(self._needed)
         held = self.site.compaction.index
         if num_met <= (0 if held is None else held.num_met(self._needed)):
             return
         if num_met == len(self._needed.steps) or now_s - self._waiting_s > PATIENCE_S:
-            self._download = _Download(peer, bodies, self.site.compaction.next_number(), now_s)
+            if stalled is not None:
+                self._silence_s *= 2  # this site's own link may be the slow one
+                await self._abandon(stalled)
+            self._download = _Download(peer, bodies, self.site.compaction.next_number(), now_s, now_s)
             await self._ask(self._download)
 
     async def _ask(self, download: _Download) -> None:
-        if download.signed is None:
-            await self._send(download.peer, "describe", download.body_id)
-            return
         now_s = self.site.world.clock()
+        if download.signed is None:
+            if now_s - download.asked_s >= PATIENCE_S:
+                download.asked_s = now_s
+                await self._send(download.peer, "describe", download.body_id)
+            return
         for index in self._requests.ask(
             download.peer, download.body_id, download.signed.num_bytes, download.missing, now_s
         ):
@@ -241,9 +296,13 @@ class SparseSumService(Service[NodeConfig, SiteState]):
             return
         if (signed := download.signed) is None or piece.index not in download.missing:
             return
+        # A checkpoint that the ranks have stored meanwhile has a higher number, and so supersedes this one.
+        if not piece.data or download.number < self.site.compaction.number:
+            await self._abandon(download)
+            return
         expected = signed.manifest.chunk_range(piece.index)[1], signed.manifest.chunk_digests[piece.index]
         if (len(piece.data), digest_chunk(piece.data)) != expected:
-            raise ChecksumError("a piece of it is gone, or does not match its hash")
+            raise ChecksumError("a piece of it does not match its hash")
         world.store.put_chunk(signed.frame_id, piece.index, piece.data)
         del download.missing[piece.index]
         download.heard_s = world.clock()
@@ -251,31 +310,34 @@ class SparseSumService(Service[NodeConfig, SiteState]):
         if not download.missing:
             await world.aside(world.store.complete, signed.frame_id)
             download.signed = None
+            download.asked_s = -math.inf
             download.position += 1
         if download.position < len(download.bodies):
             await self._ask(download)
             return
         self._download = None
         self._needed = None
-        self._fetched = download.bodies[-1]
+        self._source = peer
+        self._silence_s = SILENCE_S
+        await self._send(peer, "done")
         await self.site.report(SumFetched(peer, download.num_bytes))
         await self.site.offer_checkpoint()
 
     async def observe(self, event: Event) -> None:
-        """Requests end with their session. The download goes on if the peer is soon back."""
+        """Requests end with their session. The download goes on when the peer is back."""
         if isinstance(event, PeerDisconnected):
             self._requests.cancel(event.peer)
 
     async def tick(self) -> None:
         """Ask again for what has stalled, and forget the peers that no longer read."""
         now_s = self.site.world.clock()
-        for peer in [peer for peer, read_s in self._read_s.items() if now_s - read_s > READER_IDLE_S]:
-            del self._read_s[peer]
-            self.site.compaction.pinned.pop(peer, None)
+        for peer in [peer for peer, each in self._uploads.items() if now_s - each.read_s > READER_IDLE_S]:
+            del self._uploads[peer]
+            self._release(peer)
         if (download := self._download) is None:
             return
         self._requests.cancel_stalled(now_s)
-        if now_s - download.heard_s > SILENCE_S:
+        if download.number < self.site.compaction.number:
             await self._abandon(download)
         elif download.peer in self.site.gossip.peers_ready:
             await self._ask(download)
@@ -284,23 +346,28 @@ class SparseSumService(Service[NodeConfig, SiteState]):
         await self.site.report(
             Refused(peer, error.reason, f"no checkpoint can be taken from {peer}: {error}")
         )
-        self._failed_s[peer] = self.site.world.clock()
         if self._download is not None and self._download.peer == peer:
             await self._abandon(self._download)
+        self._rests_until_s[peer] = self.site.world.clock() + SILENCE_S
 
     async def _abandon(self, download: _Download) -> None:
-        store = self.site.world.store
+        world = self.site.world
         self._download = None
         self._requests.cancel(download.peer)
+        self._rests_until_s[download.peer] = world.clock() + _TURN_S
         if download.signed is not None:
-            await self.site.world.aside(store.abandon, download.signed.frame_id)
-        store.remove(
-            [
-                each.signed.frame_id
-                for each in store.frames(CHECKPOINT)
-                if each.version.incarnation == download.number
-            ]
-        )
+            await world.aside(world.store.abandon, download.signed.frame_id)
+        self.site.compaction.discard(download.number)
+        if download.peer in self.site.gossip.peers_ready:
+            await self._send(download.peer, "done")
+
+
+def _read_nothing(_body: str, _index: int) -> bytes:
+    return b""
+
+
+def _is_body_id(value: object) -> bool:
+    return isinstance(value, str) and _BODY_ID.fullmatch(value) is not None
 
 
 def _body_id(frame_id: str) -> str:

@@ -82,6 +82,32 @@ async def test_all_ranks_of_all_sites_end_with_the_same_weights(sites, kinds, si
     assert (states[0]["predictions"] == torch.arange(6)).sum() >= (4 if size == "in-fragments" else 5)
 
 
+async def test_a_newcomer_fetches_the_sum_of_pruned_steps_from_a_site_that_has_finished(sites):
+    table = {"outer_optimizer": "nesterov", "density": 0.1}
+    made = berlin, tokyo = sites.make(
+        "berlin", "tokyo", global_model=table, codistillation={"exchange_interval_steps": 2}
+    )
+    for site, arguments in ((berlin, ["plain", "0", "60"]), (tokyo, ["plain", "3", "10"])):
+        site.set(
+            group={"script": str(SCRIPT), "script_arguments": arguments, "max_restarts": 0}, linger_s=600
+        )
+    berlin.set(global_model={"serves_checkpoints": True, "wait_s": 1})
+    await berlin.start()
+    await berlin.until("global-model-finished")
+    tokyo.set(global_model={"wait_s": 5})
+    await tokyo.start()
+    await tokyo.wait()
+    assert await berlin.wait() == 2 and "lacks the training of tokyo" in berlin.log()
+    assert tokyo.all("sum-fetched", peer="berlin") and berlin.all("sum-served", peer="tokyo")
+    assert len([*berlin.run_folder.glob("store/frames/*")]) < len(berlin.all("frame-published"))
+
+    berlin.set(linger_s=0)
+    await berlin.start()  # it adds the newcomer's steps to its stored sum
+    assert await berlin.wait() == 0, berlin.log()
+    ends = [site.all("global-model-finished")[-1] for site in made]
+    assert ends[0]["digest"] == ends[1]["digest"] and ends[1]["steps"] == {"berlin": 60, "tokyo": 10}
+
+
 @pytest.mark.soak
 async def test_four_ranks_that_are_killed_between_two_fragments_go_on_as_three(sites):
     made = berlin, tokyo = sites.make(

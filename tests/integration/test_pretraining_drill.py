@@ -129,9 +129,14 @@ class Drill(Nodes):
                 self.signal(name, signal.SIGKILL)
 
 
+@pytest.fixture(scope="module", params=[(), ("density=0.03",)], ids=["dense", "sparse"])
+def settings(request: pytest.FixtureRequest) -> tuple[str, ...]:
+    return tuple(request.param)
+
+
 @pytest.fixture(scope="module")
-def undisturbed_loss(tmp_path_factory: pytest.TempPathFactory) -> float:
-    with contextlib.closing(Drill(tmp_path_factory.mktemp("undisturbed"))) as drill:
+def undisturbed_loss(tmp_path_factory: pytest.TempPathFactory, settings: tuple[str, ...]) -> float:
+    with contextlib.closing(Drill(tmp_path_factory.mktemp("undisturbed"), *settings)) as drill:
         loss = drill.final_loss()
         for name in LABS:
             assert len(drill.events(name, "contribution-left-out")) < 0.02 * len(
@@ -152,8 +157,10 @@ def test_a_site_on_a_slow_link_holds_nobody_up(tmp_path_factory: pytest.TempPath
         assert all(drill.events(name, "troubles-changed", troubles={"lima": "slow-link"}) for name in LABS)
 
 
-def test_the_way_back_from_a_spike_at_all_sites(tmp_path: Path, undisturbed_loss: float) -> None:
-    with contextlib.closing(Drill(tmp_path, "guards_spikes=false")) as drill:
+def test_the_way_back_from_a_spike_at_all_sites(
+    tmp_path: Path, settings: tuple[str, ...], undisturbed_loss: float
+) -> None:
+    with contextlib.closing(Drill(tmp_path, "guards_spikes=false", *settings)) as drill:
         drill.reach(0.4)
         drill.spoil("30", *LABS)
         drill.until("berlin", "setback-found")
@@ -161,10 +168,10 @@ def test_the_way_back_from_a_spike_at_all_sites(tmp_path: Path, undisturbed_loss
         assert drill.final_loss() < 1.02 * undisturbed_loss
 
 
-def test_faults_at_random(tmp_path: Path, undisturbed_loss: float) -> None:
+def test_faults_at_random(tmp_path: Path, settings: tuple[str, ...], undisturbed_loss: float) -> None:
     seed = int(os.environ.get("DRILL_SEED", random.SystemRandom().randrange(10**6)))
     chance = random.Random(seed)
-    with contextlib.closing(Drill(tmp_path)) as drill:
+    with contextlib.closing(Drill(tmp_path, *settings)) as drill:
         for index, fault in enumerate(
             chance.sample(["spike", "garbage", "freeze", "way back", "revocation"], 5)
         ):

@@ -131,7 +131,7 @@ class MemberExchange(Exchange, Protocol):
         and OSError. Frames that are refused are fetched again."""
 
     def store_checkpoint(self, frames: Iterable[LogFrame]) -> bool:
-        """Write a checkpoint of the logs for the node. Returns False at once if that has yet to take the last one."""
+        """Write a checkpoint of the logs for the node. It replaces one that still waits for its turn."""
 
     def want_checkpoint(self, needed: Index) -> None:
         """Let the node look for a checkpoint that reaches so far, for some seconds."""

@@ -220,6 +220,10 @@ class Gossip:
     def _is_done(self, member: str) -> bool:
         return self._finishing.statement_of(member) is not None or member in self._revoked
 
+    def may_pass_on(self, origin: str, peer: str) -> bool:
+        """Whether `peer` may have what `origin` has published, or anything that is made of it."""
+        return self._withholding.allows(peer, origin)
+
     def frames_in_use(self, now_s: float) -> frozenset[str]:
         """The frames that the store must not prune: this site's own chain, what it relays, and what is being fetched, here
         or by a peer."""

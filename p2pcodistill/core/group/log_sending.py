@@ -1,13 +1,14 @@
 """Hands the frames of this site's log, and its checkpoints of all logs, to the node; see `checkpoint.log`.
 
 No frame of a log may be skipped, so one that the node does not take is tried again. A checkpoint only goes while no such
-frame waits, and so never holds anything that the site has not published.
+frame waits, and so never holds anything that the site has not published. One that has yet to begin gives way to a newer one.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import math
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -39,7 +40,8 @@ class LogSender:
         self._thread = thread
         self._entries: deque[LogFrame] = deque()
         self._checkpoint: deque[FrameReady] = deque()
-        self._is_storing = False
+        self._next_checkpoint: list[FrameReady] = []
+        self._file_numbers = itertools.count()
         self._retry_s = math.inf
         self._warning = ""
         self.untaken: FrameReady | None = None
@@ -52,17 +54,14 @@ class LogSender:
         self._thread.put(self._send_next)
 
     def store_checkpoint(self, frames: Iterable[LogFrame]) -> bool:
-        """Write a checkpoint into the outbox, on the caller's thread. Returns False if the last one is still there."""
-        if self._is_storing:
-            return False
+        """Write a checkpoint into the outbox, on the caller's thread."""
         written: list[FrameReady] = []
         for frame in frames:
             if (ready := self._write(frame, "checkpoint")) is None:
                 _remove(written)  # the logs stay until a later one is stored
                 return True
             written.append(ready)
-        self._is_storing = True
-        self._thread.put(functools.partial(self._checkpoint.extend, written))
+        self._thread.put(functools.partial(self._queue_checkpoint, written))
         self._thread.put(self._send_next)
         return True
 
@@ -91,16 +90,21 @@ class LogSender:
     def begin_again(self) -> None:
         """A new node will not answer for the last frame. It does no harm if a log has a frame twice."""
         self.untaken = None
-        if self._checkpoint:
-            self._end_checkpoint()
+        self._end_checkpoint()
         self._send_next()
+
+    def _queue_checkpoint(self, written: list[FrameReady]) -> None:
+        _remove(self._next_checkpoint)
+        self._next_checkpoint = written
 
     def _end_checkpoint(self) -> None:
         _remove(self._checkpoint)
         self._checkpoint.clear()
-        self._is_storing = False
 
     def _send_next(self) -> None:
+        if not (self._entries or self._checkpoint):
+            self._checkpoint.extend(self._next_checkpoint)
+            self._next_checkpoint = []
         if self.untaken is not None or not (self._entries or self._checkpoint):
             return
         self.untaken = self._write(self._entries[0], "step") if self._entries else self._checkpoint[0]
@@ -111,7 +115,7 @@ class LogSender:
 
     def _write(self, frame: LogFrame, kind: str) -> FrameReady | None:
         """Returns None, and warns, if the outbox does not take it."""
-        path = self._outbox / f"{kind}-{frame.step:08d}.frame"
+        path = self._outbox / f"{kind}-{next(self._file_numbers):08d}.frame"
         self.largest_bytes = max(self.largest_bytes, len(frame.data))
         try:
             with self._machine.create(path) as file:

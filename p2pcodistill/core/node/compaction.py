@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Sequence
+import itertools
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from p2pcodistill.core.checkpoint.log import CHECKPOINT, Index, num_covered, tail_start
@@ -36,10 +37,33 @@ class Compaction:
             return None
         if self._indexed is None or self._indexed[0] is not chain[-1]:
             self._indexed = None
-            with contextlib.suppress(MalformedError):
+            with contextlib.suppress(MalformedError, OSError):
                 data = self._store.read_chunk(chain[-1].signed.frame_id, 0)
                 self._indexed = chain[-1], Index.decode(data or b"")
         return self._indexed and self._indexed[1]
+
+    @property
+    def number(self) -> int:
+        """That of the stored checkpoint; 0 if there is none."""
+        chain = self._store.chain(CHECKPOINT)
+        return chain[-1].version.incarnation if chain else 0
+
+    def heal(self, others: Iterable[str]) -> None:
+        """At a start: remove unfinished checkpoints. Cut the logs of the `others` where a needed frame is missing, since
+        only what follows on the end of a log is fetched."""
+        number = self.number
+        self._remove(each for each in self._store.frames(CHECKPOINT) if each.version.incarnation != number)
+        steps = self.index.steps if self.index else {}
+        for origin in others:
+            log = [each for each in self._store.frames(origin) if each.log_length]
+            for position, (before, frame) in enumerate(itertools.pairwise(log), 1):
+                if frame.base and frame.base > before.version and frame.base.step > steps.get(origin, -1):
+                    self._remove(log[position:])
+                    break
+
+    def discard(self, number: int) -> None:
+        """Remove what is stored of the checkpoint with this `number`."""
+        self._remove(each for each in self._store.frames(CHECKPOINT) if each.version.incarnation == number)
 
     def next_number(self) -> int:
         """The number of a checkpoint that begins to be stored."""
@@ -52,16 +76,20 @@ class Compaction:
             return log
         return log[max(0, num_covered(log, index.steps.get(origin)) - 1) :]
 
-    def surplus(self) -> Sequence[str]:
-        """The ids of the frames that the checkpoint covers, except for as long a tail as the site keeps of its own log."""
+    def prune_logs(self) -> None:
+        """Remove the frames that the checkpoint covers, except for as long a tail as the site keeps of its own log. No tail
+        reaches back beyond a new beginning, such as a rollback."""
         own = self._store.chain(self._site)
         if (index := self.index) is None or not own:
-            return []
-        frames: list[Frame] = []
+            return
         for origin, step in index.steps.items():
             if (log := self._store.chain(origin)) and log[-1].log_length:
-                frames += log[: min(num_covered(log, step), tail_start(log, max(1, own[-1].log_length)))]
-        return [each.signed.frame_id for each in frames]
+                covered = log[: num_covered(log, step)]
+                beginnings = [position for position, frame in enumerate(covered) if frame.base is None]
+                self._remove(covered[: max([tail_start(log, max(1, own[-1].log_length)), *beginnings])])
+
+    def _remove(self, frames: Iterable[Frame]) -> None:
+        self._store.remove([each.signed.frame_id for each in frames])
 
 
 def in_checkpoint(manifest: Manifest, number: int, position: int) -> Manifest:

@@ -96,6 +96,8 @@ class Site:
         for service in services:
             topics.update(service.topics)
         self._store = store = world.store
+        self.compaction = Compaction(role.name, store)
+        self.compaction.heal(role.teachers)
         stored_state = StoredState(
             incarnation=store.incarnation,
             own_frames=[stored.signed for stored in store.frames(role.name)],
@@ -115,7 +117,6 @@ class Site:
         """Set whenever gossip has been fed."""
         self._refusals = RefusalLog(self._report_refusal, REFUSAL_INTERVAL_S)
         self._reads_own = role.neighbours_of is not None
-        self.compaction = Compaction(role.name, store)
         self._checkpoint_number = 0  # of the one that the ranks hand over
         offered = [*role.teachers, CHECKPOINT]
         if self._reads_own or any(each.log_length for each in store.chain(role.name)):  # also at a lone site
@@ -289,9 +290,13 @@ class Site:
         signed = self.world.sign(
             in_checkpoint(manifest, self._checkpoint_number, manifest.version.step), self.role.identity
         )
-        await self.world.aside(self._store.adopt, signed, source, may_evict=False)
+        try:
+            await self.world.aside(self._store.adopt, signed, source, may_evict=False)
+        except RefusedError:
+            self.compaction.discard(self._checkpoint_number)  # or it would take the room of the steps
+            raise
         if signed.part is Part.RECORD:
-            self._store.remove(self.compaction.surplus())
+            self.compaction.prune_logs()
             await self.offer_checkpoint()
             await self._prune(self.world.clock())
 
