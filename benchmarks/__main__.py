@@ -28,6 +28,7 @@ _MODULES = (
     "traffic.wan_goodput",
     "traffic.head_membership",
     "traffic.codec_quality",
+    "traffic.newcomer",
     "cost.node_start",
     "cost.idle",
     "cost.exchange_overhead",
