@@ -131,6 +131,14 @@ class ContributionSum:
         data = bytearray.fromhex("".join(digest for _, digest in digests))
         return digest_of([torch.frombuffer(data, dtype=torch.uint8)], ordered)
 
+    def size_of(self, member: str) -> float:
+        """The size (rms) of a contribution that counts."""
+        return self.counted[member].amounts.rms
+
+    def checksums(self) -> list[str]:
+        """Of whatever the versions that count do not vouch for. Here, each member has signed all that it adds."""
+        return []
+
     def buffers(self) -> dict[str, Tensor]:
         """The buffers of the global model: the members' mean by weight, or under a cap their median. Whole numbers are those
         of the first member. Those of a member that has not finished belong to other weights, and are left out."""

@@ -133,7 +133,7 @@ class Ending:
             for name, metadata in member.vetting.metadata_of.items()
             if metadata.num_exchanges
         ]
-        made_of: tuple[object, ...] = (versions, member.config.max_share)
+        made_of: tuple[object, ...] = (versions, member.config.max_share, *member.known.checksums())
         if (
             self._is_sent_in_doubt
         ):  # the others may hold two forms of this version, so only equal digests agree

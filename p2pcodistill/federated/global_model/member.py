@@ -39,7 +39,7 @@ from p2pcodistill.federated.global_model.events import (
 )
 from p2pcodistill.federated.global_model.guards.intervals import IntervalJudge, Judgement, PseudoGradient
 from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, SpikeGuard
-from p2pcodistill.federated.global_model.guards.vetting import Vetting
+from p2pcodistill.federated.global_model.guards.vetting import UnfitError, Vetting
 from p2pcodistill.federated.global_model.guards.waste import Waste
 from p2pcodistill.federated.global_model.history import Roster as Roster
 from p2pcodistill.federated.global_model.owners import Owners
@@ -350,10 +350,7 @@ class Member:
         """Whether this launch may publish in place of frames that it cannot use. If so, it says what is lost."""
         why = f"cannot be read ({refusal})"
         if isinstance(refusal, OtherKindError):
-            raise ConfigError(
-                "this run has begun with another kind of outer steps: set global_model.density as it was, or go on from the "
-                "newest checkpoint with `p2pcodistill continue FILE --from DIGEST`"
-            )
+            raise resuming.other_kind(refusal.metadata, self.config.density)
         if isinstance(refusal, OtherStartError):
             why = "began with other weights than the members"
             # Some member has to show that the start is right this time.
@@ -401,18 +398,21 @@ class Member:
         if isinstance(arrived, RefusedError):
             self.report(TeacherRefused(step, name, *version, arrived.reason, str(arrived)))
             return set()
-        num_known = self.others.get(name, Metadata()).num_exchanges
+        held = self.others.get(name)
         self.before_taking(name, arrived.metadata)
         try:
             turns = self.steps.apply(name, arrived, self.vetting.size_limit(name, arrived.metadata))
-        except RefusedError as error:
-            return {name, *self._take(offer, error)}
+        except RefusedError as error:  # the step is as it was signed, and all later ones build on it
+            self._take(offer, error if isinstance(error, UnfitError) else UnfitError(str(error)))
+            return self._changed_since(name, held)
         except OSError:  # the node is away, or will fetch the frames again
             if self._gaps is None:
                 raise
             self.arrivals.repeat([name], now_s + RETRY_S)
-            return {name}
+            return self._changed_since(name, held)
+        self.vetting.accept(name, held, arrived.metadata)
         changed = {name} if turns else set()
+        num_known = 0 if held is None else held.num_exchanges
         is_next = 0 < arrived.metadata.num_exchanges - num_known <= self.owners.num_turns
         if not (is_next and self.pace.is_early(offer, arrived.metadata)):
             self.news |= turns
@@ -431,6 +431,10 @@ class Member:
                 changed.add(self.roster.site)
                 self.repeat("")
         return changed
+
+    def _changed_since(self, name: str, held: Metadata | None) -> set[str]:
+        """Like `_take`, if only the first steps of a log may have been added to what was `held`."""
+        return set() if self.others.get(name) is held else {name}
 
     def _give_way(self, name: str) -> None:
         """Discard what this site has learnt apart from the member `name`, and join again."""

@@ -56,7 +56,8 @@ class Saved:
     def of(
         cls, state: Mapping[str, Any], empty: Contribution, unpublished: Unpublished | None, owners: Owners
     ) -> Saved:
-        """The inverse of `state_dict`. What that does not keep is taken from the site's `empty` contribution."""
+        """The inverse of `state_dict`. What that does not keep is taken from the site's `empty` contribution.
+        Raises ConfigError if that has another kind of steps."""
 
         @functools.cache
         def amounts_of(vector_N: Tensor) -> Amounts:
@@ -69,6 +70,9 @@ class Saved:
             work=Work.decode(state["work"].encode()) if "work" in state else Work(),
         )
         own = replace(empty, metadata=metadata)
+        density = empty.metadata.work.density
+        if metadata.num_exchanges and (state["amounts"] is None) == (density is None):
+            raise other_kind(metadata, density)
         if state["amounts"] is not None:
             own = replace(own, amounts=amounts_of(state["amounts"]))
         before = {
@@ -77,6 +81,18 @@ class Saved:
         }
         outer = state.get("outer")
         return cls(own, unpublished, before, outer and (outer["velocity"], outer["share"]))
+
+
+def other_kind(begun: Metadata, density: float | None) -> ConfigError:
+    """What a site with this `density` is told if it has `begun` the run with steps that it cannot add to its own."""
+    why = "dense steps: remove global_model.density, or"
+    if begun.work.density and density:
+        why = "an earlier format of sparse steps: update all sites, and"
+    elif begun.work.density:
+        why = f"sparse steps: set global_model.density = {begun.work.density:g}, or"
+    return ConfigError(
+        f"this run has begun with {why} go on from the newest checkpoint with `p2pcodistill continue FILE --from DIGEST`"
+    )
 
 
 def why_stale(saved: Metadata, published: Metadata | None, stage: int) -> str | None:

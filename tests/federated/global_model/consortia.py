@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+from federated.global_model.audit import SPARSE
 from federated.global_model.hospitals import late_links
 from torch import Tensor, nn
 from torch.nn import functional
@@ -25,6 +26,7 @@ from p2pcodistill.federated.global_model.events import GlobalModelFinished, Glob
 from p2pcodistill.federated.global_model.status import GlobalModelState, shortfalls_of
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.scenario.faults import FaultConfig
+from p2pcodistill.simulation.virtual.disk import empty_store
 
 NUM_STEPS = 80
 INTERVAL_STEPS = 8
@@ -52,8 +54,8 @@ class Student:
         self._name, self._consortium = name, consortium
         self._inputs_NF, self._targets_N = draw(ord(name), consortium.sizes[name])
         self._targets_N = self._targets_N + consortium.label_offsets.get(name, 0.0)
-        torch.manual_seed(0)
-        self.model = nn.Linear(4, 1)
+        torch.manual_seed(consortium.seeds.get(name, 0))
+        self.model = consortium.make_model()
         self._optimizer = torch.optim.Adam(self.model.parameters(), fused=True)
         self.codistiller = join(
             self.model,
@@ -72,17 +74,18 @@ class Student:
 
     def update(self) -> bool:
         codistiller = self.codistiller
-        if (step := codistiller.skip_published_steps()) < NUM_STEPS and not codistiller.stop_requested:
+        step = codistiller.skip_published_steps()
+        if codistiller.progress < 1 and not codistiller.stop_requested:
             generator = torch.Generator().manual_seed(1000 * ord(self._name) + step)
             rows_B = torch.randint(len(self._targets_N), (32,), generator=generator)
             inputs_BF, targets_B1 = self._inputs_NF[rows_B], self._targets_N[rows_B, None]
             outputs_B1 = self.model(inputs_BF)
             self._optimizer.zero_grad()
             (functional.mse_loss(outputs_B1, targets_B1) + codistiller.loss(outputs_B1, inputs_BF)).backward()
-            self._optimizer.param_groups[0]["lr"] = 0.25 * (1 - step / NUM_STEPS)
+            self._optimizer.param_groups[0]["lr"] = 0.25 * (1 - codistiller.progress)
             self._optimizer.step()
             self._consortium.after_step(self._name, self)
-            codistiller.step()
+            codistiller.step(num_tokens=self._consortium.step_tokens)
             self.num_updates += 1
             if codistiller.num_steps % 20 == 0 or codistiller.stop_requested:
                 self._consortium.checkpoints[self._name] = copy.deepcopy(
@@ -90,7 +93,7 @@ class Student:
                 )
         if codistiller.stop_requested:
             return False
-        if codistiller.num_steps < NUM_STEPS:
+        if codistiller.progress < 1:
             return True
         codistiller.finish()
         return False
@@ -107,10 +110,14 @@ class Outcome:
 
 
 class Consortium:
+    interval_steps = INTERVAL_STEPS
+    step_tokens: int | None = None
+
     def __init__(
         self, sizes: Mapping[str, int] = SIZES, topology: str = "full", late_s: float = 0.0, **table: Any
     ) -> None:
         self.sizes = dict(sizes)
+        self.seeds: dict[str, int] = {}
         self.label_offsets: dict[str, float] = {}
         self.after_step: Callable[[str, Student], None] = lambda _name, _student: None
         self.checkpoints: dict[str, Any] = {}
@@ -120,7 +127,7 @@ class Consortium:
         self.copies = Copies(
             build_topology(topology, [*sizes]),
             self._launch,
-            codistillation=CodistillationConfig(exchange_interval_steps=INTERVAL_STEPS),
+            codistillation=CodistillationConfig(exchange_interval_steps=self.interval_steps),
             global_model=GlobalModelConfig(**{"wait_s": WAIT_S} | table),
             step_time_s={name: STEP_S * (1 + 0.2 * index) for index, name in enumerate(sizes)},
             shapes=late_links([*sizes], late_s) if late_s else None,
@@ -129,6 +136,15 @@ class Consortium:
             on_failure=self._fail,
         )
         self.nodes = self.copies.network.sites
+
+    def make_model(self) -> nn.Module:
+        return nn.Linear(4, 1)
+
+    def configure(self, names: str, **table: Any) -> None:
+        """Kill these sites, and change their files."""
+        self.kill(names)
+        for ranks in map(self.copies._ranks.get, names):
+            ranks._global_model = ranks._global_model.model_copy(update=table)
 
     def _launch(self, name: str, join: Any) -> Student:
         self.outcomes.pop(name, None)
@@ -197,3 +213,47 @@ class Consortium:
         assert [self.outcomes[name].said for name in names if not self.outcomes[name].is_well] == []
         assert len({self.outcomes[name].finished.digest for name in names}) == 1
         return self.outcomes[names[0]]
+
+
+class _WithBuffers(nn.Linear):
+    def __init__(self) -> None:
+        super().__init__(4, 1)
+        self.register_buffer("mean", torch.zeros(4))
+        self.register_buffer("count", torch.tensor(0))
+
+    def forward(self, inputs_BF: Tensor) -> Tensor:
+        if torch.is_grad_enabled():
+            self.mean.lerp_(inputs_BF.mean(0), 0.1)
+            self.count += 1
+        return super().forward(inputs_BF)
+
+
+class SparseConsortium(Consortium):
+    """Its run has 27 intervals of about a second, so logs are pruned."""
+
+    interval_steps = 3
+    step_tokens = 1
+
+    def __init__(self, names: str = "abc", **options: Any) -> None:
+        table = SPARSE | {"outer_optimizer": "nesterov", "outer_rate": 0.5, "wait_s": 2.0}
+        super().__init__({name: SIZES[name] for name in names}, **table | options)
+
+    def make_model(self) -> nn.Module:
+        return _WithBuffers()
+
+
+def back_up(consortium: Consortium, site: str) -> Callable[[], None]:
+    """Copy the disk of `site`. Returns the call that kills the site, and restores that copy."""
+    node, checkpoint = consortium.nodes[site], copy.deepcopy(consortium.checkpoints.get(site))
+    store = empty_store(site)
+    store.save_incarnation(node.store.incarnation)
+    for origin, schema_hash in node.store.pinned_schemas.items():
+        store.pin_schema(origin, schema_hash)
+    for stored in (stored for origin in node.store.origins for stored in node.store.frames(origin)):
+        store.adopt(stored.signed, b"".join(stored.chunks))
+
+    def restore() -> None:
+        node.kill()
+        node.store, consortium.checkpoints[site] = store, checkpoint
+
+    return restore

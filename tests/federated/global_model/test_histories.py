@@ -1,11 +1,15 @@
 """Random histories of what happens to a consortium. No site ends well with a wrong model, and all end with a good one."""
 
+import contextlib
 import random
 
 import pytest
 import torch
-from federated.global_model.consortia import SIZES, Consortium, Student
+from federated.global_model.audit import audited
+from federated.global_model.consortia import NUM_STEPS, Consortium, SparseConsortium, Student
 from helpers.wording import Naming
+
+from benchmarks.sites.as_if_large import as_if_large, in_fragments
 
 MAX_LOSS = 1.15
 """Fresh runs of any two or more of the sites have less than 1.08, and the start has 15."""
@@ -15,10 +19,10 @@ QUICK_SEEDS = (*range(6), 160, 174)
 class History:
     """Up to four events at random moments, during the run and after it."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, consortium: Consortium) -> None:
         self._draw = random.Random(seed)
-        self.consortium = Consortium(topology="full")
-        self.members, self.dead, self.revoked, self.told = [*SIZES], [], [], []
+        self.consortium = consortium
+        self.members, self.dead, self.revoked, self.told = [*consortium.sizes], [], [], []
 
     def play(self) -> None:
         consortium, draw = self.consortium, self._draw
@@ -108,7 +112,34 @@ class History:
     "seed", [pytest.param(seed, marks=[pytest.mark.soak] * (seed not in QUICK_SEEDS)) for seed in range(200)]
 )
 def test_after_any_history_all_hold_one_good_model(seed: int) -> None:
-    history = History(seed)
+    ends_well(History(seed, Consortium()))
+
+
+class SparseHistory(History):
+    def lie(self, name: str) -> None:
+        """Instead, two against two, for about as long as logs reach."""
+        side = name + self._draw.choice([other for other in self.members if other != name])
+        self.consortium.cut(side)
+        self.consortium.wait(self._draw.uniform(2, 14))
+        self.consortium.heal(side)
+
+
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=[pytest.mark.soak] * (seed > 1)) for seed in range(60)]
+)
+def test_the_same_with_sparse_steps_that_are_pruned(seed: int) -> None:
+    budget = 4 * NUM_STEPS if seed % 2 else None
+    with contextlib.ExitStack() as stack:
+        passed = stack.enter_context(audited())
+        if seed % 5 == 4:
+            stack.enter_context(as_if_large(1))
+            stack.enter_context(in_fragments(4))
+        history = SparseHistory(seed, SparseConsortium("abcd", num_tokens=budget, late_s=0.05 * (seed % 3)))
+        ends_well(history)
+    assert {*passed} >= {*history.members}
+
+
+def ends_well(history: History) -> None:
     history.play()
     consortium, members = history.consortium, "".join(history.members)
     if not all(consortium.outcomes[name].is_well for name in members):  # then do as the nodes advise

@@ -1,13 +1,12 @@
 """A member that is launched again goes on with its chain of frames, and sends a keyframe only where it has to."""
 
-import copy
 import math
 import random
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from federated.global_model.consortia import Consortium
+from federated.global_model.consortia import Consortium, back_up
 
 from benchmarks.sites.as_if_large import as_if_large, in_fragments
 from p2pcodistill.core.checkpoint.manifest import Part
@@ -18,7 +17,6 @@ from p2pcodistill.core.telemetry.node_events import ContributionSought, FramePub
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped
 from p2pcodistill.errors import ChecksumError
 from p2pcodistill.federated.global_model import series as contribution_series
-from p2pcodistill.simulation.virtual.disk import empty_store
 from p2pcodistill.simulation.virtual.node import VirtualNode
 
 THREE = {"a": 400, "b": 200, "c": 300}
@@ -59,23 +57,6 @@ def kill_before(consortium: Consortium, site: str, is_fatal: Callable[[FrameRead
         consortium.wait(0.1)
         node.kill()
     assert lost
-
-
-def back_up(consortium: Consortium, site: str) -> Callable[[], None]:
-    """Copy the disk of `site`. Returns the call that kills the site, and restores that copy."""
-    node, checkpoint = consortium.nodes[site], copy.deepcopy(consortium.checkpoints.get(site))
-    store = empty_store(site)
-    store.save_incarnation(node.store.incarnation)
-    for origin, schema_hash in node.store.pinned_schemas.items():
-        store.pin_schema(origin, schema_hash)
-    for stored in (stored for origin in node.store.origins for stored in node.store.frames(origin)):
-        store.adopt(stored.signed, b"".join(stored.chunks))
-
-    def restore() -> None:
-        node.kill()
-        node.store, consortium.checkpoints[site] = store, checkpoint
-
-    return restore
 
 
 @pytest.mark.parametrize(

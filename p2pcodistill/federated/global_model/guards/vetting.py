@@ -131,23 +131,25 @@ class Vetting:
             arrived = UnfitError(why)
         if isinstance(arrived, Contribution):
             arrived = self.unfit(name, arrived, own) or arrived
+        if isinstance(arrived, Contribution):
+            return in_stage(arrived, own.history.stage)
         (self.replaced.add if isinstance(arrived, ReplacedError) else self.replaced.discard)(name)
-        if isinstance(arrived, RefusedError):
-            self.refused[name] = str(arrived)
-            # Damaged frames are fetched again, however long that takes. A table can be corrected before training.
-            may_pass = isinstance(arrived, OtherColumnsError) and not own.step
-            if isinstance(arrived, SchemaMismatchError) and not may_pass:
-                self._refused_s.setdefault(name, now_s)
-            return arrived
+        self.refused[name] = str(arrived)
+        # Damaged frames are fetched again, however long that takes. A table can be corrected before training.
+        may_pass = isinstance(arrived, OtherColumnsError) and not own.step
+        if isinstance(arrived, SchemaMismatchError) and not may_pass:
+            self._refused_s.setdefault(name, now_s)
+        return arrived
+
+    def accept(self, name: str, held: Metadata | None, arrived: Metadata) -> None:
+        """The version of `name` that has `arrived` counts in place of the one that was `held`."""
+        self.replaced.discard(name)
         self.refused.pop(name, None)
         self._refused_s.pop(name, None)
-        if (
-            held := self._known.counted.get(name)
-        ) is None or held.metadata.version != arrived.metadata.version:
+        if held is None or held.version != arrived.version:
             self._num_discarded[name] = 0
-        elif arrived.metadata.step > held.metadata.step:
+        elif arrived.step > held.step:
             self._num_discarded[name] += 1
-        return in_stage(arrived, own.history.stage)
 
     def is_diverging(self, name: str) -> bool:
         """Whether `name` has discarded its last intervals, and not just one."""
@@ -195,7 +197,7 @@ class Vetting:
         return [
             name
             for name, each in self._known.counted.items()
-            if name != self._roster.site and each.amounts.rms > self.size_limit(name, each.metadata)
+            if name != self._roster.site and self._known.size_of(name) > self.size_limit(name, each.metadata)
         ]
 
     def lost(self) -> dict[str, list[str]]:

@@ -7,6 +7,7 @@ the last step that it has added of each member. Now and then, it stores the sum 
 site that lacks such steps fetches the checkpoint of a neighbour.
 
 Begin with `steps`, which a `Member` calls. `optimizer` makes a step, `coding` turns it into bytes, and `entries`
-into frames. `logs` reads these, and `total` adds them up. `gaps` decides who needs a `checkpoint`, which the node fetches
-(`services.sparse_sum`). FORMAT.md in core/checkpoint specifies the bytes.
+into frames. `logs` reads these, and `total` adds them up. `gaps` decides who needs a `checkpoint`, and
+`storing` has the node keep or fetch it (`services.sparse_sum`).
+FORMAT.md in core/checkpoint specifies the bytes.
 """

@@ -23,6 +23,7 @@ from p2pcodistill.federated.global_model.sparse.entries import (
     Frame,
     Link,
     Outline,
+    Step,
     changed_buffers,
     read_frame,
     sealed,
@@ -44,7 +45,7 @@ class _Row(NamedTuple):
 
     name: str
     tip: Link
-    step: int
+    step: Step
     metadata: StrictBytes
     buffers: dict[str, StrictBytes]
 
@@ -87,7 +88,8 @@ def _contents(known: StepSum, origin: Origin, epoch: str) -> Iterator[bytes]:
 
 
 class StoredCheckpoint:
-    """The one that the node has on `offer`. Making and reading it wait for the node, and raise RefusedError or OSError."""
+    """The one that the node has on `offer`. Making and reading it wait for the node, and raise RefusedError or OSError.
+    All checks are made while a frame is delivered, since the node then drops a checkpoint that fails them."""
 
     def __init__(self, offer: Offer, exchange: MemberExchange, origin: Origin) -> None:
         self.offer = offer
@@ -95,10 +97,16 @@ class StoredCheckpoint:
         self._origin = origin
         self.cursors: dict[str, Cursor] = {}
         self._read(offer.frames[:1], self._take_table)
+        self._read(offer.frames[-1:], self._take_index)
+
+    def _take_index(self, data: memoryview) -> None:
+        self.index = Index.decode(bytes(data))
         epochs = {epoch_of(cursor.metadata) for cursor in self.cursors.values()}
-        if len(epochs) != 1:
-            raise MalformedError("its members do not add up")
-        self.index = Index(epoch=epochs.pop(), steps={name: each.step for name, each in self.cursors.items()})
+        steps = {name: cursor.step for name, cursor in self.cursors.items()}
+        if epochs != {self.index.epoch} or steps != self.index.steps:
+            raise MalformedError("it has other steps than its index says")
+        if len(self.offer.frames) != len(self._origin.layout.fragments) + 2:
+            raise MalformedError("it has other fragments than this model")
 
     def _take_table(self, data: memoryview) -> None:
         outline, rows = unpacked(unsealed(data), _TABLE)
@@ -111,16 +119,16 @@ class StoredCheckpoint:
 
     def add_to(self, total: Total) -> None:
         """Add its sum."""
-        indices: list[int] = []
+        indices: set[int] = set()
 
         def take(data: memoryview) -> None:
             bodies = dict(read_frame(data).bodies)
-            indices.extend(bodies)
+            if len(bodies) != 1 or indices & bodies.keys():
+                raise MalformedError("it has other fragments than this model")
+            indices.update(bodies)
             add(self._origin.owners, total, bodies)
 
         self._read(self.offer.frames[1:-1], take)
-        if sorted(indices) != [*range(len(self._origin.layout.fragments))]:
-            raise MalformedError("it has other fragments than this model")
 
     def _read(self, files: Sequence[ChainFile], take: Callable[[memoryview], None]) -> None:
         for file in files:

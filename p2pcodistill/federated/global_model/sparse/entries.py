@@ -9,13 +9,13 @@ from __future__ import annotations
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, TypeAlias
+from typing import Annotated, NamedTuple, TypeAlias
 
 import msgpack
 import numpy as np
 import torch
 from blake3 import blake3
-from pydantic import StrictBytes, TypeAdapter
+from pydantic import Field, StrictBytes, TypeAdapter
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
@@ -33,13 +33,14 @@ _MAX_HEAD_BYTES = 16 << 20
 
 Bodies: TypeAlias = Mapping[int, bytes]
 """By the index of the fragment."""
+Step: TypeAlias = Annotated[int, Field(ge=-1, lt=2**62)]
 
 
 class Link(NamedTuple):
     """Names a frame of a log by its hash. The default stands for the beginning of the log."""
 
     id: StrictBytes = b""
-    step: int = -1
+    step: Step = -1
 
 
 class Outline(NamedTuple):
@@ -80,7 +81,7 @@ _HEAD = TypeAdapter(_Head)
 _FRAME = TypeAdapter(Frame)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Entry:
     """One version of a member. It has the `buffers` that have changed, and now and then the `outline`."""
 

@@ -1,4 +1,4 @@
-"""When a site stores its sum, and what it does about gaps in logs: steps that have been pruned before they reached it.
+"""What a site does about gaps in logs: steps that were pruned before they reached it, or that do not follow on its sum.
 
 A member whose log has a gap does not count further. The site then stops training and takes a neighbour's checkpoint, unless
 that member's side is the lighter one, and will do so itself. The site adds its own later steps to the checkpoint. It
@@ -7,33 +7,28 @@ discards them if both sides have trained apart for longer than their logs reach.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from p2pcodistill.core.checkpoint.log import CHECKPOINT, Index
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.log import Index
 from p2pcodistill.core.group.receiving import NotDeliveredError
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
-from p2pcodistill.errors import RefusedError, SchemaMismatchError
+from p2pcodistill.errors import GroupError, RefusedError
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.events import MembersAwaited
 from p2pcodistill.federated.global_model.history import Apart
 from p2pcodistill.federated.global_model.latecomers import num_heard
 from p2pcodistill.federated.global_model.sparse import sides
-from p2pcodistill.federated.global_model.sparse.checkpoint import StoredCheckpoint, epoch_of, frames_of
+from p2pcodistill.federated.global_model.sparse.checkpoint import StoredCheckpoint, epoch_of
 from p2pcodistill.federated.global_model.sparse.entries import Entry, Link, steps_since
 from p2pcodistill.federated.global_model.sparse.logs import Logged, bodies_of
 from p2pcodistill.federated.global_model.sparse.steps import SparseSteps
+from p2pcodistill.federated.global_model.sparse.storing import Storing
 from p2pcodistill.federated.global_model.sparse.total import Cursor, Total, add
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
     from p2pcodistill.federated.global_model.member import Member
-
-ASK_INTERVAL_S = 1.0
-_MAX_UNSTORED_INTERVALS = 32
-"""A launch has to add the steps of so many intervals at most."""
 
 
 class Gaps:
@@ -42,27 +37,21 @@ class Gaps:
     def __init__(self, member: Member, steps: SparseSteps, exchange: MemberExchange) -> None:
         self._member = member
         self._steps = steps
-        self._known = steps.known
         self._exchange = exchange
         self._site = member.roster.site
         self.needed: dict[str, int] = {}
         """While the site waits for a checkpoint: the step to which that has to reach in each log."""
         self._own_need: dict[str, int] = {}
         self._awaited: list[str] = []
-        self._asked_s = -math.inf
-        self._offer: Offer | None = None
-        self._stored: StoredCheckpoint | None = None  # what that offer has, unless it is of no use
-        self._stored_serials: dict[str, int] | None = None
-        self._stored_for: object = None
-        self._lacked: frozenset[str] = frozenset()
+        self._given_up: set[str] = set()
+        self._storing = Storing(member, steps, exchange)
 
     # --- the others' logs ----------------------------------------------------------------------------------------------
 
     def defers(self, name: str, arrived: Contribution) -> bool:
         """Whether the steps that have `arrived` of the member `name` cannot be added now."""
-        if not isinstance(arrived, Logged) or epoch_of(arrived.metadata) != epoch_of(
-            self._member.own.metadata
-        ):
+        assert isinstance(arrived, Logged)
+        if epoch_of(arrived.metadata) != epoch_of(self._member.own.metadata):
             return False
         if _is_behind(arrived.entries[-1], self._steps.cursor_of(name)):
             return True
@@ -82,13 +71,14 @@ class Gaps:
         member = self._member
         cursor = self._steps.cursor_of(name)
         assert isinstance(arrived, Logged)
-        if _is_behind(arrived.entries[-1], cursor) or member.vetting.unfit(
-            name, arrived, member.own.metadata
-        ):
+        own = member.own.metadata
+        if epoch_of(arrived.metadata) != epoch_of(own) or member.vetting.unfit(name, arrived, own):
+            return None
+        if _is_behind(arrived.entries[-1], cursor):
             return None
         found = steps_since(arrived.entries, cursor.tip)
         if isinstance(found, Link):
-            return max(found.step, cursor.step + 1) if found.id else None
+            return max(found.step, cursor.step + 1)
         side = member.vetting.metadata_of
         if sides.is_estranged(name, arrived.metadata, cursor.metadata.num_exchanges, side, self._max_apart()):
             return cursor.step + 1
@@ -97,7 +87,8 @@ class Gaps:
     def _max_apart(self) -> int:
         """The most exchanges that all members can scale back for."""
         member = self._member
-        is_served = any(each.work.serves_checkpoints for each in member.vetting.told.values())
+        told = member.vetting.told
+        is_served = any(told[name].work.serves_checkpoints for name in told.keys() & member.trusted)
         retention = self._steps.retention
         num_kept = retention.short if is_served or member.config.serves_checkpoints else retention.long
         return num_kept - 2 * sides.LATE_INTERVALS * member.owners.num_turns
@@ -105,84 +96,72 @@ class Gaps:
     @property
     def has_work(self) -> bool:
         """Whether `poll` may have, although nothing has arrived of other members."""
-        if self.needed:
-            return self._member.clock() - self._asked_s >= ASK_INTERVAL_S
-        return self._is_store_due()
+        return self._storing.may_ask if self.needed else self._storing.is_due
 
     def poll(self) -> Contribution | None:
         """Store the sum or ask for a checkpoint, if that is due. Returns the site's own contribution if it has taken one."""
         member = self._member
-        epoch = epoch_of(member.own.metadata)
-        deferred = {
-            name: each for name, (_, each) in member.deferred.items() if epoch_of(each.metadata) == epoch
-        }
-        needs = {
-            name: need for name, each in deferred.items() if (need := self._need(name, each)) is not None
-        }
-        lacked = {name: deferred[name].metadata for name in needs}
-        if not (lacked and sides.is_lighter(self._site, member.vetting.metadata_of, lacked)):
+        needs = {}
+        lacked = {}
+        for name, (_, arrived) in member.deferred.items():
+            if (need := self._need(name, arrived)) is not None and self._is_obtainable(name):
+                needs[name] = need
+                lacked[name] = arrived.metadata
+        taken = None
+        if lacked and sides.is_lighter(self._site, member.vetting.metadata_of, lacked):
+            self.needed = needs | self._own_need
+            taken = self._take_or_ask(member.own)
+        else:
             self.needed = {}
             self._own_need = {}
-            self._lacked = frozenset(lacked)
-            self._report_wait()
-            self._store_if_due()
-            return None
-        self.needed = needs | self._own_need
-        taken = self._take_or_ask(member.own, must_help=True)
+            self._storing.lacked = lacked
+            self._storing.store_if_due()
         self._report_wait()
         return taken
 
-    # --- checkpoints -------------------------------------------------------------------------------------------------
-
-    def _store_if_due(self) -> None:
+    def _is_obtainable(self, name: str) -> bool:
+        """A former member serves nothing, so its pruned steps can only come from members that have trained on them."""
         member = self._member
-        frames = frames_of(self._known, member.origin, epoch_of(member.own.metadata))
-        if self._is_store_due() and self._exchange.store_checkpoint(frames):
-            self._stored_serials = {name: each.metadata.serial for name, each in self._known.cursors.items()}
-            self._stored_for = self._occasion
-
-    def _is_store_due(self) -> bool:
-        if (before := self._stored_serials) is None or (
-            self._occasion and self._occasion != self._stored_for
-        ):
+        if name in member.trusted or name in member.vetting.lost():
             return True
-        period = min(self._steps.log_length // 2, _MAX_UNSTORED_INTERVALS * self._member.owners.num_turns)
-        return any(
-            each.metadata.serial - before.get(name, 0) >= period for name, each in self._known.cursors.items()
-        )
+        if member.has_trained and name not in self._given_up:
+            self._given_up.add(name)
+            warning = f"this site goes on without the last steps of {name}, which has left: no member in reach has them"
+            member.report(WorkerWarned(warning))
+        return False
 
-    @property
-    def _occasion(self) -> object:
-        """Why a site that serves needs a checkpoint of this very sum, if it does: members whose steps it lacks have to know
-        how far they are in it, or training has ended."""
-        return self._member.config.serves_checkpoints and (self._lacked or self._member.own.metadata.digest)
+    # --- checkpoints -------------------------------------------------------------------------------------------------
 
     def begin_again(self) -> None:
         """All steps so far are void, and so is the stored sum."""
-        self._known.replace(
-            self._member.owners.make(Total, self._member.origin.held, self._member.owners), {}
-        )
+        owners = self._member.owners
+        self._steps.replace_sum(owners.make(Total, self._member.origin.held, owners), {})
         self._steps.own_entries = []
-        self._stored_serials = None
+        self._storing.covered = None
 
     @property
     def summed(self) -> list[Metadata]:
         """The versions that are in the sum for good, also those of members that have been revoked since."""
-        return [cursor.metadata for cursor in self._known.cursors.values()]
+        return [cursor.metadata for cursor in self._steps.known.cursors.values()]
 
     def restore(self, published: Contribution | None, saved: Metadata | None = None) -> Contribution | None:
         """At a launch: take the stored sum, and the site's own steps after it. Returns the site's last version, if it has
         one. Call it again while a checkpoint is `needed`. A training checkpoint may have `saved` a version, but no steps."""
-        restored = self._restore(published)
+        self.needed = {}
+        try:
+            restored = self._restore(published)
+        except NotDeliveredError:
+            self.needed = {self._site: 0}
         self._report_wait()
-        num_held = 0 if restored is None else restored.metadata.num_exchanges
-        if (
-            not self.needed
-            and saved is not None
-            and saved.num_exchanges > num_held + 2 * self._member.owners.num_turns
-        ):
+        if self.needed:
+            return None
+        if saved is None or self._member.vetting.without(saved) != saved.history.without:
+            return restored
+        held = Metadata(history=saved.history) if restored is None else restored.metadata
+        num_lacking = saved.num_exchanges - held.num_exchanges
+        if epoch_of(saved) == epoch_of(held) and num_lacking > 2 * self._member.owners.num_turns:
             warning = (
-                f"the run folder lacks {saved.num_exchanges - num_held} of this site's outer steps: unless another member "
+                f"the run folder lacks {num_lacking} of this site's outer steps: unless another member "
                 "has a copy, the global model loses them"
             )
             self._member.report(WorkerWarned(warning))
@@ -198,9 +177,6 @@ class Gaps:
             )
 
     def _restore(self, published: Contribution | None) -> Contribution | None:
-        self.needed = {}
-        if CHECKPOINT not in self._exchange.inbox().offers:  # otherwise, it is replaced unless it is taken
-            self._stored_serials = {}
         if isinstance(published, Logged):
             self._steps.own_entries = [*published.entries]
             if self._member.vetting.without(published.metadata) != published.metadata.history.without:
@@ -209,59 +185,38 @@ class Gaps:
             published = self._steps.contribution_at(cursor)
         else:
             return published
-        restored = self._take_or_ask(published, must_help=False)
+        restored = self._take_or_ask(published)
+        if self._own_need and not self._member.trusted:
+            raise GroupError(
+                "the stored sum of this site's steps is lost, and no other member is left to serve one: go on from the "
+                "newest checkpoint with `p2pcodistill continue FILE --from DIGEST`"
+            )
         if restored is None:
             self.needed = self._own_need or {self._site: 0}
         return restored
 
     def _own_cursor(self) -> Cursor | None:
-        try:
-            stored = self._look()
-        except NotDeliveredError:
-            return None
+        stored = self._storing.open()
         cursor = None if stored is None else stored.cursors.get(self._site)
         return None if cursor is None or self._member.vetting.other_rollback(cursor.metadata) else cursor
 
-    def _take_or_ask(self, own: Contribution, *, must_help: bool) -> Contribution | None:
-        """Take the node's checkpoint, or else ask for a better one. Unless it `must_help`, none may do as well."""
+    def _take_or_ask(self, own: Contribution) -> Contribution | None:
+        """Take the node's checkpoint, or else ask for a better one. At a launch, any will do, and so may none."""
         epoch = epoch_of(own.metadata)
         try:
-            stored = self._look()
+            stored = self._storing.open()
             if stored is not None and stored.index.epoch != epoch:
                 stored = None
             helps = stored is not None and stored.index.num_met(Index(epoch=epoch, steps=self.needed)) > 0
-            if (helps or not must_help) and (taken := self._take(stored, own)) is not None:
+            if (helps or not self.needed) and (taken := self._take(stored, own)) is not None:
                 return taken
         except NotDeliveredError:
             return None
         except (RefusedError, OSError) as error:
-            self._give_up(error)
-        needed = self.needed | self._own_need
-        if needed and self._member.clock() - self._asked_s >= ASK_INTERVAL_S:
-            self._asked_s = self._member.clock()
-            self._exchange.want_checkpoint(Index(epoch=epoch, steps=needed))
+            self._storing.reject(error)
+        if needed := self.needed | self._own_need:
+            self._storing.ask(Index(epoch=epoch, steps=needed))
         return None
-
-    def _look(self) -> StoredCheckpoint | None:
-        """The node's checkpoint, unless it is of no use. Raises NotDeliveredError."""
-        offer = self._exchange.inbox().offers.get(CHECKPOINT)
-        if offer is not None and offer != self._offer:
-            self._stored = None
-            try:
-                self._stored = StoredCheckpoint(offer, self._exchange, self._member.origin)
-            except NotDeliveredError:
-                raise
-            except (RefusedError, OSError) as error:
-                self._give_up(error)
-            self._offer = offer
-        return self._stored
-
-    def _give_up(self, error: Exception) -> None:
-        self._stored = None
-        if not isinstance(
-            error, SchemaMismatchError | FileNotFoundError
-        ):  # one from before a rollback, or just replaced
-            self._member.report(WorkerWarned(f"the stored sum of the members' steps cannot be used: {error}"))
 
     def _take(self, stored: StoredCheckpoint | None, own: Contribution) -> Contribution | None:
         """Replace the sum, unless the site's own log has a gap after it. If this raises, nothing has changed."""
@@ -288,12 +243,15 @@ class Gaps:
         for entry in found:
             add(member.owners, total, bodies_of(self._exchange, self._site, entry))
 
-        self._known.replace(total, cursors)
+        others = sorted(cursors.keys() & member.roster.others)
+        for name in others:
+            member.before_taking(name, cursors[name].metadata)
+        steps.replace_sum(total, cursors)
         member.last_number = max(member.last_number, member.number_of(kept.step))
-        for name in cursors.keys() & member.roster.others:
+        for name in others:
             steps.count(name, cursors[name])
         if stored is not None:
-            self._stored_serials = {name: each.metadata.serial for name, each in stored.cursors.items()}
+            self._storing.covered = stored.cursors
         if is_discarded:
             num_lost = own.metadata.num_exchanges - kept.metadata.num_exchanges
             warning = (

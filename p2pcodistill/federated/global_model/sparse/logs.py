@@ -69,6 +69,8 @@ def bodies_of(exchange: MemberExchange, name: str, entry: Entry) -> Bodies:
     offer = exchange.inbox().offers[name]
     steps = {link.step for link in entry.frames}
     exchange.read(offer, [file for file in offer.frames if file.step in steps], take).result()
+    if missing and entry.frames[-1].id not in missing and offer.frames[0].step != entry.step:
+        raise MalformedError("one of its steps lacks a part")
     if missing:
         raise FileNotFoundError(errno.ENOENT, "a step is no longer in the store")
     return bodies

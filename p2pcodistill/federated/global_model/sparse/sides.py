@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import NamedTuple
@@ -10,6 +11,7 @@ from p2pcodistill.core.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.history import Apart
 from p2pcodistill.federated.global_model.latecomers import num_heard
+from p2pcodistill.federated.global_model.sparse.entries import MAX_SHARED_BYTES
 
 LATE_INTERVALS = 2
 """A member's steps may be so late while it still counts as training along."""
@@ -17,7 +19,7 @@ _SHORT_INTERVALS = 16
 """At a density of 0.03, the steps of seven members in this time are about as large as a checkpoint."""
 _LONG_INTERVALS = 128
 _NEGLIGIBLE_BYTES = 64 << 20
-_MAX_VERSIONS = MAX_SERIES_CHAIN_FRAMES // 2
+_MAX_FRAMES = MAX_SERIES_CHAIN_FRAMES // 2
 _TIE_RATIO = 1.25
 """Each side hears of the other's work late. So between sides that differ by less than this, their names decide."""
 
@@ -33,7 +35,9 @@ class Retention(NamedTuple):
         """A step takes about a byte for each weight that it changes."""
         short = max(_SHORT_INTERVALS // 2, round(_SHORT_INTERVALS * min(1.0, 0.03 / density)))
         long = max(_LONG_INTERVALS, int(_NEGLIGIBLE_BYTES / (density * num_weights)))
-        return cls(short * num_turns, min(long * num_turns, _MAX_VERSIONS))
+        frames_per_version = math.ceil(density * num_weights / num_turns / MAX_SHARED_BYTES)
+        max_versions = _MAX_FRAMES // frames_per_version
+        return cls(min(short * num_turns, max_versions), min(long * num_turns, max_versions))
 
 
 def is_estranged(name: str, told: Metadata, num_added: int, side: Mapping[str, Metadata], limit: int) -> bool:
@@ -79,14 +83,13 @@ def _work(metadata: Metadata, num_exchanges: int) -> float:
 
 
 def reverted(own: Metadata, kept: Metadata) -> Metadata:
-    """`own` without its steps after the version that is `kept`. It tells its history as if it had been offline."""
+    """`own` without its steps after the version that is `kept`. It tells its history as if it had been offline.
+    Its count of exchanges goes on, or members that have added those steps would take it for a restored backup."""
     before = kept.history
     num_tokens = kept.work.num_tokens if before.stage == own.history.stage else 0
     work = replace(own.work, num_tokens=num_tokens, spent_tokens=0)
-    return replace(own, num_exchanges=kept.num_exchanges, work=work, digest="").with_history(
-        line=before.line,
+    return replace(own, work=work, digest="").with_history(
         heard=before.heard or {},
-        branches=before.branches,
         apart={name: Apart(each.num_own, 0, each.num_settled) for name, each in before.apart.items()},
         tokens_apart={},
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import torch
@@ -106,6 +106,11 @@ class SparseSteps(OuterSteps):
         """What counts of a member whose log is in the sum so far."""
         return Contribution(cursor.metadata, Amounts(), self._origin.empty.importance_N, cursor.buffers)
 
+    def replace_sum(self, total: Total, cursors: Mapping[str, Cursor]) -> None:
+        """Take another sum. The next entry has all buffers, since readers may have those of steps that are discarded."""
+        self.known.replace(total, cursors)
+        self._num_since_outline = math.inf
+
     # --- step ----------------------------------------------------------------------------------------------------------
 
     def room(self, own: Contribution, turns: Collection[int]) -> float:
@@ -145,15 +150,20 @@ class SparseSteps(OuterSteps):
             self._exchange.report(WorkerWarned(warning))
         self._stage_own(self._owners.each(later.scaled, -share))
 
-    def _own_steps_after(self, num_exchanges: int) -> list[Entry]:
-        """The newest first. Discarded steps may still be in the log, so this follows the parents."""
+    def _own_steps_after(self, num_exchanges: int) -> Iterator[Entry]:
+        """The newest first. Discarded steps may still be in the log, so this follows the parents. Raises OSError."""
         by_id = {entry.tip.id: entry for entry in self.own_entries if entry.has_step}
-        found = []
-        entry = by_id.get(self.cursor_of(self._site).tip.id)
-        while entry is not None and entry.metadata.num_exchanges > num_exchanges:
-            found.append(entry)
-            entry = by_id.get(entry.parent.id)
-        return found
+        cursor = self.cursor_of(self._site)
+        wanted = cursor.tip
+        num_left = cursor.metadata.num_exchanges
+        while (entry := by_id.get(wanted.id)) is not None:
+            if entry.metadata.num_exchanges <= num_exchanges:
+                return
+            yield entry
+            wanted = entry.parent
+            num_left = entry.metadata.num_exchanges - 1
+        if wanted.id and num_left > num_exchanges:
+            raise FileNotFoundError(f"{num_left - num_exchanges} of these steps have been pruned")
 
     # --- publish -------------------------------------------------------------------------------------------------------
 
@@ -169,7 +179,7 @@ class SparseSteps(OuterSteps):
         layout = self._origin.layout
         cursor = self.cursor_of(self._site)
         self._choose_log_length(own.metadata, readers)
-        is_first = self._num_since_outline == math.inf or not self.own_entries
+        is_first = self._num_since_outline == math.inf
         outline = None
         if is_first or self._num_since_outline >= self.log_length // 2:  # so that any tail has one
             outline = Outline.of(layout.schema, self._origin.samples.describe())
@@ -241,13 +251,19 @@ class SparseSteps(OuterSteps):
         found = steps_since(contribution.entries, self.cursor_of(name).tip)
         if isinstance(found, Link):  # with a gap, it would have been deferred
             raise ReplacedError(REPLACED)
-        for entry in found:
+        entries = contribution.entries
+        first = 0
+        for entry in found:  # a later step may be refused, so each counts by itself
+            end = entries.index(entry) + 1
+            cursor = self.cursor_after(self.cursor_of(name), [*entries[first : end - 1], entry])
             bodies = bodies_of(self._exchange, name, entry)
-            if stage(self._owners, self.known.total, bodies) > max_size:
+            if (size := stage(self._owners, self.known.total, bodies)) > max_size:
                 raise UnfitError(JUMPED)
             turns |= self._add_staged(bodies)
+            self.known.largest_steps[name] = max(size, self.known.size_of(name))
+            self.count(name, cursor)
             entry.bodies = None
-            self.count(name, Cursor(entry.tip, entry.step, entry.metadata, last.buffers))
+            first = end
         self.count(name, last)
         return turns
 

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
+from blake3 import blake3
 from torch import Tensor
 
 from p2pcodistill.core.distributed.calls import remote
@@ -115,6 +116,14 @@ class Total:
         """The step that leads from nothing to one fragment of the sum."""
         return encode_body([Change(1, self._tensors[name]) for name in self._held.fragments[index]])
 
+    def checksums(self) -> dict[int, str]:
+        """Of this rank's fragments."""
+        places = self._owners.places.items()
+        return {
+            index: blake3(self._wholes_N[place].numpy().data.cast("B")).hexdigest(8)
+            for index, place in places
+        }
+
     def scaled(self, factor: float) -> dict[int, bytes]:
         """The bodies of a step that is about `factor` times the sum."""
         bodies = {}
@@ -159,6 +168,8 @@ class StepSum(ContributionSum):
 
     def __init__(self, start_N: Tensor | StoredVector, held: Layout, owners: Owners) -> None:
         super().__init__(start_N, None, owners)
+        self.largest_steps: dict[str, float] = {}
+        """The size (rms) of each member's largest step that this launch has added."""
         self.replace(owners.make(Total, held, owners), {})
 
     def replace(self, total: Total, cursors: Mapping[str, Cursor]) -> None:
@@ -166,12 +177,25 @@ class StepSum(ContributionSum):
         self.total = total
         self.cursors = dict(cursors)
         self.counted = {}
+        self._checksums: list[str] = []
         self._term = Term(self.owners.make(total.amounts), UNIT)
 
     def put(self, member: str, contribution: Contribution) -> frozenset[int]:
         """Count a version whose steps are in the `total`."""
         self.counted = dict(sorted((self.counted | {member: contribution}).items()))
+        self._checksums = []
         return frozenset()
+
+    def checksums(self) -> list[str]:
+        """Those of the fragments, since the sum may rest on a neighbour's word."""
+        if not self._checksums:
+            of_ranks = self.owners.each(self.total.checksums)
+            self._checksums = sorted(f"{index} {each}" for own in of_ranks for index, each in own.items())
+        return self._checksums
+
+    def size_of(self, member: str) -> float:
+        """Its largest step stands in for a contribution, which is not kept."""
+        return self.largest_steps.get(member, 0.0)
 
     def sum(self, without: str | None = None) -> Sum:
         """The global model, until the next step is added."""

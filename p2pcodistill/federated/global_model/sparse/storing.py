@@ -1,0 +1,103 @@
+"""The one checkpoint of the sum that a site's node holds: when it is stored, how it is read, and asking for another."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING
+
+from p2pcodistill.core.checkpoint.log import CHECKPOINT, Index
+from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.group.receiving import NotDeliveredError
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.errors import RefusedError, SchemaMismatchError
+from p2pcodistill.federated.global_model.sparse.checkpoint import StoredCheckpoint, epoch_of, frames_of
+from p2pcodistill.federated.global_model.sparse.steps import SparseSteps
+from p2pcodistill.federated.global_model.sparse.total import Cursor
+
+if TYPE_CHECKING:
+    from p2pcodistill.core.codistill.exchange import MemberExchange
+    from p2pcodistill.federated.global_model.member import Member
+
+ASK_INTERVAL_S = 1.0
+_MAX_UNSTORED_INTERVALS = 32
+"""A launch has to add the steps of so many intervals at most."""
+
+
+class Storing:
+    """For a `member` with these `steps`, at rank 0."""
+
+    def __init__(self, member: Member, steps: SparseSteps, exchange: MemberExchange) -> None:
+        self._member = member
+        self._steps = steps
+        self._exchange = exchange
+        self.covered: Mapping[str, Cursor] | None = None
+        """How far the node's checkpoint reaches; None if it has to be replaced."""
+        if CHECKPOINT not in exchange.inbox().offers:
+            self.covered = {}
+        self.lacked: Collection[str] = ()
+        """The members whose steps this site cannot add, and who are going to fetch its side's sum."""
+        self._stored_for: object = None
+        self._offer: Offer | None = None
+        self._opened: StoredCheckpoint | None = None
+        self._asked_s = -math.inf
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the sum has to be stored."""
+        if self.covered is None or (self._occasion and self._occasion != self._stored_for):
+            return True
+        steps = self._steps
+        period = min(steps.log_length // 2, _MAX_UNSTORED_INTERVALS * self._member.owners.num_turns)
+        return any(
+            cursor.metadata.serial - self.covered.get(name, steps.no_cursor).metadata.serial >= period
+            for name, cursor in steps.known.cursors.items()
+        )
+
+    @property
+    def _occasion(self) -> object:
+        """Why a site that serves needs a checkpoint of this very sum, if it does: the `lacked` members have to know how far
+        they are in it, or training has ended."""
+        digest = self._member.own.metadata.digest
+        if self._member.config.serves_checkpoints and (self.lacked or digest):
+            return {*self.lacked}, digest
+        return None
+
+    def store_if_due(self) -> None:
+        """It stays due while the node is busy with the last one."""
+        member = self._member
+        known = self._steps.known
+        frames = frames_of(known, member.origin, epoch_of(member.own.metadata))
+        if self.is_due and self._exchange.store_checkpoint(frames):
+            self.covered = dict(known.cursors)
+            self._stored_for = self._occasion
+
+    def open(self) -> StoredCheckpoint | None:
+        """The node's checkpoint, unless it is of no use. Raises NotDeliveredError."""
+        offer = self._exchange.inbox().offers.get(CHECKPOINT)
+        if offer is not None and offer != self._offer:
+            try:
+                self._opened = StoredCheckpoint(offer, self._exchange, self._member.origin)
+            except NotDeliveredError:
+                raise
+            except (RefusedError, OSError) as error:
+                self.reject(error)
+            self._offer = offer
+        return self._opened
+
+    def reject(self, error: Exception) -> None:
+        """Do without the node's checkpoint. One from before a rollback, or one just replaced, is worth no warning."""
+        self._opened = None
+        if not isinstance(error, SchemaMismatchError | FileNotFoundError):
+            self._member.report(WorkerWarned(f"the stored sum of the members' steps cannot be used: {error}"))
+
+    @property
+    def may_ask(self) -> bool:
+        """Whether `ask` would reach the node."""
+        return self._member.clock() - self._asked_s >= ASK_INTERVAL_S
+
+    def ask(self, needed: Index) -> None:
+        """Have the node fetch a checkpoint that reaches so far. It does for as long as this is repeated."""
+        if self.may_ask:
+            self._asked_s = self._member.clock()
+            self._exchange.want_checkpoint(needed)
