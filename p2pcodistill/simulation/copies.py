@@ -26,7 +26,7 @@ from __future__ import annotations
 import hashlib
 import random
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -66,17 +66,9 @@ class Student(Protocol):
         """Make one update, which ends with a call of `Codistiller.step`. Returns False after the last one."""
 
 
-@runtime_checkable
-class PreparingStudent(Protocol):
-    """A student that computes the start of a global model from sums."""
-
-    @property
-    def is_preparing(self) -> bool:
-        """Whether it is still at that. Until then, it is called although its site is held."""
-
-
 def _is_preparing(student: object) -> bool:
-    return isinstance(student, PreparingStudent) and student.is_preparing
+    """Whether it still computes a global model's start from sums. Until then, it is called although its site is held."""
+    return getattr(student, "is_preparing", False)
 
 
 MakeStudent = Callable[[str, Join], Student]
@@ -92,7 +84,7 @@ class Copies:
     With `global_model`, students train one. Nothing waits in virtual time: while its site is held, a student is not called.
     Its last update calls `Codistiller.finish`, and its model is the global one when `run` returns. With `sums`, a
     student may advance a generator of `Codistiller.sums` in each update. One that does so to compute the global model's
-    start is a `PreparingStudent`.
+    start has a property `is_preparing`.
 
     Each student has its own random states of Python, torch and its model's device, derived from `settings.seed` and its
     site's name.

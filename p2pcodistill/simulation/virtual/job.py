@@ -7,6 +7,7 @@ are virtual seconds from the start of the job.
 from __future__ import annotations
 
 import contextlib
+import gc
 import importlib
 import os
 import sys
@@ -45,8 +46,12 @@ def main(arguments: Sequence[str]) -> int:
     parent, folder, number = arguments
     die_with_parent(int(parent))
     scenario = load_scenario(Path(folder, SCENARIO_FILE))
+    # Imports leave next to no garbage, and each job that searched them for some would copy their memory.
+    gc.disable()
     if scenario.synthetic is None and sys.platform == "linux":  # elsewhere, torch may not outlive a fork
         _import_libraries(scenario)
+    gc.freeze()
+    gc.enable()
     worker_pid = os.getpid()
     for request in sys.stdin:
         index, num_threads, log = request.rstrip("\n").split(" ", 2)
