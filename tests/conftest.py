@@ -53,9 +53,9 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
     if hasattr(
         config, "workerinput"
-    ):  # a worker of xdist, which reports to the first process and uses its server
+    ):  # a worker of xdist, which reports to the first process and uses its servers
         return
-    forking.start_server(config)
+    forking.start_servers(config)
     if config.getoption("--record-slow"):
         config.pluginmanager.register(slowness.Recorder())
 
@@ -106,3 +106,11 @@ def exchange() -> "ScriptedExchange":
     from core.codistill.scripted import ScriptedExchange  # late: most tests need no torch
 
     return ScriptedExchange()
+
+
+@pytest.fixture
+def shared_plots(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A forest plot that has been drawn before is copied."""
+    from helpers.shared_plots import draw_forest_once  # late: most tests need no matplotlib
+
+    monkeypatch.setattr("p2pcodistill.training.regression.forest.draw_forest", draw_forest_once)

@@ -9,11 +9,11 @@ import shutil
 import subprocess
 import sys
 import tomllib
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from helpers import forking
 
 from p2pcodistill.assembly import config
 from p2pcodistill.cli import commands as cli
@@ -92,32 +92,16 @@ def scripts(*names: str) -> list[Any]:
 
 TESTED_ELSEWHERE = {"consortium", "differential-privacy", "notebooks", "pretraining"}
 """Pages whose Python needs a node or other files. The tests of tutorials, privacy and notebooks run it."""
-Run = Callable[[Path], tuple[int, str]]
-"""Runs `train.py` in a folder, as a single rank; its exit status and output."""
 ALONE = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
 
 
-@pytest.fixture(scope="module")
-def run_in_fork() -> Iterator[Run]:
-    command = [sys.executable, ROOT / "tests" / "children" / "forks.py"]
-    with subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=os.environ | ALONE, text=True
-    ) as forks:
-
-        def run(folder: Path) -> tuple[int, str]:
-            print(folder, file=forks.stdin, flush=True)
-            return int(forks.stdout.readline()), Path(f"{folder}.log").read_text()
-
-        yield run
-
-
-def run_as_a_user_does(folder: Path) -> tuple[int, str]:
-    """In a new interpreter, and not in a fork."""
-    environment = os.environ | ALONE | {"PYTHONPATH": ""}
-    run = subprocess.run(
-        [sys.executable, "train.py"], cwd=folder, env=environment, capture_output=True, text=True
-    )
-    return run.returncode, run.stderr
+def environment_of(page: Path, code: str) -> dict[str, str]:
+    """That of a single rank. The README's code gets a new interpreter, as from a user, and all other code a fork."""
+    if page.stem == "README":
+        return os.environ | ALONE | {"PYTHONPATH": ""}
+    if re.search("transformers|lightning|peft|accelerate", code):
+        return os.environ | ALONE | forking.environment("transformers")
+    return os.environ | ALONE | forking.environment()
 
 
 @pytest.mark.parametrize(
@@ -127,14 +111,19 @@ def run_as_a_user_does(folder: Path) -> tuple[int, str]:
         *scripts("ddp.py", "fsdp.py", "restarts.py", "next_token.py", "shared_examples.py", "evaluator.py"),
     ],
 )
-def test_python_examples_run_as_printed(page: Path, code: str, tmp_path: Path, run_in_fork: Run) -> None:
+def test_python_examples_run_as_printed(page: Path, code: str, tmp_path: Path) -> None:
     """With fewer steps; a second time if the first run leaves something to resume from."""
     (tmp_path / "train.py").write_text(code.replace("1000", "3").replace("250", "2"))
-    run = run_as_a_user_does if page.stem == "README" else run_in_fork
     for _ in range(2):
-        status, said = run(tmp_path)
-        assert status == 0, said
-        assert ("it trains alone" in said) == ("p2pcodistill.join(" in code)
+        run = subprocess.run(
+            [sys.executable, "train.py"],
+            cwd=tmp_path,
+            env=environment_of(page, code),
+            capture_output=True,
+            text=True,
+        )
+        assert run.returncode == 0, run.stderr
+        assert ("it trains alone" in run.stderr) == ("p2pcodistill.join(" in code)
         if {path.name for path in tmp_path.iterdir()} <= {"train.py", "model.pt"}:
             break
 

@@ -48,5 +48,8 @@ def test_a_signal_to_the_stand_in_ends_the_fork(tmp_path: Path, number: int) -> 
         assert fork_pid != process.pid and survivors([fork_pid]) == []
 
 
-def test_the_listed_files_exist() -> None:
-    assert [name for name in forking.FORKING if not (Path(__file__).parents[1] / name).exists()] == []
+def test_the_listed_tests_exist() -> None:
+    for tests in forking.FORKING.values():
+        for test in tests:
+            file, _, name = test.partition("::")
+            assert f"def {name}" in (Path(__file__).parents[1] / file).read_text(), test

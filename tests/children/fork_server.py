@@ -1,13 +1,15 @@
-"""Runs training processes as forks of one interpreter that has imported stock PyTorch, which saves each of them seconds.
+"""Runs training processes as forks of one interpreter that has imported their libraries, which saves each of them seconds.
 
 A process that a test or a node starts calls `hand_over` before anything else. It then stays as a *stand-in*: it keeps its
 place in the process tree, passes signals on to its fork, and ends as the fork has ended. The fork has the stand-in's
 arguments, environment, folder and standard streams, and is killed when the stand-in dies.
 
-    python -u fork_server.py FOLDER      serves at FOLDER/socket, until its standard input closes
+    python -u fork_server.py FOLDER MODULE...      serves at FOLDER/socket, until its standard input closes
 """
 
 import contextlib
+import gc
+import importlib
 import json
 import os
 import runpy
@@ -20,6 +22,8 @@ from pathlib import Path
 
 VARIABLE = "TESTS_FORK_SERVER"
 """Names the server's folder. Without this variable, processes start as they do for users."""
+_ALWAYS_IMPORTED = ["torch._dynamo", "p2pcodistill.assembly.joining"]
+"""What every optimizer loads, and what `join` does."""
 _MAX_REQUEST_BYTES = 1 << 20
 _PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
@@ -61,13 +65,12 @@ def working_pid(pid: int) -> int:
     return pid
 
 
-def _serve(listener: socket.socket) -> dict:
+def _serve(listener: socket.socket, modules: list[str]) -> dict:
     """Answer requests until standard input closes. Only a fork returns, with its request."""
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel collects the keepers
     while sys.stdin not in select.select([sys.stdin, listener], [], [])[0]:
         connection, _ = listener.accept()
-        import torch._dynamo  # noqa: F401  # which every optimizer loads; late, since many runs of tests need no fork
-
+        _import(modules)  # late, since many runs of tests need no fork
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel collects the keepers
         if os.fork() == 0:
             listener.close()
             return _keep(connection)
@@ -75,11 +78,20 @@ def _serve(listener: socket.socket) -> dict:
     os._exit(0)
 
 
+def _import(modules: list[str]) -> None:
+    """Keep the garbage collector away from what is imported, or each fork would search and thereby copy all of it."""
+    gc.disable()
+    for module in modules + _ALWAYS_IMPORTED:
+        importlib.import_module(module)
+    gc.freeze()
+    gc.enable()
+
+
 def _keep(connection: socket.socket) -> dict:
     """Start the fork, and stay as its keeper, which tells the stand-in how it has ended. Only the fork returns."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     request, streams, _, _ = socket.recv_fds(connection, _MAX_REQUEST_BYTES, 3)
-    os.setsid()
+    os.setpgid(0, 0)  # a session would get as much of the processor as all tests and nodes together
     if (pid := os.fork()) == 0:
         connection.close()
         for number, stream in enumerate(streams):
@@ -101,13 +113,18 @@ def _keep(connection: socket.socket) -> dict:
 
 def _run(request: dict) -> None:
     """Become the process of `request`, with random states of its own."""
+    from pacing import pace  # late: it is not on the path of tests, which import this file too
+
     os.environ.clear()
     os.environ.update(request["environment"])
     os.chdir(request["folder"])
+    # Gloo's network thread spins while another thread holds a connection, so it must not preempt that thread.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     sys.modules["tempfile"].tempdir = None
     sys.modules["torch"].default_generator.seed()
     sys.modules["numpy"].random.seed()
     arguments = request["arguments"]
+    pace(arguments)
     if arguments[0] == "-m":
         sys.argv, sys.path[:] = arguments[1:], [request["folder"], *request["path"]]
         runpy.run_module(arguments[1], run_name="__main__", alter_sys=True)
@@ -124,4 +141,4 @@ if __name__ == "__main__":
         os.fork()
     ):  # the server is no descendant of the tests, which look for processes that they have left behind
         os._exit(0)
-    _run(_serve(_listener))
+    _run(_serve(_listener, sys.argv[2:]))

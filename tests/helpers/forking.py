@@ -1,61 +1,102 @@
-"""Which tests have their training processes forked by `children/fork_server.py`, and that server for a whole run of tests.
+"""Which tests have their training processes forked by `children/fork_server.py`, and its servers for a whole run of tests.
 
-Tests that kill, stop, count or measure workers are not listed. They start each process as users do.
+Tests of how workers start and end, of what they import and of their memory are not listed. They start each process as
+users do. So do tests in network namespaces. Forks share their seed of hashes, so one global model stays unlisted too:
+that with the older relay in `test_firewalls.py`.
 """
 
+import contextlib
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from children.fork_server import VARIABLE
 
 FORKING = {
-    "tests/consortium/test_tutorial.py",
-    "tests/consortium/cards/test_training.py",
-    "tests/integration/test_codistillation_tutorial.py",
-    "tests/integration/test_fine_tuning.py",
-    "tests/integration/test_global_model.py",
-    "tests/integration/test_head_or_steps.py",
-    "tests/integration/test_other_ranks.py",
-    "tests/integration/test_pretraining_drill.py",  # it finds the forks that it kills
-    "tests/integration/test_pretraining_tutorial.py",
-    "tests/integration/test_simulated_script.py",
-    "tests/integration/test_stored_site.py",
-    "tests/integration/test_sums.py",
-    "tests/integration/test_table.py",
-    "tests/integration/test_trainer.py",
-    "tests/integration/test_unlike_models.py",
+    "torch": [
+        "tests/consortium/cards/test_training.py",
+        "tests/consortium/test_tutorial.py",
+        "tests/core/group/test_exchange.py::test_a_site_trains_one_model",
+        "tests/core/group/test_exchange.py::test_the_node_learns_of_a_mistake",
+        "tests/federated/privacy/test_ledger.py",
+        "tests/integration/test_behind_nat.py",
+        "tests/integration/test_catching_up.py",
+        "tests/integration/test_codistillation_tutorial.py",
+        "tests/integration/test_fault_processes.py::test_two_sites_are_cut_off",
+        "tests/integration/test_firewalls.py::test_sites_that_only_dial_out",
+        "tests/integration/test_global_model.py",
+        "tests/integration/test_hostile_peer.py",
+        "tests/integration/test_jobs.py::test_a_job_teaches_and_learns",
+        "tests/integration/test_lifecycle.py::test_what_only_the_user_can_mend",
+        "tests/integration/test_other_ranks.py",
+        "tests/integration/test_pretraining_drill.py",
+        "tests/integration/test_reload.py",
+        "tests/integration/test_simulated_script.py",
+        "tests/integration/test_stored_site.py",
+        "tests/integration/test_strange_peers.py",
+        "tests/integration/test_table.py",
+        "tests/integration/test_two_sites.py",
+        "tests/integration/test_unlike_models.py",
+        "tests/notebook/test_running.py::test_a_site_in_a_notebook_fits",
+    ],
+    "transformers": [
+        "tests/core/strategies/test_written_text.py",
+        "tests/integration/test_fine_tuning.py",
+        "tests/integration/test_head_or_steps.py",
+        "tests/integration/test_pretraining_tutorial.py",
+        "tests/integration/test_sums.py",
+        "tests/integration/test_trainer.py",
+        "tests/training/tasks/text_classification/test_stored_run.py",
+        "tests/transformers/test_head.py",
+    ],
 }
-_RUNNING = "TESTS_RUNNING_FORK_SERVER"
-"""The server's folder. The workers of xdist inherit this variable."""
+"""For each server, how the ids of its tests begin."""
+_IMPORTED = {"torch": [], "transformers": ["peft", "transformers.trainer", "bitsandbytes"]}
+"""What each server adds. PEFT loads bitsandbytes with its first adapter."""
+_RUNNING = "TESTS_RUNNING_FORK_SERVER_"
+"""Followed by a server's name: its folder. The workers of xdist inherit these variables."""
 
 
-def start_server(config: pytest.Config) -> None:
-    """Start the server, which ends with this run. Only Linux lets PyTorch outlive a fork."""
+@contextlib.contextmanager
+def serving(*modules: str, variable: str = VARIABLE) -> Iterator[None]:
+    """Run a server that imports `modules` in the present environment. Only Linux lets PyTorch outlive a fork."""
     if sys.platform != "linux":
+        yield
         return
-    folder = tempfile.mkdtemp(prefix="forks-")
-    command = [sys.executable, "-u", Path(__file__).parents[1] / "children" / "fork_server.py", folder]
-    starter = subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True
-    )
-    assert starter.wait() == 0 and starter.stdin is not None
-    config.add_cleanup(lambda: shutil.rmtree(folder))
-    config.add_cleanup(starter.stdin.close)
-    os.environ[_RUNNING] = folder
+    script = Path(__file__).parents[1] / "children" / "fork_server.py"
+    with tempfile.TemporaryDirectory(prefix="forks-") as folder, pytest.MonkeyPatch.context() as patch:
+        patch.delenv(VARIABLE, raising=False)
+        command = [sys.executable, "-u", script, folder, *modules]
+        with subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0
+        ) as starter:
+            assert starter.wait() == 0
+            patch.setenv(variable, folder)
+            yield
 
 
-def environment() -> dict[str, str]:
+def start_servers(config: pytest.Config) -> None:
+    """Start the servers that end with this run."""
+    servers = contextlib.ExitStack()
+    config.add_cleanup(servers.close)
+    for name, modules in _IMPORTED.items():
+        servers.enter_context(serving(*modules, variable=_RUNNING + name))
+
+
+def environment(server: str = "torch") -> dict[str, str]:
     """What a process needs in its environment to be forked."""
-    return {VARIABLE: os.environ[_RUNNING]} if _RUNNING in os.environ else {}
+    if folder := os.environ.get(_RUNNING + server):
+        return {VARIABLE: folder}
+    return {}
 
 
 def prepare(item: pytest.Item) -> None:
-    """Let the processes that this test and its fixtures start be forked, if its file is listed."""
+    """Let the processes that this test and its fixtures start be forked, if it is listed."""
     os.environ.pop(VARIABLE, None)
-    if item.nodeid.partition("::")[0] in FORKING:
-        os.environ.update(environment())
+    for server, tests in FORKING.items():
+        if item.nodeid.startswith(tuple(tests)):
+            os.environ.update(environment(server))

@@ -24,7 +24,7 @@ def run_ranks(script: str | Path, folder: Path, *arguments: str) -> None:
     """Run a script that calls `fork_ranks`. Fails unless all its ranks end well; one script may hold many cases."""
     command = [sys.executable, script, folder, *arguments]
     subprocess.run(
-        command, env=ranks_environment() | forking.environment(), timeout=3 * GENEROUS_S, check=True
+        command, env=forking.environment() | ranks_environment(), timeout=3 * GENEROUS_S, check=True
     )
 
 

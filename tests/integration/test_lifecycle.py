@@ -1,16 +1,19 @@
 """A site through crashes and signals: it resumes completely, and no process outlives its node."""
 
 import asyncio
+import os
 import signal
 import stat
 import sys
 from datetime import timedelta
 from pathlib import Path
+from unittest import mock
 
 import psutil
 import pytest
 import torch
 import torch.distributed
+from helpers import forking
 from helpers.patience import GENEROUS_S
 from integration.conftest import ENDLESS, free_ports
 
@@ -47,7 +50,8 @@ async def test_a_killed_rank_and_a_killed_node_resume_bit_identically_without_pe
     straight, killed = (
         folder.make("berlin", peers=[], training=training)[0] for folder in (sites, sites.elsewhere("killed"))
     )
-    await straight.start()
+    with mock.patch.dict(os.environ, forking.environment()):
+        await straight.start()
     assert await straight.wait() == 0, straight.log()
 
     monkeypatch.setenv("STEP_PAUSE_S", "0.05")  # or it might be at its end before it is killed

@@ -16,11 +16,20 @@ import tokenizers
 import tomli_w
 import torch
 import torch.distributed.checkpoint as dcp
+from helpers import forking
 from helpers.ports import free_ports
 
 ON_CPU = str(Path(__file__).with_name("titan_on_cpu.py"))
 RECIPE = str(Path(__file__).parents[2] / "examples/titan.py")
 NEWEST = Path(sys.prefix, "newest-torchtitan")
+LIBRARIES = (
+    "datasets",
+    "torch._inductor.compile_fx",
+    "torch.distributed.checkpoint",
+    "torch.utils.tensorboard",
+    "tyro",
+)
+"""What torchtitan 0.2.0 loads. It cannot be imported before the fork itself, since it then reads the command line."""
 BATCH_SIZE, WINDOW, INTERVAL_STEPS = 8, 32, 10
 PARTS = ("berlin", "tokyo", "held-out")
 
@@ -28,6 +37,7 @@ PARTS = ("berlin", "tokyo", "held-out")
 @pytest.fixture
 def folder(sites, monkeypatch):
     """With a tokenizer of bytes, and three parts of Python's sources as data sets."""
+    monkeypatch.setenv("PYTHONPATH", str(Path(ON_CPU).parent), prepend=os.pathsep)  # for the fork server
     monkeypatch.setenv("HF_HOME", str(sites.folder / "hub"))
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     alphabet = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
@@ -131,9 +141,10 @@ async def test_both_sites_save_the_same_model_and_a_start_by_hand_leaves_it(site
     def files():
         return {file: file.stat().st_mtime_ns for file in folder.glob("berlin-out/*/step-*/*")}
 
-    assert "output.weight" in await train_together(sites, jobs_of(folder, "tiny", 50))
-    saved = files()
-    status, errors = await start_by_hand("titan", job(folder, "berlin", "tiny", 50))
+    with forking.serving(*LIBRARIES):
+        assert "output.weight" in await train_together(sites, jobs_of(folder, "tiny", 50))
+        saved = files()
+        status, errors = await start_by_hand("titan", job(folder, "berlin", "tiny", 50))
     assert status == 1 and "through the site's node" in errors and "Traceback" not in errors
     assert saved and files() == saved
 
@@ -142,7 +153,8 @@ async def test_both_sites_save_the_same_model_and_a_start_by_hand_leaves_it(site
 async def test_both_sites_save_the_same_model_with_the_newest_release(sites, folder, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(NEWEST), prepend=os.pathsep)
     monkeypatch.setenv("TITAN_FOLDER", str(folder))
-    weights = await train_together(sites, lambda name, _: ["--module=titan_jobs", f"--config={name}"])
+    with forking.serving("cpu_for_titan", "torchtitan.train", "torchtitan.models.llama3"):
+        weights = await train_together(sites, lambda name, _: ["--module=titan_jobs", f"--config={name}"])
     assert "lm_head.weight" in weights
 
 

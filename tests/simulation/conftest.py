@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, redirect_stderr
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TextIO
 from unittest import mock
@@ -12,48 +12,7 @@ import pytest
 from matplotlib.figure import Figure
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 
-from p2pcodistill.simulation.files import SCENARIO_FILE
-from p2pcodistill.simulation.scenario.loading import load_scenario
-from p2pcodistill.simulation.virtual import job, pool
-
 _RENDER = Figure.savefig
-
-
-class WorkerHere:
-    """Replaces a worker process: runs jobs in this process."""
-
-    is_alive = True
-
-    def __init__(self, folder: Path, _log: Path, _number: int, _lock: object) -> None:
-        self.scenario, self.folder = load_scenario(folder / SCENARIO_FILE), folder
-
-    def begin(self, index: int, *, num_threads: int, log: Path) -> None:
-        del num_threads  # the number in this process stays as it is
-        with log.open("a") as printed, redirect_stderr(printed):
-            self.status = job.do_job(self.scenario, self.folder, index, num_threads=1)
-
-    def poll(self) -> int:
-        return self.status
-
-    def end(self) -> None:
-        pass
-
-
-@pytest.fixture(scope="session")
-def in_process() -> Callable[..., int]:
-    """Calls `simulate` or `resume` with the given arguments, and runs the jobs, which must be in virtual time, in this
-    process.
-
-    It has already imported torch, which takes longer than a small job.
-    """
-
-    def call(function: Callable[..., int], *arguments: object, **options: object) -> int:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(pool, "Worker", WorkerHere)
-            patch.setattr(pool, "POLL_INTERVAL_S", 0.0)
-            return function(*arguments, **options)
-
-    return call
 
 
 @pytest.fixture(scope="module", autouse=True)

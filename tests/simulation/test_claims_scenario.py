@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import io
 import json
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 import tomli_w
+from helpers.jobs_here import in_process
 
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.processes.run import simulate
@@ -54,7 +54,9 @@ SCENARIO = {
 
 
 @pytest.mark.usefixtures("rendered")
-def test_claims_are_settled_in_the_report(tmp_path: Path, in_process: Callable[..., int]) -> None:
+def test_claims_are_settled_in_the_report(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "claims.toml"
     path.write_text(tomli_w.dumps(SCENARIO))
     shown = io.StringIO()

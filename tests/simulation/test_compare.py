@@ -4,13 +4,13 @@ import csv
 import io
 import json
 from collections import Counter
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 from helpers import tiny_models
+from helpers.jobs_here import in_process
 from helpers.wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig
@@ -96,7 +96,7 @@ def test_the_command_reports_each_arm_at_each_site(
         "--runs",
         str(tmp_path / "runs"),
     ]
-    assert main(arguments) == 0
+    assert in_process(main, arguments) == 0
     results = json.loads(next(tmp_path.glob("runs/compare-*/comparison.json")).read_text())
     assert (results["metric"], [*results["values"]]) == ("accuracy", ["St.-Mary-s", "north", "all sites"])
     overall = {arm: values[0] for arm, values in results["values"]["all sites"].items()}
@@ -111,7 +111,8 @@ def test_the_command_reports_each_arm_at_each_site(
 
 
 def test_a_file_that_extends_another_has_its_arms_searched(
-    patients: Path, tmp_path: Path, in_process: Callable[..., int]
+    patients: Path,
+    tmp_path: Path,
 ) -> None:
     (tmp_path / "task.toml").write_text(
         '[task]\nname = "table"\nclasses = ["well", "ill"]\ngroup_column = "patient"\n[training]\nnum_steps = 30\n'
@@ -189,7 +190,8 @@ def test_a_text_classifier_exchanges_more_often_with_a_global_model_unless_the_f
 
 
 def test_what_every_model_finds_in_the_test_rows_is_said_once(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, in_process: Callable[..., int]
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     (file := tmp_path / "task.toml").write_text(
         '[task]\nname = "table"\nclasses = ["well", "ill"]\ncategories = { ward = [] }\n[training]\nnum_steps = 3\n'
@@ -203,7 +205,8 @@ def test_what_every_model_finds_in_the_test_rows_is_said_once(
 
 
 def test_an_exact_fit_is_shown_by_its_log_loss_with_one_note_on_a_column_and_no_advice_from_common_rows(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, in_process: Callable[..., int]
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     (file := tmp_path / "task.toml").write_text(
         '[task]\nname = "table"\nclasses = [0, 1]\n[sums]\n'
@@ -223,7 +226,7 @@ def test_an_exact_fit_is_shown_by_its_log_loss_with_one_note_on_a_column_and_no_
 
 
 def test_without_a_step_the_global_model_is_the_pooled_one_and_fedavg_is_refused(
-    tmp_path: Path, in_process: Callable[..., int]
+    tmp_path: Path,
 ) -> None:
     texts, file = tmp_path / "texts.csv", tmp_path / "task.toml"
     texts.write_text("text,label\n" + "".join(f"{'ab'[n % 2] * 4} {n},{'ab'[n % 2]}\n" for n in range(300)))

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import tomli_w
+from helpers.jobs_here import in_process
 from helpers.wording import Naming
 from torch import nn
 
@@ -57,9 +58,7 @@ SCENARIO: dict[str, Any] = {
 
 
 @pytest.fixture(scope="module")
-def originals(
-    tmp_path_factory: pytest.TempPathFactory, in_process: Callable[..., int], rendering: Callable[[], Any]
-) -> dict[str, Path]:
+def originals(tmp_path_factory: pytest.TempPathFactory, rendering: Callable[[], Any]) -> dict[str, Path]:
     """Run folders: `both` has two seeds, `wide` another model and one seed, and `elsewhere` other held-out text."""
     root = tmp_path_factory.mktemp("originals")
     changes: dict[str, dict[str, Any]] = {

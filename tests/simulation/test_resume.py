@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 import tomli_w
+from helpers.jobs_here import in_process
 
 from p2pcodistill.cli.commands import main
 from p2pcodistill.core.runfolder import lock_folder
@@ -128,7 +129,7 @@ def read_json(path: Path) -> Any:
     ("table", "num_kills", "num_lines"), [(SYNTHETIC, 2, 10), (TRAINING, 1, 8)], ids=["synthetic", "training"]
 )
 def test_a_run_that_was_killed_comes_to_what_one_that_was_not_comes_to(
-    tmp_path: Path, in_process: Callable[..., int], table: dict[str, Any], num_kills: int, num_lines: int
+    tmp_path: Path, table: dict[str, Any], num_kills: int, num_lines: int
 ) -> None:
     seed = random.SystemRandom().randrange(2**32)
     print(f"moments of seed {seed}")  # shown if it fails

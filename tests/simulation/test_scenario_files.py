@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import io
 import json
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from helpers.jobs_here import in_process
 
 from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.scenario.groups import listed_scenarios
@@ -38,7 +38,8 @@ def test_scenarios_of_claims_have_seeds_and_sources(name: str) -> None:
 
 @pytest.mark.parametrize("name", CUT_SHORT)
 def test_scenarios_of_claims_run_for_a_few_steps(
-    name: str, tmp_path: Path, in_process: Callable[..., int]
+    name: str,
+    tmp_path: Path,
 ) -> None:
     scenario = load_scenario(FILES[name])
     arm = next(arm.name for arm in scenario.arms if arm.kind == "codistilled")

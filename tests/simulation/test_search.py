@@ -5,12 +5,12 @@ from __future__ import annotations
 import io
 import json
 import math
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 import tomli_w
+from helpers.jobs_here import in_process
 from helpers.wording import Naming
 
 from p2pcodistill.core.config.strict import parse_model
@@ -249,7 +249,9 @@ def test_a_search_that_makes_no_sense_is_refused(search: dict[str, Any], message
     assert "\n" not in str(caught.value)
 
 
-def test_a_scenario_is_searched_and_then_run(tmp_path: Path, in_process: Callable[..., int]) -> None:
+def test_a_scenario_is_searched_and_then_run(
+    tmp_path: Path,
+) -> None:
     content = table(
         arms=[{"name": "pooled", "kind": "pooled"}],
         search={"grid": [{"key": "training.learning_rate", "values": RATES[:2]}]},

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import tomli_w
+from helpers.jobs_here import in_process
 
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.statistics import distances_from
@@ -50,7 +51,7 @@ Run = Callable[..., tuple[Path, str]]
 
 
 @pytest.fixture
-def run(in_process: Callable[..., int]) -> Run:
+def run() -> Run:
     """See `run_with`."""
     return partial(run_with, partial(in_process, simulate))
 

@@ -16,6 +16,7 @@ import psutil
 import pytest
 import tomli_w
 import torch
+from helpers.jobs_here import in_process
 
 from p2pcodistill.errors import GroupError
 from p2pcodistill.simulation.data import prepare_data
@@ -99,7 +100,7 @@ def events(run_folder: Path) -> dict[str, str]:
 
 @pytest.mark.usefixtures("rendered")
 def test_a_scenario_runs_in_virtual_time_alike_each_time(
-    tmp_path: Path, in_process: Callable[..., int]
+    tmp_path: Path,
 ) -> None:
     first, shown = run(tmp_path / "first", scenario(), partial(in_process, simulate))
     logs = events(first)
@@ -163,12 +164,14 @@ def test_how_far_a_student_is_from_its_teachers_is_measured_over_time_and_change
 
 
 COUNTING_TASK = """
+import gc
 import sys
 from pathlib import Path
 import torch
 from torch.nn import functional
 from p2pcodistill.training.tasks.base import Evaluation, Predictions
 
+assert gc.isenabled() and gc.get_freeze_count()
 num_made = 0
 
 class Task:
@@ -306,7 +309,9 @@ def test_a_signal_ends_every_process(
 
 
 @pytest.mark.soak
-def test_the_ring_of_eight(tmp_path: Path, in_process: Callable[..., int]) -> None:
+def test_the_ring_of_eight(
+    tmp_path: Path,
+) -> None:
     stream = io.StringIO()
     file = REPOSITORY / "simulations" / "ring-of-eight-virtual.toml"
     soon = ["training.num_steps=140"]  # after the last of its faults

@@ -303,8 +303,10 @@ def test_a_joined_script_may_follow_a_schedule_and_bring_a_criterion(
 
 
 def run_script(script: str, spec_path: Path) -> subprocess.CompletedProcess[str]:
+    file = spec_path.with_name("script.py")
+    file.write_text(script)
     return subprocess.run(
-        [sys.executable, "-c", script],
+        [sys.executable, file],
         env=os.environ | {GROUP_SPEC_VARIABLE: str(spec_path), "OMP_NUM_THREADS": "1"},
         cwd=Path(__file__).parents[3],
         capture_output=True,

@@ -112,7 +112,6 @@ def run_case(case: str, folder: Path, rank: int = 0, *, is_sharded: bool = False
 
 def rank_main(rank: int, folder: Path) -> None:
     dist.init_process_group("gloo", f"file://{folder}/ranks", rank=rank, world_size=NUM_RANKS)
-    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # gloo's threads spin on a busy core
     for case in (*BELOW_THE_CUT, *CASES):
         with in_fragments(MAX_WEIGHTS if case in CASES else 11_000):
             seen = run_case(case, folder / case, rank, is_sharded=case.startswith("shards"))

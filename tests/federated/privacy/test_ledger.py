@@ -51,7 +51,7 @@ def test_launches_that_share_a_ledger_share_its_budget(tmp_path: Path) -> None:
 
 def test_thirty_kills_neither_exceed_the_budget_nor_repeat_noise(tmp_path: Path) -> None:
     subprocess.run(
-        [sys.executable, "-m", "federated.privacy.killed", tmp_path], env=ranks_environment(), check=True
+        [sys.executable, Path(__file__).with_name("killed.py"), tmp_path], env=ranks_environment(), check=True
     )
     drawn = (tmp_path / "noise").read_text().splitlines()
     assert read_ledger(tmp_path / "run.ledger").num_charged == NUM_STEPS

@@ -1,11 +1,14 @@
 """An exact fit goes on when a member fails in the middle of its sums."""
 
+import pytest
 from federated.sums.withholding import withhold
 from training.tasks.table.test_exact import LOGISTIC, SIZES, Sites, assert_pooled, patients
 
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.terminal.progress import describe
+
+pytestmark = pytest.mark.usefixtures("shared_plots")
 
 
 def test_a_member_that_alone_has_completed_a_middle_sum_is_awaited_until_its_part_arrives(

@@ -289,7 +289,8 @@ def test_other_classifiers_are_good_without_a_step(tmp_path, kind):
     assert json.loads((tmp_path / "run" / "model" / "config.json").read_text())["id2label"]
 
 
-def test_fedavg_gets_the_same_head_as_the_global_model_in_a_scenario(tmp_path):
+def test_fedavg_gets_the_same_head_as_the_global_model_in_a_scenario(tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pcodistill.simulation.processes.run.available_cores", lambda: 1)  # imports once
     encoder = save_encoder(tmp_path / "encoder")
     tasks = [text_task(tmp_path, name, labels, encoder) for name, labels in (("a", "xy"), ("b", "z"))]
     table = {

@@ -8,6 +8,7 @@ import re
 import numpy as np
 import pytest
 import tomli_w
+from helpers.jobs_here import in_process
 from helpers.tiny_models import write_rows
 from helpers.wording import Naming
 
@@ -148,7 +149,7 @@ def test_all_arms_of_a_scenario_make_the_same_steps(tmp_path):
         "arms": [{"name": kind, "kind": kind} for kind in ("alone", "fedavg", "global-model", "pooled")],
     }
     (path := tmp_path / "length.toml").write_text(tomli_w.dumps(table))
-    assert simulate(path, run_root=tmp_path / "runs", stream=io.StringIO()) == 0
+    assert in_process(simulate, path, run_root=tmp_path / "runs", stream=io.StringIO()) == 0
     ends = [
         (record["step"], record["finished"])
         for log in (tmp_path / "runs" / "latest").resolve().rglob("events.jsonl")

@@ -25,6 +25,8 @@ from p2pcodistill.federated.sums.party import Party
 from p2pcodistill.training.tasks.table.changes import differs_in_few, views_of
 from p2pcodistill.training.trainer.exact.fit import ExactFit
 
+pytestmark = pytest.mark.usefixtures("shared_plots")
+
 
 def run_again(sites: Sites) -> None:
     for site in sites.copies.network.sites.values():

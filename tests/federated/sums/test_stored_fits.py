@@ -26,6 +26,8 @@ from p2pcodistill.training.regression.tally import hashed
 from p2pcodistill.training.trainer.exact.history import CODINGS_FILE, open_history
 from p2pcodistill.training.trainer.exact.home import read_other_sites
 
+pytestmark = pytest.mark.usefixtures("shared_plots")
+
 NAMES = ("berlin", "lima", "tokyo")
 
 

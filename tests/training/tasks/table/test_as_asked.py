@@ -25,6 +25,8 @@ from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.training.regression.cohort import agree_on_thresholds, describe_cohort
 from p2pcodistill.training.trainer.exact.fit import ExactFit
 
+pytestmark = pytest.mark.usefixtures("shared_plots")
+
 
 def trial() -> pd.DataFrame:
     """One patient has ECOG 3, and outside of Berlin, two have had the drug."""

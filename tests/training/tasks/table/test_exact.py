@@ -15,6 +15,7 @@ import pytest
 import statsmodels.api as sm
 import statsmodels.formula.api as smf
 import torch
+from helpers.jobs_here import in_process
 from helpers.lone_sites import spec_of, train_alone
 from helpers.wording import Naming
 
@@ -37,6 +38,8 @@ from p2pcodistill.simulation.virtual.exact_student import ExactStudent
 from p2pcodistill.training.trainer.exact.fit import ExactFit, run_exactly
 from p2pcodistill.training.trainer.home.verdict import forget_own_model
 from p2pcodistill.training.trainer.loop import Training
+
+pytestmark = pytest.mark.usefixtures("shared_plots")
 
 SIZES = {"berlin": 400, "lima": 60, "tokyo": 140}
 LOGISTIC = {"label_column": "died", "classes": [0, 1], "features": ["age", "ward"], "penalty": 0}
@@ -471,7 +474,9 @@ def test_compare_finds_the_global_model_equal_to_the_pooled_one(tmp_path: Path) 
     task = 'name = "table"\nlabel_column = "died"\nclasses = [0, 1]\ntime_column = "days"\npenalty = 1'
     (tmp_path / "task.toml").write_text(f"[sums]\n[task]\n{task}\n")
     files = [str(tmp_path / name) for name in ("task.toml", "all.csv")]
-    assert main(["compare", *files, "--site-column", "site", "--runs", str(tmp_path / "runs")]) == 0
+    assert (
+        in_process(main, ["compare", *files, "--site-column", "site", "--runs", str(tmp_path / "runs")]) == 0
+    )
     found = json.loads(next((tmp_path / "runs").glob("compare-*/comparison.json")).read_text())
     by_arm = found["values"]["all sites"]
     assert found["metric"] == "c_index" and "fedavg" not in by_arm

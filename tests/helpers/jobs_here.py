@@ -1,0 +1,39 @@
+"""Runs the jobs of a simulation in the tests' process, since importing torch takes longer than a small job."""
+
+from collections.abc import Callable
+from contextlib import redirect_stderr
+from pathlib import Path
+
+import pytest
+
+from p2pcodistill.simulation.files import SCENARIO_FILE
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.virtual import job, pool
+
+
+class WorkerHere:
+    """Replaces a worker process: runs jobs in this process."""
+
+    is_alive = True
+
+    def __init__(self, folder: Path, _log: Path, _number: int, _lock: object) -> None:
+        self.scenario, self.folder = load_scenario(folder / SCENARIO_FILE), folder
+
+    def begin(self, index: int, *, num_threads: int, log: Path) -> None:
+        del num_threads  # the number in this process stays as it is
+        with log.open("a") as printed, redirect_stderr(printed):
+            self.status = job.do_job(self.scenario, self.folder, index, num_threads=1)
+
+    def poll(self) -> int:
+        return self.status
+
+    def end(self) -> None:
+        pass
+
+
+def in_process(function: Callable[..., int], *arguments: object, **options: object) -> int:
+    """Call `simulate`, `resume` or the like, whose jobs must be in virtual time."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(pool, "Worker", WorkerHere)
+        patch.setattr(pool, "POLL_INTERVAL_S", 0.0)
+        return function(*arguments, **options)
