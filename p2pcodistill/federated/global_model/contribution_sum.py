@@ -33,6 +33,12 @@ class Term(NamedTuple):
         values_P = self.amounts[piece].float()
         return values_P if self.factor == 1 else values_P.mul_(self.factor)
 
+    def add_to(self, sum_P: Tensor, piece: slice) -> Tensor:
+        """Add this piece of it to `sum_P`. Processors only agree on a fused product if it is one with a power of two."""
+        if math.frexp(self.factor)[0] == 0.5:
+            return sum_P.add_(self.amounts[piece].float(), alpha=self.factor)
+        return sum_P.add_(self.of(piece))
+
 
 @remote
 class Sum(NamedTuple):
@@ -43,9 +49,12 @@ class Sum(NamedTuple):
 
     def of(self, piece: slice) -> Tensor:
         """A new tensor with this piece of it. The order is fixed, so that it has the same bits on every machine."""
-        sum_P = torch.zeros(piece.stop - piece.start, dtype=torch.float32, device="cpu")
-        for term in self.terms.values():
-            sum_P += term.of(piece)
+        if not self.terms:
+            return self.start_N[piece] + 0.0
+        first, *others = self.terms.values()
+        sum_P = first.of(piece)
+        for term in others:
+            term.add_to(sum_P, piece)
         return sum_P.add_(self.start_N[piece])
 
     def at(self, place: slice, where: NDArray[np.int64] | slice) -> Tensor:

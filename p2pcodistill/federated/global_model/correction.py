@@ -122,7 +122,7 @@ class Correction:
     def base(self) -> Sum:
         """The weights from which the site trains on, and from which its pseudo-gradient counts."""
         model = self._known.sum()
-        return Sum(model.start_N, {**model.terms, **self._lookahead})
+        return Sum(model.start_N, {**self._lookahead, **model.terms})
 
     def look_ahead(self, lookahead: Term, turns: Collection[int]) -> None:
         """Take a new `lookahead`, which differs from the last in these `turns`."""

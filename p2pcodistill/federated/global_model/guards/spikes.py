@@ -18,7 +18,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-import torch
 from torch import Tensor
 
 from p2pcodistill.core.distributed.calls import remote
@@ -218,8 +217,13 @@ def _cosines(
         least = max(_MIN_WATCHED_WEIGHTS, (name != output_layer) * _MIN_WATCHED_SHARE * owners.num_weights)
         is_watched = len(held.shapes[name]) > 1 and place.stop - place.start >= least
         if is_watched and owners.turns[turn].start <= place.start < owners.turns[turn].stop:
-            samples = (slice(piece.start, min(piece.stop, piece.start + _SAMPLE)) for piece in pieces(place))
-            pairs = (torch.stack([pseudo_gradient_N[each], model.of(each)]).double() for each in samples)
-            (own, product), (_, of_weights) = torch.stack([pair @ pair.T for pair in pairs]).sum(0).tolist()
+            own = product = of_weights = 0.0
+            for piece in pieces(place):
+                sample = slice(piece.start, min(piece.stop, piece.start + _SAMPLE))
+                gradient_S = pseudo_gradient_N[sample].double()
+                weights_S = model.of(sample).double()
+                own += float(gradient_S.dot(gradient_S))
+                product += float(gradient_S.dot(weights_S))
+                of_weights += float(weights_S.dot(weights_S))
             cosines[name] = product and product / math.sqrt(own * of_weights)
     return cosines

@@ -21,6 +21,7 @@ from collections.abc import Collection
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.rate import NUM_SAMPLES, sample_places
@@ -53,8 +54,18 @@ def largest_places(values_T: Tensor, density: float) -> Tensor:
     if values_T.device.type != "cpu":
         return (values_T.abs() >= threshold).nonzero().view(-1)
     values, least = values_T.numpy(), float(threshold)  # on a host, numpy takes a fraction of the time
-    found = [np.flatnonzero(np.abs(values[piece]) >= least) + piece.start for piece in pieces(len(values))]
+    found = [_true_places(np.abs(values[piece]) >= least) + piece.start for piece in pieces(len(values))]
     return torch.from_numpy(np.concatenate(found))
+
+
+def _true_places(mask: NDArray[np.bool_]) -> NDArray[np.int64]:
+    """`np.flatnonzero` is slow for a few percent, so this first leaves out the groups of eight that have none."""
+    if len(mask) % 8:
+        return np.flatnonzero(mask)
+    groups = mask.view(np.uint64)
+    kept = np.flatnonzero(groups != 0)
+    within = np.flatnonzero(groups.take(kept).view(np.bool_))
+    return 8 * kept.take(within >> 3) + (within & 7)
 
 
 @remote
@@ -128,7 +139,7 @@ class SparseOptimizer:
     def _take_largest(self, error_T: Tensor, name: str, scale: float) -> Change:
         """Take what is sent from `error_T`, and return `scale` times that."""
         places = self._devices.run(self._select, error_T, name).numpy()
-        values = error_T.numpy()[places]
+        values = error_T.numpy().take(places)
         signs = np.sign(values)
         size = whole(scale * float(np.abs(values).mean())) if len(values) else 0
         if size:
