@@ -104,7 +104,7 @@ def test_a_site_is_told_that_it_serves_the_sum_of_sparse_steps(desks: Desks) -> 
     table = "--set global_model.outer_optimizer=nesterov --set global_model.density=0.03"
     desks.lead(f"--script train.py --address 127.0.0.1:1 --set run=sparse {table}")
     accept = f"accept {desks.run_file.with_name('sparse.run.toml')} --name tokyo --script train.py --dry-run"
-    assert "the sum of all members' steps" in desks.do("tokyo", accept).err
+    assert desks.do("tokyo", accept).err.count("the sum of all members' steps") == 1
 
 
 def test_a_site_is_told_that_it_serves_checkpoints_and_can_decline(desks: Desks) -> None:

@@ -90,6 +90,10 @@ class Frame:
         return self.signed.part
 
     @property
+    def log_length(self) -> int:
+        return self.signed.log_length
+
+    @property
     def base(self) -> Version | None:
         return self.signed.base
 

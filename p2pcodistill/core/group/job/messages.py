@@ -32,7 +32,8 @@ from p2pcodistill.errors import MalformedError
 
 JOB_LINK_VERSION = 5
 """A node turns away a job of another version. Raise it for anything that the other end of an earlier release could not read:
-a message or field here or in `link_messages`, an event of training, a key of the spec."""
+a message or field here or in `link_messages`, an event of training, a key of the spec. What only travels with a new setting
+needs no new version, since a job refuses a spec with a key that it does not know."""
 PART_BYTES = 1 << 20
 MAX_JOB_MESSAGE_BYTES = MAX_LINK_MESSAGE_BYTES + PART_BYTES
 ALIVE_INTERVAL_S = 0.5

@@ -3,8 +3,18 @@
 import dataclasses
 from typing import get_args
 
+import msgpack
+
+from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.group.job.messages import JOB_LINK_VERSION, JobMessage
-from p2pcodistill.core.group.link_messages import NodeMessage, RankMessage, ServiceAnswer, ServiceRequest
+from p2pcodistill.core.group.link_messages import (
+    _TYPES,
+    FrameOffered,
+    ServiceAnswer,
+    ServiceRequest,
+    Welcome,
+    encode_link_message,
+)
 from p2pcodistill.federated.sums.asking import SumAnswered, SumAsked
 
 OF_VERSION_5 = [
@@ -38,14 +48,23 @@ OF_VERSION_5 = [
     "OwnFramesRecovered",
     "CopyWanted origin incarnation step copied_step",
 ]
+WITH_DENSITY = ["CheckpointWanted index"]
+"""Nodes and jobs of 0.4.0 refuse that key, so they never meet these."""
 
 
 def test_other_messages_need_another_version():
     """In the order of their codes on the wire. If this fails, raise `JOB_LINK_VERSION`, and list the messages anew."""
     carried = {ServiceRequest: SumAsked, ServiceAnswer: SumAnswered}
-    kinds = (*get_args(JobMessage), *get_args(RankMessage), *get_args(NodeMessage))
+    kinds = (*get_args(JobMessage), *_TYPES)
     messages = [
         " ".join([kind.__name__, *(field.name for field in dataclasses.fields(kind))])
         for kind in (carried.get(kind, kind) for kind in kinds)
     ]
-    assert (JOB_LINK_VERSION, messages) == (5, OF_VERSION_5)
+    assert (JOB_LINK_VERSION, messages) == (5, OF_VERSION_5 + WITH_DENSITY)
+
+
+def test_an_offer_that_is_no_log_has_the_fields_that_a_job_of_0_4_0_reads():
+    offer = Offer("tokyo", 1, 20, "store", (ChainFile(1, 20, "first"),))
+    fields = ["tokyo", 1, 20, "store", [[1, 20, "first"]], 0]
+    assert msgpack.unpackb(encode_link_message(FrameOffered(offer))) == [9, fields]
+    assert msgpack.unpackb(encode_link_message(Welcome((offer,), ()))) == [8, [fields], [], []]
