@@ -46,7 +46,7 @@ _MODULES = (
     "survival.slow_links",
     "survival.global_model_delay",
     "survival.fragment_turns",
-    "survival.departures",
+    "departures",
     "survival.disjoint_labels",
     "survival.faults",
     "privacy",
