@@ -38,6 +38,7 @@ _UNTIMED = {
     "global_model_delay",
     "head_membership",
     "model_sizes",
+    "newcomer",
     "outer_optimizer",
     "skewed_labels",
     "slow_links",
