@@ -137,8 +137,8 @@ class _MemoryExchange:
         future.set_result(None)
         return future
 
-    def store_checkpoint(self, frames: Iterable[LogFrame]) -> bool:
-        return True  # a board keeps whole logs
+    def store_checkpoint(self, frames: Iterable[LogFrame]) -> None:
+        pass  # a board keeps whole logs
 
     def follow_with(self, make_follower: Callable[..., Follower]) -> None:
         self._make_follower = make_follower

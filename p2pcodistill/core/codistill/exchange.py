@@ -130,7 +130,7 @@ class MemberExchange(Exchange, Protocol):
         """Give the bytes of some `files` of an offer to `take`, on the decoding thread. The future raises what that raises,
         and OSError. Frames that are refused are fetched again."""
 
-    def store_checkpoint(self, frames: Iterable[LogFrame]) -> bool:
+    def store_checkpoint(self, frames: Iterable[LogFrame]) -> None:
         """Write a checkpoint of the logs for the node. It replaces one that still waits for its turn."""
 
     def want_checkpoint(self, needed: Index) -> None:

@@ -158,10 +158,10 @@ class RankExchange:
         assert self._sender is not None
         self._sender.log.append(frame)
 
-    def store_checkpoint(self, frames: Iterable[LogFrame]) -> bool:
+    def store_checkpoint(self, frames: Iterable[LogFrame]) -> None:
         """See `MemberExchange`."""
         assert self._sender is not None
-        return self._sender.log.store_checkpoint(frames)
+        self._sender.log.store_checkpoint(frames)
 
     def want_checkpoint(self, needed: Index) -> None:
         """See `MemberExchange`."""

@@ -53,17 +53,16 @@ class LogSender:
         self._thread.put(functools.partial(self._entries.append, frame))
         self._thread.put(self._send_next)
 
-    def store_checkpoint(self, frames: Iterable[LogFrame]) -> bool:
+    def store_checkpoint(self, frames: Iterable[LogFrame]) -> None:
         """Write a checkpoint into the outbox, on the caller's thread."""
         written: list[FrameReady] = []
         for frame in frames:
             if (ready := self._write(frame, "checkpoint")) is None:
                 _remove(written)  # the logs stay until a later one is stored
-                return True
+                return
             written.append(ready)
         self._thread.put(functools.partial(self._queue_checkpoint, written))
         self._thread.put(self._send_next)
-        return True
 
     def retry(self) -> None:
         """Send a frame again if that is due."""

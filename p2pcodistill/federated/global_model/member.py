@@ -231,6 +231,8 @@ class Member:
         if self.has_greeted and self._gaps is not None and (own := self._gaps.poll()) is not None:
             self._go_on_from(own)
             self.news = self.owners.all_turns
+            for name in self.deferred.keys() & self.others.keys():  # they are worth waiting for again
+                self.pace.on_counted(name)
             self.arrivals.repeat(self.roster.others, self.clock())
             changed |= {self.roster.site, *self.listen()}
         return changed

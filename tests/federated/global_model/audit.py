@@ -6,6 +6,7 @@ from typing import Any
 from unittest import mock
 
 import numpy as np
+import pytest
 import torch
 
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
@@ -14,6 +15,12 @@ from p2pcodistill.federated.global_model.sparse.coding import decode_body
 
 SPARSE = {"density": 0.1, "serves_checkpoints": True}
 """With these keys, logs are pruned to eight intervals."""
+
+also_sparse = pytest.mark.parametrize("steps", ["dense", "sparse"], indirect=True)
+"""Runs a test with each kind of the fixture `steps`."""
+sparse_in_soak = pytest.mark.parametrize(
+    "steps", ["dense", pytest.param("sparse", marks=pytest.mark.soak)], indirect=True
+)
 
 
 @contextlib.contextmanager

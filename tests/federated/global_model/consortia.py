@@ -7,8 +7,10 @@ if one is missing or counts twice.
 from __future__ import annotations
 
 import copy
+import functools
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -112,6 +114,8 @@ class Outcome:
 class Consortium:
     interval_steps = INTERVAL_STEPS
     step_tokens: int | None = None
+    folder: Path | None = None
+    """If set, it has each site's checkpoints of the global model."""
 
     def __init__(
         self, sizes: Mapping[str, int] = SIZES, topology: str = "full", late_s: float = 0.0, **table: Any
@@ -148,6 +152,8 @@ class Consortium:
 
     def _launch(self, name: str, join: Any) -> Student:
         self.outcomes.pop(name, None)
+        if self.folder is not None:
+            join = functools.partial(join, checkpoint_folder=self.folder / name)
         self.launched.append((name, Student(name, join, self)))
         return self.launched[-1][1]
 
@@ -191,6 +197,13 @@ class Consortium:
 
     def wait(self, duration_s: float) -> None:
         self.copies.network.clock.run(self.copies.now_s + duration_s)
+
+    def wait_for(self, kind: type[Event], site: str) -> None:
+        num_before = len(self.of(kind, site))
+        self.copies.network.clock.run(
+            self.copies.now_s + 30, is_over=lambda: len(self.of(kind, site)) > num_before
+        )
+        assert len(self.of(kind, site)) > num_before
 
     def settle(self) -> None:
         """Until all nodes that run have ended their training."""

@@ -16,6 +16,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
+from p2pcodistill.federated.global_model.sparse.entries import read_entry
 from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_IDS, WIDTH, WINDOW, INTERVAL_STEPS = 128, 48, 16, 8
@@ -105,6 +106,9 @@ class Site:
     @property
     def metadata(self) -> Metadata:
         """What the others are told."""
+        if self._name in self._board.logs:
+            *_, frame = self._board.chains[self._name].values()
+            return read_entry(0, frame, keeps_bodies=False).metadata
         return Metadata.decode(self._board.newest[self._name].tensors[METADATA])
 
 

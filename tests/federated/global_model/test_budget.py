@@ -1,12 +1,14 @@
 """A run with one budget of tokens: nobody waits for a slow or absent site, and all follow the same progress."""
 
 import contextlib
+import functools
 import itertools
 from typing import Any
 
 import pytest
 import torch
 from federated.global_model import labs
+from federated.global_model.audit import also_sparse, sparse_in_soak
 from federated.global_model.labs import (
     BATCH_ROWS,
     BUDGET,
@@ -40,9 +42,12 @@ def with_budget(**options: Any) -> Run:
     return train(**{"num_tokens": BUDGET, "late_steps": 2} | options)
 
 
-@pytest.fixture(scope="module")
-def calm() -> Run:
-    return with_budget()
+_calm_with = functools.cache(with_budget)
+
+
+@pytest.fixture
+def calm(steps: dict[str, Any]) -> Run:
+    return _calm_with(**steps)
 
 
 def waiting_share(run: Run, site: str) -> float:
@@ -51,6 +56,7 @@ def waiting_share(run: Run, site: str) -> float:
     return 1 - run.num_updates(site) * STEP_S / (times_s[-1] - times_s[0])
 
 
+@also_sparse
 def test_equal_sites_spend_the_budget_in_equal_parts(calm: Run) -> None:
     progresses = calm.launches["a"][0].progresses
 
@@ -62,9 +68,12 @@ def test_equal_sites_spend_the_budget_in_equal_parts(calm: Run) -> None:
 
 
 @pytest.mark.parametrize("is_large", [False, True])
-def test_a_slow_site_makes_fewer_steps_and_holds_nobody_up(calm: Run, is_large: bool) -> None:
+@sparse_in_soak
+def test_a_slow_site_makes_fewer_steps_and_holds_nobody_up(
+    calm: Run, is_large: bool, steps: dict[str, Any]
+) -> None:
     with as_if_large(2) if is_large else contextlib.nullcontext():
-        run = with_budget(step_time_s={"c": 3 * STEP_S})
+        run = with_budget(step_time_s={"c": 3 * STEP_S}, **steps)
 
     assert run.differ() == []
     assert run.num_updates("c") == pytest.approx(run.num_updates("a") / 3, rel=0.1)
@@ -74,8 +83,9 @@ def test_a_slow_site_makes_fewer_steps_and_holds_nobody_up(calm: Run, is_large: 
 
 
 @pytest.mark.parametrize("kind", ["kill", "leave"])
-def test_a_site_that_comes_back_joins_at_the_present(calm: Run, kind: str) -> None:
-    run = with_budget(faults=[fault(kind, 6.5), fault("restart", 15.0)])
+@sparse_in_soak
+def test_a_site_that_comes_back_joins_at_the_present(calm: Run, kind: str, steps: dict[str, Any]) -> None:
+    run = with_budget(faults=[fault(kind, 6.5), fault("restart", 15.0)], **steps)
     before, after = (lab.progresses for lab in run.launches["c"])
     present = next(spent.share for at_s, spent in run.timed(BudgetSpent, "a") if at_s > 15.0)
 
@@ -103,13 +113,14 @@ def test_progress_from_a_training_checkpoint_does_not_make_a_site_take_its_link_
     assert run.of(WorkerWarned, "c") == []
 
 
+@sparse_in_soak
 def test_a_member_whose_start_is_refused_stops_and_is_not_said_to_have_been_silent(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, steps: dict[str, Any]
 ) -> None:
     seeds, make_model = iter([0, 0, 1]), labs.make_model
     monkeypatch.setattr(labs, "make_model", lambda: make_model(next(seeds)))
     failures: dict[str, Exception] = {}
-    run = with_budget(num_tokens=BUDGET // 10, on_failure=failures.__setitem__)
+    run = with_budget(num_tokens=BUDGET // 10, on_failure=failures.__setitem__, **steps)
 
     assert [*failures] == ["c"] and "other weights" in str(failures["c"])
     assert run.num_updates("c") == 0
@@ -117,8 +128,9 @@ def test_a_member_whose_start_is_refused_stops_and_is_not_said_to_have_been_sile
     assert run.of(MembersGivenUp, "a") == []
 
 
-def test_a_site_whose_job_is_still_queued_joins_later(calm: Run) -> None:
-    run = with_budget(faults=[fault("join", 70.0)])
+@sparse_in_soak
+def test_a_site_whose_job_is_still_queued_joins_later(calm: Run, steps: dict[str, Any]) -> None:
+    run = with_budget(faults=[fault("join", 70.0)], **steps)
 
     assert run.differ() == []
     assert run.timed(BudgetSpent, "a")[0][0] < 61, "the others began without it after a minute"
@@ -136,8 +148,11 @@ def test_a_late_site_on_a_slow_link_says_that_it_waits_for_the_present_model() -
     assert run.of(MembersAwaited, "c")[0].reason == "present"
 
 
-def test_the_others_spend_the_budget_of_a_site_that_never_comes_back(calm: Run) -> None:
-    run = with_budget(faults=[fault("kill", 6.5)])
+@sparse_in_soak
+def test_the_others_spend_the_budget_of_a_site_that_never_comes_back(
+    calm: Run, steps: dict[str, Any]
+) -> None:
+    run = with_budget(faults=[fault("kill", 6.5)], **steps)
     finished = run.of(GlobalModelFinished, "a")[-1]
 
     assert run.differ(["a", "b"]) == []
@@ -149,24 +164,33 @@ def test_the_others_spend_the_budget_of_a_site_that_never_comes_back(calm: Run) 
     assert run.loss() < 1.05 * calm.loss()
 
 
-def test_a_site_that_comes_back_after_the_end_takes_the_model_and_trains_no_more() -> None:
-    run = with_budget(faults=[fault("kill", 6.5), fault("restart", 40.0)])
+@sparse_in_soak
+def test_a_site_that_comes_back_after_the_end_takes_the_model_and_trains_no_more(
+    steps: dict[str, Any],
+) -> None:
+    run = with_budget(faults=[fault("kill", 6.5), fault("restart", 40.0)], **steps)
 
     assert run.differ() == []
     assert run.launches["c"][-1].progresses == []
 
 
-def test_a_lost_disk_still_ends_with_one_good_model(calm: Run) -> None:
-    run = with_budget(faults=[fault("replace", 8.5)])
+@also_sparse
+def test_a_lost_disk_still_ends_with_one_good_model(calm: Run, steps: dict[str, Any]) -> None:
+    run = with_budget(faults=[fault("replace", 8.5)], **steps)
 
     assert run.differ() == run.of(WorkerWarned, "a") == []
     assert run.loss() < 1.25 * calm.loss()
 
 
 @pytest.mark.parametrize("is_cut", [False, True])
-def test_a_healed_partition_does_not_overshoot_while_its_backlog_travels(calm: Run, is_cut: bool) -> None:
+@sparse_in_soak
+def test_a_healed_partition_does_not_overshoot_while_its_backlog_travels(
+    calm: Run, is_cut: bool, steps: dict[str, Any]
+) -> None:
     with in_fragments(4200) if is_cut else contextlib.nullcontext():
-        run = with_budget(faults=[fault("black-hole", 6.5), fault("heal", 15.0)], late_steps=2 - is_cut)
+        run = with_budget(
+            faults=[fault("black-hole", 6.5), fault("heal", 15.0)], late_steps=2 - is_cut, **steps
+        )
 
     assert run.differ() == run.of(WorkerWarned, "a") == []
     assert run.loss() < 1.1 * calm.loss()
@@ -180,8 +204,11 @@ def test_a_backlog_that_stops_coming_counts_as_far_as_it_has_come() -> None:
     assert any(20 < at_s < run.timed(BudgetSpent, "a")[-2][0] for at_s in counted_s)
 
 
-def test_on_a_link_that_is_too_slow_the_interval_grows_and_the_site_says_so(calm: Run) -> None:
-    run = with_budget(late_steps=1.5 * INTERVAL_STEPS)
+@sparse_in_soak
+def test_on_a_link_that_is_too_slow_the_interval_grows_and_the_site_says_so(
+    calm: Run, steps: dict[str, Any]
+) -> None:
+    run = with_budget(late_steps=1.5 * INTERVAL_STEPS, **steps)
 
     assert run.differ() == []
     assert len(run.of(BudgetSpent, "a")) < 0.6 * len(calm.of(BudgetSpent, "a"))
@@ -209,8 +236,11 @@ def test_a_very_slow_site_does_not_lengthen_the_interval_of_the_others() -> None
     assert run.of(WorkerWarned, "a") == []
 
 
-def test_frames_are_passed_on_along_a_ring() -> None:
-    run = with_budget(names=("a", "b", "c", "d", "e"), topology="ring", step_time_s={"e": 2 * STEP_S})
+@sparse_in_soak
+def test_frames_are_passed_on_along_a_ring(steps: dict[str, Any]) -> None:
+    run = with_budget(
+        names=("a", "b", "c", "d", "e"), topology="ring", step_time_s={"e": 2 * STEP_S}, **steps
+    )
 
     assert run.differ() == []
     assert sum(map(run.num_updates, "abcde")) * BATCH_ROWS == pytest.approx(BUDGET, rel=0.03)
@@ -244,8 +274,9 @@ def test_frames_that_queue_up_stretch_the_interval_before_any_has_arrived_but_a_
     assert rounds.interval_steps == 45
 
 
-def test_a_finished_run_goes_on_in_silence_when_all_raise_the_budget() -> None:
-    run = with_budget(num_tokens=BUDGET // 5)
+@sparse_in_soak
+def test_a_finished_run_goes_on_in_silence_when_all_raise_the_budget(steps: dict[str, Any]) -> None:
+    run = with_budget(num_tokens=BUDGET // 5, **steps)
     num_updates, copies = run.num_updates("a"), run.copies
     for name, site in copies.network.sites.items():
         site.kill()
@@ -261,8 +292,9 @@ def test_a_finished_run_goes_on_in_silence_when_all_raise_the_budget() -> None:
 
 
 @pytest.mark.parametrize("is_cut", [False, True])
+@sparse_in_soak
 def test_dropped_intervals_spend_no_budget_and_their_site_stops(
-    calm: Run, is_cut: bool, monkeypatch: pytest.MonkeyPatch
+    calm: Run, is_cut: bool, monkeypatch: pytest.MonkeyPatch, steps: dict[str, Any]
 ) -> None:
     draw = labs.draw
     num_drawn = itertools.count()
@@ -276,7 +308,9 @@ def test_dropped_intervals_spend_no_budget_and_their_site_stops(
     monkeypatch.setattr(labs, "draw", spoilt_at_c)
     failures: dict[str, Exception] = {}
     with in_fragments(4200) if is_cut else contextlib.nullcontext():
-        run = with_budget(step_time_s={"c": STEP_S / 2}, late_steps=1, on_failure=failures.__setitem__)
+        run = with_budget(
+            step_time_s={"c": STEP_S / 2}, late_steps=1, on_failure=failures.__setitem__, **steps
+        )
 
     assert [*failures] == ["c"] and "dropped every interval" in str(failures["c"])
     assert run.num_updates("c") < 18 * INTERVAL_STEPS
@@ -292,11 +326,14 @@ def behind_a_firewall(late: str, *later: dict[str, Any], **options: Any) -> Run:
 
 
 @pytest.mark.parametrize(("late", "is_large"), [("c", True), ("cd", False)])
-def test_latecomers_behind_a_firewall_take_the_model_of_the_run(calm: Run, late: str, is_large: bool) -> None:
+@sparse_in_soak
+def test_latecomers_behind_a_firewall_take_the_model_of_the_run(
+    calm: Run, late: str, is_large: bool, steps: dict[str, Any]
+) -> None:
     with contextlib.ExitStack() as stack:
         for context in (as_if_large(1), in_fragments(4200)) if is_large else ():
             stack.enter_context(context)
-        run = behind_a_firewall(late, names="ab" + late)
+        run = behind_a_firewall(late, names="ab" + late, **steps)
     counted = run.of(GlobalModelFinished, "a")[-1].weights
     history = run.launches["a"][0].codistiller.exchanging._coordinator.member.own.metadata.history
 
@@ -309,10 +346,11 @@ def test_latecomers_behind_a_firewall_take_the_model_of_the_run(calm: Run, late:
     assert run.loss() < 1.1 * calm.loss()
 
 
-def test_a_latecomer_that_never_gets_the_model_of_the_run_stays_out_of_it() -> None:
+@sparse_in_soak
+def test_a_latecomer_that_never_gets_the_model_of_the_run_stays_out_of_it(steps: dict[str, Any]) -> None:
     only_uploads = (LinkShape(bandwidth_mbit=0.01), LinkShape())
     shapes = {("a", "c"): only_uploads, ("b", "c"): only_uploads}
-    run = behind_a_firewall("c", fault("kill", 27.0), shapes=shapes)
+    run = behind_a_firewall("c", fault("kill", 27.0), shapes=shapes, **steps)
 
     assert "c" in run.launches["a"][0].codistiller.exchanging._coordinator.member.deferred
     assert run.differ("ab") == []

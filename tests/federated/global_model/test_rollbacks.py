@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import torch
 from federated.global_model import labs
+from federated.global_model.audit import SPARSE, also_sparse, sparse_in_soak
 from federated.global_model.hospitals import late_links
 from federated.privacy.clinics import PLAN, Alone, make_ledger
 from helpers.patience import GENEROUS_S
@@ -58,10 +59,11 @@ class Labs(labs.Run):
         super().__init__()
         self.stores = {name: CheckpointStore(folder / name) for name in labs.NAMES}
         self.disks: dict[str, dict[str, Any]] = {name: {} for name in labs.NAMES}
+        interval_steps = 4 if "density" in table else labs.INTERVAL_STEPS  # so that logs are pruned
         self.copies = Copies(
             build_topology("full", labs.NAMES),
             self._launch,
-            codistillation=CodistillationConfig(exchange_interval_steps=labs.INTERVAL_STEPS),
+            codistillation=CodistillationConfig(exchange_interval_steps=interval_steps),
             global_model=GlobalModelConfig(
                 **{"outer_optimizer": "nesterov", "num_tokens": BUDGET, "wait_s": 2.0} | table
             ),
@@ -108,12 +110,13 @@ class Labs(labs.Run):
 
 
 @pytest.mark.parametrize("is_cut", [False, True], ids=["whole", "fragments"])
+@sparse_in_soak
 def test_all_go_back_although_one_is_offline_and_one_is_killed(
-    tmp_path: Path, is_cut: bool, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, is_cut: bool, monkeypatch: pytest.MonkeyPatch, steps: dict[str, Any]
 ) -> None:
     if is_cut:
         monkeypatch.setattr("p2pcodistill.core.checkpoint.fragments.MAX_FRAGMENT_WEIGHTS", 5000)
-    run = Labs(tmp_path)
+    run = Labs(tmp_path, **steps)
     run.start("abc", 4.0)
     good = run.newest()
     run.wait(3.0)
@@ -138,8 +141,9 @@ def test_all_go_back_although_one_is_offline_and_one_is_killed(
 
 
 def test_a_rollback_clears_the_error_of_sparse_steps(tmp_path: Path) -> None:
-    run = Labs(tmp_path, density=0.03)
-    run.start("abc", 5.0)
+    run = Labs(tmp_path, **SPARSE)
+    run.start("abc", 6.0)
+    assert run.nodes["a"].store.frames("b")[0].version.step > 0, "the log has been pruned"
     good = run.newest()
     run.start("abc", 12.0, rollback=1, checkpoint=good.digest, rate_factor=1e-6)
 
@@ -168,16 +172,20 @@ def test_steps_go_back_with_a_lower_rate_and_that_can_be_undone(tmp_path: Path) 
     assert run.launches["a"][-1].progresses[0] == 0
 
 
-def test_a_site_that_has_missed_a_rollback_is_told_the_command(tmp_path: Path) -> None:
-    run = Labs(tmp_path)
+@also_sparse
+def test_a_site_that_has_missed_a_rollback_is_told_the_command(tmp_path: Path, steps: dict[str, Any]) -> None:
+    run = Labs(tmp_path, **steps)
     run.start("abc", 3.5)
     digest = run.newest().digest
     run.start("a", 2.0, rollback=1, checkpoint=digest)
     assert f"--from {digest} --rollback 1" in run.of(TeacherRefused, "c")[-1].why
 
 
-def test_the_last_checkpoint_without_a_late_member_outlasts_any_cap(tmp_path: Path) -> None:
-    run = Labs(tmp_path, max_checkpoints_gb=1e-9)
+@sparse_in_soak
+def test_the_last_checkpoint_without_a_late_member_outlasts_any_cap(
+    tmp_path: Path, steps: dict[str, Any]
+) -> None:
+    run = Labs(tmp_path, max_checkpoints_gb=1e-9, **steps)
     run.start("ab", 6.0)
     progress = run.launches["a"][-1].progresses[-1]
     run.start("c", 3.5)
@@ -200,10 +208,13 @@ def test_the_last_checkpoint_without_a_late_member_outlasts_any_cap(tmp_path: Pa
         run.start("a", 1.0, rollback=2, checkpoint=newest.digest)
 
 
-def test_one_labs_weights_are_everybodys_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@sparse_in_soak
+def test_one_labs_weights_are_everybodys_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: dict[str, Any]
+) -> None:
     models = [labs.make_model(seed) for seed in range(3)]
     monkeypatch.setattr(labs, "make_model", models.pop)
-    run = Labs(tmp_path, initial_weights_from="a", num_tokens=BUDGET // 3)
+    run = Labs(tmp_path, initial_weights_from="a", num_tokens=BUDGET // 3, **steps)
     run.start("a", 0.5, shares_initial_weights=True)
     assert run.holds("a", run.stores["a"].initial)
     for name in "bc":
@@ -213,8 +224,9 @@ def test_one_labs_weights_are_everybodys_start(tmp_path: Path, monkeypatch: pyte
 
 
 @pytest.mark.parametrize("loss", [2.9, float("nan")])
-def test_the_summary_names_the_best_checkpoint(tmp_path: Path, loss: float) -> None:
-    run = Labs(tmp_path, num_tokens=BUDGET // 2)
+@sparse_in_soak
+def test_the_summary_names_the_best_checkpoint(tmp_path: Path, loss: float, steps: dict[str, Any]) -> None:
+    run = Labs(tmp_path, num_tokens=BUDGET // 2, **steps)
     run.start("abc", 3.0)
     codistiller = run.launches["a"][-1].codistiller
     with codistiller.global_weights():

@@ -1,9 +1,11 @@
 """With a budget of tokens, neither one member's slow link nor the renewal of a chain holds the others up."""
 
+import functools
 import statistics
 from typing import Any
 
 import pytest
+from federated.global_model.audit import sparse_in_soak
 from federated.global_model.labs import BUDGET, INTERVAL_STEPS, STEP_S, Run, train
 
 from benchmarks.sites.as_if_large import in_fragments
@@ -21,9 +23,14 @@ FAST = LinkShape()
 STEP_TIMES_S = {"b": 2 * STEP_S}
 
 
-@pytest.fixture(scope="module")
-def without_c() -> Run:
-    return train(names="ab", num_tokens=BUDGET, step_time_s=STEP_TIMES_S)
+_pair_with = functools.cache(
+    functools.partial(train, names="ab", num_tokens=BUDGET, step_time_s=STEP_TIMES_S)
+)
+
+
+@pytest.fixture
+def without_c(steps: dict[str, Any]) -> Run:
+    return _pair_with(**steps)
 
 
 def frame_bytes(run: Run) -> float:
@@ -31,8 +38,13 @@ def frame_bytes(run: Run) -> float:
 
 
 @pytest.mark.parametrize("link", [(FAST, SLOW), (SLOW, FAST)], ids=["upload", "download"])
-def test_a_member_on_a_slow_link_sits_out_and_still_gets_the_model(without_c: Run, link: Any) -> None:
-    run = train(shapes={("a", "c"): link, ("b", "c"): link}, num_tokens=BUDGET, step_time_s=STEP_TIMES_S)
+@sparse_in_soak
+def test_a_member_on_a_slow_link_sits_out_and_still_gets_the_model(
+    without_c: Run, link: Any, steps: dict[str, Any]
+) -> None:
+    run = train(
+        shapes={("a", "c"): link, ("b", "c"): link}, num_tokens=BUDGET, step_time_s=STEP_TIMES_S, **steps
+    )
 
     assert run.differ() == []
     assert run.of(GlobalModelFinished, "a")[-1].unfinished == []

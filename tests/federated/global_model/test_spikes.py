@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from federated.global_model.audit import also_sparse, sparse_in_soak
 from federated.global_model.language_sites import (
     FREQUENCIES_V,
     INTERVAL_STEPS,
@@ -67,6 +68,11 @@ class Pair:
             return torch.nn.utils.parameters_to_vector(self.b.model.parameters()).detach()
 
 
+def as_old(num_intervals: int, steps: dict[str, Any]) -> int:
+    """Sparse steps take twice as long until a new model has as much to unlearn. Before that, the guard is not reliable."""
+    return 2 * num_intervals if steps else num_intervals
+
+
 def num_dropped(site: Site) -> int:
     return sum(isinstance(event, ContributionLeftOut) for event in site.events)
 
@@ -78,9 +84,10 @@ def status_of(site: Site) -> GlobalModelStatus:
     return status
 
 
-@pytest.mark.parametrize(("factor", "density"), [(8, None), (100, None), (8, 0.1)])
-def test_a_spike_is_dropped_and_the_others_hear_of_it(factor: int, density: float | None) -> None:
-    pair = Pair(density=density)
+@pytest.mark.parametrize("factor", [8, 100])
+@also_sparse
+def test_a_spike_is_dropped_and_the_others_hear_of_it(factor: int, steps: dict[str, Any]) -> None:
+    pair = Pair(**steps)
     usual = pair.train(1)
 
     assert pair.train(3, at_a=factor) < 2 * usual
@@ -102,8 +109,9 @@ def test_an_uneven_first_warm_up_is_not_dropped(factor: int, is_dropped: bool) -
     assert bool(num_dropped(pair.a)) == is_dropped
 
 
-def test_a_key_turns_the_guard_off() -> None:
-    pair = Pair(guards_spikes=False)
+@sparse_in_soak
+def test_a_key_turns_the_guard_off(steps: dict[str, Any]) -> None:
+    pair = Pair(guards_spikes=False, **steps)
     usual = pair.train(1)
 
     assert pair.train(3, at_a=8) > 2 * usual
@@ -111,8 +119,11 @@ def test_a_key_turns_the_guard_off() -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_garbage_is_dropped_although_it_moves_the_weights_no_farther(restarts: bool) -> None:
-    pair = Pair(rate=0.01)  # so that there is something to unlearn
+@also_sparse
+def test_garbage_is_dropped_although_it_moves_the_weights_no_farther(
+    restarts: bool, steps: dict[str, Any]
+) -> None:
+    pair = Pair(rate=0.01, num_intervals=as_old(5, steps), **steps)  # so that there is something to unlearn
     if restarts:
         pair.train(5)
         pair.a = Site("a", "ab", pair.board, pair.script, **pair.table)
@@ -151,8 +162,9 @@ def test_data_that_look_like_garbage_only_become_the_norm_at_most_sites(
 @pytest.mark.parametrize(
     ("num_intervals", "num_other_weights"), [(6, 1), (7, 1), (8, 1), (12, 1), (6, 650_000)]
 )
+@sparse_in_soak
 def test_garbage_is_dropped_while_cosines_drift_and_if_the_output_layer_is_small(
-    num_intervals: int, num_other_weights: int, monkeypatch: pytest.MonkeyPatch
+    steps: dict[str, Any], num_intervals: int, num_other_weights: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Larger(Model):
         def __init__(self) -> None:
@@ -160,7 +172,7 @@ def test_garbage_is_dropped_while_cosines_drift_and_if_the_output_layer_is_small
             self.rest = torch.nn.Parameter(torch.zeros(num_other_weights))
 
     monkeypatch.setattr("federated.global_model.language_sites.Model", Larger)
-    pair = Pair(rate=0.01, num_intervals=num_intervals)
+    pair = Pair(rate=0.01, num_intervals=as_old(num_intervals, steps), **steps)
     assert not num_dropped(pair.a)
     pair.script.frequencies_V = torch.ones(NUM_IDS)
     pair.train(3, at_a=0.5)
@@ -220,8 +232,9 @@ def test_a_cosine_that_drifts_is_no_sign_of_garbage() -> None:
     assert _floor([0.3, 0.3, 0.3, 0.3, 0.1, -0.05]) < -0.2 < _floor([0.3] * 6)
 
 
-def test_a_lasting_fault_does_not_become_the_norm_even_after_a_restart() -> None:
-    pair = Pair()
+@also_sparse
+def test_a_lasting_fault_does_not_become_the_norm_even_after_a_restart(steps: dict[str, Any]) -> None:
+    pair = Pair(**steps)
     usual = pair.train(1)
 
     assert pair.train(12, at_a=8) < 2 * usual
@@ -235,8 +248,9 @@ def test_a_lasting_fault_does_not_become_the_norm_even_after_a_restart() -> None
     assert pair.a.metadata.work.num_outliers == 1
 
 
-def test_a_higher_rate_at_all_sites_gets_through() -> None:
-    pair = Pair()
+@sparse_in_soak
+def test_a_higher_rate_at_all_sites_gets_through(steps: dict[str, Any]) -> None:
+    pair = Pair(**steps)
     pair.train(MAX_DROPPED + 3, at_a=6, at_b=6)
 
     assert num_dropped(pair.a)
@@ -244,8 +258,11 @@ def test_a_higher_rate_at_all_sites_gets_through() -> None:
 
 
 @pytest.mark.parametrize("is_common", [False, True])
-def test_a_new_warm_up_a_warm_restart_and_a_larger_batch_drop_nothing(is_common: bool) -> None:
-    pair = Pair()
+@sparse_in_soak
+def test_a_new_warm_up_a_warm_restart_and_a_larger_batch_drop_nothing(
+    is_common: bool, steps: dict[str, Any]
+) -> None:
+    pair = Pair(**steps)
     for factor in (0, 0.02, 0.2, 0.4, 0.6, 0.8, 1, 0.1, 0.1, 0.1, 1, 1):
         pair.train(1, factor, factor if is_common else 1)
     pair.script.batch_size *= 4
@@ -255,10 +272,11 @@ def test_a_new_warm_up_a_warm_restart_and_a_larger_batch_drop_nothing(is_common:
 
 
 @pytest.mark.parametrize(("num_bad", "num_good", "is_fault"), [(1, 2, False), (6, 0, True)])
+@sparse_in_soak
 def test_only_a_site_that_has_not_recovered_ends_with_a_fault(
-    num_bad: int, num_good: int, is_fault: bool
+    num_bad: int, num_good: int, is_fault: bool, steps: dict[str, Any]
 ) -> None:
-    pair = Pair()
+    pair = Pair(**steps)
     pair.script.loss_factor = float("nan")
     pair.train(num_bad)
     pair.script.loss_factor = 1.0
@@ -273,8 +291,9 @@ def test_only_a_site_that_has_not_recovered_ends_with_a_fault(
     assert "diverged" not in str([*said, *state_in_words(state, "a")])
 
 
-def test_damped_intervals_count_for_few_tokens() -> None:
-    pair = Pair()
+@sparse_in_soak
+def test_damped_intervals_count_for_few_tokens(steps: dict[str, Any]) -> None:
+    pair = Pair(**steps)
     before = pair.a.metadata.work
     pair.train(MAX_DROPPED + 3, at_a=8)
 
@@ -282,7 +301,10 @@ def test_damped_intervals_count_for_few_tokens() -> None:
 
 
 @pytest.mark.parametrize("num_sound", [0, 2])
-def test_a_broken_buffer_is_named_and_restored(num_sound: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@also_sparse
+def test_a_broken_buffer_is_named_and_restored(
+    num_sound: int, monkeypatch: pytest.MonkeyPatch, steps: dict[str, Any]
+) -> None:
     class Averaging(Model):
         def __init__(self) -> None:
             super().__init__()
@@ -295,7 +317,7 @@ def test_a_broken_buffer_is_named_and_restored(num_sound: int, monkeypatch: pyte
             return super().forward(*batch)
 
     monkeypatch.setattr("federated.global_model.language_sites.Model", Averaging)
-    pair = Pair(num_intervals=num_sound)
+    pair = Pair(num_intervals=num_sound, **steps)
     pair.a.model.average[0] = torch.inf
     pair.train(3)
 

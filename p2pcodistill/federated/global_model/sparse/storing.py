@@ -64,11 +64,11 @@ class Storing:
         return None
 
     def store_if_due(self) -> None:
-        """It stays due while the node is busy with the last one."""
+        """The node then prunes the logs."""
         member = self._member
         known = self._steps.known
-        frames = frames_of(known, member.origin, epoch_of(member.own.metadata))
-        if self.is_due and self._exchange.store_checkpoint(frames):
+        if self.is_due:
+            self._exchange.store_checkpoint(frames_of(known, member.origin, epoch_of(member.own.metadata)))
             self.covered = dict(known.cursors)
             self._stored_for = self._occasion
 

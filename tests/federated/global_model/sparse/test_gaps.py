@@ -126,7 +126,7 @@ def test_a_kill_just_after_a_checkpoint_has_arrived(delay_s: float) -> None:
     consortium.cut("c")
     consortium.wait(11.0)
     consortium.heal("c")
-    consortium.copies.network.clock.run(30.0, is_over=lambda: bool(consortium.of(SumFetched, "c")))
+    consortium.wait_for(SumFetched, "c")
     consortium.wait(delay_s)
     consortium.kill("c")
     end_well(consortium, "abc")
@@ -157,10 +157,7 @@ def test_a_backup_that_is_older_than_the_logs_loses_nothing(
 def test_a_step_that_only_one_member_has_got_before_its_site_lost_it_is_dropped(at_s: float) -> None:
     consortium = begun("abc", at_s)
     consortium.kill("a")
-    num_frames = len(consortium.of(FramePublished, "c"))
-    consortium.copies.network.clock.run(
-        30.0, is_over=lambda: len(consortium.of(FramePublished, "c")) > num_frames
-    )
+    consortium.wait_for(FramePublished, "c")
     consortium.wait(0.4)
     consortium.cut("b")
     consortium.wipe("c")
