@@ -5,13 +5,13 @@ import statistics
 from typing import Any
 
 import pytest
-from federated.global_model.audit import sparse_in_soak
+from federated.global_model.audit import SPARSE, audited, sparse_in_soak
 from federated.global_model.labs import BUDGET, INTERVAL_STEPS, STEP_S, Run, train
 
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.series import base
-from p2pcodistill.core.telemetry.node_events import FramePublished
+from p2pcodistill.core.telemetry.node_events import FramePublished, SumFetched
 from p2pcodistill.federated.global_model.events import BudgetSpent, GlobalModelFinished, TroublesChanged
 from p2pcodistill.federated.global_model.rounds import Rounds
 from p2pcodistill.federated.global_model.work import Work
@@ -111,3 +111,13 @@ def test_while_a_chain_is_renewed_all_train_on_and_nobody_counts_as_absent(
         member = run.launches[name][0].codistiller._collaboration._coordinator.member
         assert member.own.metadata.history.apart == {}
         assert run.num_updates(name) == pytest.approx(run.num_updates("a"), abs=5)
+
+
+@pytest.mark.soak
+def test_a_link_that_falls_behind_the_pruning_of_sparse_steps_still_brings_the_model() -> None:
+    shapes = dict.fromkeys([("a", "c"), ("b", "c")], (SLOW, FAST))
+    with audited():
+        run = train(shapes=shapes, num_tokens=BUDGET, interval_steps=4, **SPARSE)
+
+    assert run.differ() == []
+    assert run.of(SumFetched, "c") and not run.of(SumFetched, "a")

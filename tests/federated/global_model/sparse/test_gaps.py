@@ -1,6 +1,7 @@
 """Old steps are pruned, and sites that lack them still end with the one model."""
 
 import contextlib
+import random
 from collections.abc import Iterator
 from typing import Any
 
@@ -226,3 +227,21 @@ def test_weights_and_buffers_in_bfloat16() -> None:
     end_well(consortium, "ab")
 
     assert consortium.of(SumFetched, "b")
+
+
+@soak
+@pytest.mark.parametrize("seed", range(20))
+def test_cuts_and_kills_that_overlap(seed: int) -> None:
+    draw = random.Random(seed)
+    consortium = begun("abcd", 2.0, num_tokens=4 * NUM_STEPS if seed % 4 else None, late_s=0.1)
+    for _ in range(6):
+        name = draw.choice("abcd")
+        if not consortium.nodes[name].is_up:
+            consortium.start(name)
+        else:
+            draw.choice([consortium.cut, consortium.cut, consortium.heal, consortium.kill])(name)
+        consortium.wait(draw.uniform(0, 5))
+    for name in "abcd":
+        consortium.heal(name)
+        consortium.wait(draw.uniform(0, 1.5))
+    end_well(consortium, "abcd")

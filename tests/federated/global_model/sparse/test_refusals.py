@@ -129,3 +129,11 @@ def test_a_wrong_sum_shows_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     outcome = consortium.run("ab").run("ab").outcomes["b"]
 
     assert outcome.finished.differing == ["a"] and not outcome.is_well
+
+
+def test_a_huge_step_that_came_before_any_other_makes_no_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    spoil(monkeypatch, 1, bodies={0: body(size=100 << 24)})
+    consortium = SparseConsortium("ab", num_tokens=2)
+    consortium.sizes["a"] = 10 * SIZE_OF_B
+
+    assert consortium.run("ab").outcomes["a"].said == Naming("no global model", "too large")
