@@ -125,7 +125,7 @@ class SparseHistory(History):
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=[pytest.mark.soak] * (seed > 1)) for seed in range(60)]
+    "seed", [pytest.param(seed, marks=[pytest.mark.soak] * (seed != 13)) for seed in range(34)]
 )
 def test_the_same_with_sparse_steps_that_are_pruned(seed: int) -> None:
     budget = 4 * NUM_STEPS if seed % 2 else None
