@@ -32,6 +32,8 @@ _GOOD_INTERVAL_STEPS = 15
 _HOST_S_PER_WEIGHT = 40e-9
 """What an exchange among four members costs the owning rank, without orthogonalising."""
 _HOST_S_PER_FURTHER_MEMBER = 7e-9
+_SPARSE_HOST_S_PER_WEIGHT = 16e-9
+_SPARSE_HOST_S_PER_FURTHER_MEMBER = 1e-9
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,19 +123,24 @@ def advise(
     """The interval and the density for pre-training, if an exchange with so many bits a weight takes `exchange_s`.
 
     For the same bytes, sparse steps at a short interval learn more, but at the same interval, denser ones do. So this takes
-    the densest steps that the link carries at the shortest interval that is worth the host's time.
+    the densest steps with which link and host allow about the shortest interval.
     """
     fragments = job.fragments
     num_owned = max(*fragments, job.num_trained / min(job.ranks))
-    host_s = num_owned * (_HOST_S_PER_WEIGHT + _HOST_S_PER_FURTHER_MEMBER * max(0, num_others - 3))
-    least_steps = max(_GOOD_INTERVAL_STEPS, math.ceil(host_s / job.busy_share / step_s))
-    intervals = {
-        density: max(least_steps, math.ceil(exchange_s(bits) / job.busy_share / step_s))
-        for density, bits in _BITS_BY_DENSITY.items()
-    }
+    intervals = {}
+    for density, bits in _BITS_BY_DENSITY.items():
+        busy_s = max(num_owned * _host_s_per_weight(density, num_others), exchange_s(bits))
+        intervals[density] = max(_GOOD_INTERVAL_STEPS, math.ceil(busy_s / job.busy_share / step_s))
     # If the delay of the link sets the interval, fewer bits hardly shorten it.
     density = next(each for each, steps in intervals.items() if steps <= 1.5 * min(intervals.values()))
     return {"exchange_interval_steps": intervals[density], "density": density}
+
+
+def _host_s_per_weight(density: float | None, num_others: int) -> float:
+    num_further = max(0, num_others - 3)
+    if density is None:
+        return _HOST_S_PER_WEIGHT + num_further * _HOST_S_PER_FURTHER_MEMBER
+    return _SPARSE_HOST_S_PER_WEIGHT + num_further * _SPARSE_HOST_S_PER_FURTHER_MEMBER
 
 
 def _memory(job: Job, num_ranks: int, num_others: int) -> dict[str, Any]:

@@ -63,7 +63,11 @@ def test_a_global_model_of_eight_billion_weights(show: Any, tmp_path: Path) -> N
         (1000, 1, "= 15 and no density"),
         (100, 1, "= 15 and density = 0.03"),
         (10, 1, "= 42 and density = 0.01"),  # three frames of 110 Mbit in four fifths of the interval
-        (10_000, 0.1, "= 63 and no density"),  # a rank needs 5 s for its eighth of the weights
+        (
+            10_000,
+            0.12,
+            "= 21 and density = 0.03",
+        ),  # a rank needs 2 s for its eighth of the weights, and not 5
     ],
 )
 def test_a_thinner_link_gets_sparser_steps(show: Any, link_mbit: int, step_s: float, advice: str) -> None:
