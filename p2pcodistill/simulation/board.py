@@ -12,7 +12,7 @@ from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import Follower
-from p2pcodistill.core.checkpoint.log import LogFrame
+from p2pcodistill.core.checkpoint.log import CHECKPOINT, LogFrame
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.exchange import Exchange, Inbox
@@ -32,6 +32,8 @@ class MemoryBoard:
         self.chains: dict[str, dict[ChainFile, bytes]] = {}
         """Instead of that, the frames of each student whose checkpoints travel as series, or as a log."""
         self.logs: set[str] = set()
+        self.checkpoints: dict[str, dict[ChainFile, bytes]] = {}
+        """Each student's checkpoint of the logs, which are kept whole all the same."""
 
     def exchange(
         self,
@@ -93,6 +95,8 @@ class _MemoryExchange:
         self._chains = {
             teacher: self._board.chains[teacher] for teacher in self._followers.keys() & self._board.chains
         }
+        if self._student in self._board.checkpoints:
+            self._chains[CHECKPOINT] = self._board.checkpoints[self._student]
         for teacher, files in ((teacher, tuple(chain)) for teacher, chain in self._chains.items()):
             offers[teacher] = Offer(
                 teacher, *files[-1].version, "", files, is_log=teacher in self._board.logs
@@ -132,13 +136,13 @@ class _MemoryExchange:
         self, offer: Offer, files: Sequence[ChainFile], take: Callable[[ChainFile, memoryview], None]
     ) -> Future[None]:
         for file in files:
-            take(file, memoryview(self._board.chains[offer.teacher][file]))
+            take(file, memoryview(self._chains[offer.teacher][file]))
         future: Future[None] = Future()
         future.set_result(None)
         return future
 
     def store_checkpoint(self, frames: Iterable[LogFrame]) -> None:
-        pass  # a board keeps whole logs
+        self._board.checkpoints[self._student] = {ChainFile(0, each.step, ""): each.data for each in frames}
 
     def follow_with(self, make_follower: Callable[..., Follower]) -> None:
         self._make_follower = make_follower

@@ -24,6 +24,7 @@ from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.federated.global_model import rebalancing
 from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.sparse import storing
 from p2pcodistill.federated.global_model.training import weights
 from p2pcodistill.simulation.board import MemoryBoard
 
@@ -115,6 +116,10 @@ def launch(name: str, rank: int, folder: Path) -> None:
     dist.init_process_group("gloo", f"file://{folder}/{name}.store", rank=rank, world_size=num_ranks)
     saved = pickle.loads((folder / f"{earlier}.saved").read_bytes()) if earlier else None  # noqa: S301
     board = saved["board"] if saved else MemoryBoard()
+    if (
+        saved and outer == "sparse"
+    ):  # as if pruned, so that the launch needs the sum that other ranks have stored
+        board.chains["a"] = dict([*board.chains["a"].items()][4:])
     group = dist.new_group() if num_ranks > 1 else None
     store = CheckpointStore(folder / name)
     store.folder.mkdir(exist_ok=True)
@@ -172,6 +177,7 @@ if __name__ == "__main__":
     if hasattr(os, "SCHED_BATCH"):  # otherwise, gloo spins on a busy machine
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     weights._BATCH = 100
+    storing._MAX_UNSTORED_INTERVALS = 1
     with in_fragments(60), as_if_large(1, piece=300):
         for each, (_, num_ranks, _, _) in LAUNCHES.items():
             if not os.fork():

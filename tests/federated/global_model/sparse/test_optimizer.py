@@ -16,6 +16,7 @@ from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.history import History
 from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.sparse import steps
 from p2pcodistill.federated.global_model.sparse.coding import UNIT
 from p2pcodistill.federated.global_model.sparse.optimizer import SparseOptimizer, largest_places
 from p2pcodistill.federated.global_model.sparse.total import Total, add
@@ -117,6 +118,15 @@ def test_the_metadata_of_many_members_grows_without_a_keyframe() -> None:
     )
 
     assert {event.kind for event in run.of(FramePublished, "laboratory-of-the-city-0")[1:]} == {"delta"}
+
+
+def test_a_site_pauses_rather_than_flood_its_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(steps, "MAX_BURST_FRAMES", 4)
+    run = sparse(names="ab", num_steps=20, interval_steps=1, step_time_s={"a": 0.01, "b": 0.01})
+    times_s = [at_s for at_s, _ in run.timed(FramePublished, "a")]
+
+    assert 8 / (times_s[18] - times_s[10]) == pytest.approx(steps.MAX_FRAMES_PER_S, rel=0.15)
+    assert run.differ() == [] and run.num_updates("a") == 20
 
 
 def test_the_error_survives_a_kill(calm: Run) -> None:
