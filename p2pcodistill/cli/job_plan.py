@@ -32,8 +32,8 @@ _GOOD_INTERVAL_STEPS = 15
 _HOST_S_PER_WEIGHT = 40e-9
 """What an exchange among four members costs the owning rank, without orthogonalising."""
 _HOST_S_PER_FURTHER_MEMBER = 7e-9
-_SPARSE_HOST_S_PER_WEIGHT = 16e-9
-_SPARSE_HOST_S_PER_FURTHER_MEMBER = 1e-9
+_SPARSE_HOST_S_PER_WEIGHT = 17e-9
+_SPARSE_HOST_S_PER_FURTHER_MEMBER = 1.5e-9
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,7 +66,7 @@ def test_a_global_model_of_eight_billion_weights(show: Any, tmp_path: Path) -> N
         (
             10_000,
             0.12,
-            "= 21 and density = 0.03",
+            "= 23 and density = 0.03",
         ),  # a rank needs 2 s for its eighth of the weights, and not 5
     ],
 )
