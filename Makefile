@@ -37,7 +37,7 @@ reproduce: $(READY) ## run the scenarios of all claims; takes five hours, resume
 test: $(READY) $(TITAN_READY) ## the test suite
 	$(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder $(ARGS) # 3 even on two cores: tests with real processes wait
 
-quick: $(READY) ## the tests without real sites that take less than a second each: about three minutes on two cores
+quick: $(READY) ## the tests without real sites that take less than a second each: about five minutes on two cores
 	$(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder -m "not slow and not soak" $(ARGS)
 
 fuzz: $(READY) ## decode a million mutated frames (ARGS="--num 50000 --seed 7" for another number and seed)
