@@ -19,4 +19,4 @@ def hides_unlike_batches(config: NodeConfig) -> bool:
     if table is None or "tells_batch_size" in table.model_fields_set or config.privacy or config.only_relays:
         return False
     makes_steps = not config.uses_task or (config.training.num_steps > 0 and not fits_exactly(config))
-    return makes_steps and table.uses_importance and not table.has_outer_optimizer
+    return makes_steps and table.tells_importance

@@ -31,7 +31,7 @@ class MemberCapacity(Capacity):
         return len(fragment_sizes(self._sizes))
 
     def _keyframe_bytes(self) -> float:
-        has_importance = self._config.uses_importance and not self._config.has_outer_optimizer
+        has_importance = self._config.tells_importance
         buffer_bytes = sum(self._state.tensors[name].nbytes for name in self._state.buffers)
         return buffer_bytes + max(fragment_sizes(self._sizes)) * (2 + has_importance * _IMPORTANCE_BYTES)
 
