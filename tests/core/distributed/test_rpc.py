@@ -1,6 +1,7 @@
 """Calls from rank 0 to the other ranks: of any size, after those have come to their end, and when one is gone."""
 
 import atexit
+import faulthandler
 import functools
 import os
 import random
@@ -139,7 +140,7 @@ def rank_freezes_in_call(rank: int, calls: rpc.RankRpc, store: dist.Store) -> No
     if rank:
         store.set("pid", str(os.getpid()))
         threading.Event().wait()
-    pid, rpc.MAX_SILENCE_S = int(store.get("pid")), 0.5
+    pid = int(store.get("pid"))
     with pytest.raises(MachineError, match="rank 1"):
         calls.each(freeze_rank_one)
     calls.close()
@@ -190,11 +191,14 @@ def launch(case: Callable[[int, rpc.RankRpc, dist.Store], None], rank: int, fold
     if pid := os.fork():
         return pid
     die_with_parent()
+    faulthandler.dump_traceback_later(2 * GENEROUS_S)  # shows where a case hangs
     store = dist.FileStore(str(folder / case.__name__), -1)
     store.set_timeout(timedelta(seconds=GENEROUS_S))
     dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
     rpc.WATCH_INTERVAL_S = GENEROUS_S if case is rank_takes_no_message else 0.02
     rpc.MAX_STALL_S = 0.05
+    if case is rank_freezes_in_call:  # before the first ping, since one that is under way keeps its limit
+        rpc.MAX_SILENCE_S = 1.0
     case(rank, rpc.RankRpc.of_all_ranks(), store)
     sys.exit(0)
 
