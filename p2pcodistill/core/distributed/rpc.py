@@ -295,12 +295,18 @@ class RankRpc:
                 self._group.send([_as_tensor(data)], rank, channel).wait(timeout)
 
     def _receive(self, rank: int, channel: int) -> list[bytes]:
-        """Raises MachineError. A timeout closes all connections of the group, and so also ends the wait for a call."""
-        timeout = timedelta(seconds=MAX_SILENCE_S) if rank and channel == _WATCH else _NEVER
+        """Raises MachineError. A timeout closes all connections of the group, and so also ends the wait for a call.
+
+        But gloo does not wake a thread whose packet has arrived in part. So the rest of a message has its own timeout.
+        """
+        max_silence = timedelta(seconds=MAX_SILENCE_S)
+        timeout = max_silence if rank and channel == _WATCH else _NEVER
 
         def receive(into: bytearray | memoryview) -> None:
+            nonlocal timeout
             assert self._group is not None
             self._group.recv([torch.frombuffer(into, dtype=torch.uint8)], rank, channel).wait(timeout)
+            timeout = max_silence
 
         with self._reaching(rank):
             return _from_packets(receive)

@@ -147,6 +147,18 @@ def rank_freezes_in_call(rank: int, calls: rpc.RankRpc, store: dist.Store) -> No
     os.kill(pid, signal.SIGKILL)
 
 
+def answer_breaks_off(rank: int, calls: rpc.RankRpc, store: dist.Store) -> None:
+    packets = rpc._packets
+    if rank:
+        rpc._packets = lambda message: [next(packets(message))]
+    dist.barrier()
+    if not rank:
+        rpc.MAX_SILENCE_S = 0.5
+        with pytest.raises(MachineError, match="rank 1"):
+            calls.each(reverse, bytes(100_000))
+    calls.close()
+
+
 def rank_takes_no_message(rank: int, calls: rpc.RankRpc, store: dist.Store) -> None:
     if rank:
         store.set("pid", str(os.getpid()))
@@ -182,6 +194,7 @@ CASES: dict[Callable[[int, rpc.RankRpc, dist.Store], None], list[int]] = {
     rank_exits_alone: [0, FAILED],
     rank_closes_alone: [0, 0],
     rank_freezes_in_call: [0, -signal.SIGKILL],
+    answer_breaks_off: [0, 0],
     rank_takes_no_message: [0, -signal.SIGKILL],
     rank_zero_freezes: [-signal.SIGKILL, 0],
 }
@@ -195,7 +208,7 @@ def launch(case: Callable[[int, rpc.RankRpc, dist.Store], None], rank: int, fold
     store = dist.FileStore(str(folder / case.__name__), -1)
     store.set_timeout(timedelta(seconds=GENEROUS_S))
     dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
-    rpc.WATCH_INTERVAL_S = GENEROUS_S if case is rank_takes_no_message else 0.02
+    rpc.WATCH_INTERVAL_S = GENEROUS_S if case in (answer_breaks_off, rank_takes_no_message) else 0.02
     rpc.MAX_STALL_S = 0.05
     if case is rank_freezes_in_call:  # before the first ping, since one that is under way keeps its limit
         rpc.MAX_SILENCE_S = 1.0
