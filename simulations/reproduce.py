@@ -4,7 +4,7 @@ Each scenario has a run folder in runs/reproduced. Complete runs are not repeate
 scenario file has changed since. To repeat a run, delete its folder. At the end, runs/reproduced/RESULTS.md has all tables.
 
 A complete run also replaces the scenario's summary in simulations/measured/claims. `make docs` writes the tables of
-simulations/RESULTS.md from these summaries.
+simulations/RESULTS.md from these summaries. With `--arms`, only those arms run, and the others keep their stored figures.
 """
 
 from __future__ import annotations
@@ -19,12 +19,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import tomli_w
+
 from benchmarks.origin import current_commit, processor
 from p2pcodistill.core.config.strict import load_toml
 from p2pcodistill.report.results import RESULT_FILE, SUMMARY_FILE
 from p2pcodistill.simulation.run_record import is_run_of, read_run_record
 from p2pcodistill.simulation.scenario.file import load_scenario_table, scenario_digest
-from p2pcodistill.simulation.scenario.groups import OLD_NAMES, listed_scenarios
+from p2pcodistill.simulation.scenario.groups import OLD_NAMES, base_folder, listed_scenarios
 
 FOLDER = Path(__file__).parent
 RUNS = Path("runs", "reproduced")
@@ -54,30 +56,35 @@ def main(arguments: Sequence[str]) -> int:
     known = (*CLAIMS, *WITH_OWN_DATA)
     about = f"of {', '.join(known)}; default: all that need no data of yours"
     parser.add_argument("names", nargs="*", metavar="NAME", help=about)
-    given = parser.parse_args(arguments).names or CLAIMS
-    names = [MERGED_INTO.get(name, name) for name in given]
+    parser.add_argument(
+        "--arms", nargs="+", default=(), metavar="ARM", help="only these; name their baselines, too"
+    )
+    options = parser.parse_args(arguments)
+    names, arms = [MERGED_INTO.get(name, name) for name in options.names or CLAIMS], options.arms
     for name in names:
         if name not in known:
             parser.error(f"no such scenario: {name}")
+        if unknown := [arm for arm in arms if arm not in _arms_of(name)]:
+            parser.error(f"{name} has no arm {unknown[0]!r}: choose from {', '.join(_arms_of(name))}")
     folders = []
     for number, name in enumerate(names, start=1):
         print(f"\n[{number}/{len(names)}] {name}", flush=True)
-        status = run(name)
-        folder = latest_run(name)
+        status = run(name, arms)
+        folder = latest_run(name, arms)
         if status != 0 or folder is None:
             print(f"{name} ended with status {status}; `make reproduce` resumes it", file=sys.stderr)
             return status or 1
         folders.append(folder)
-        store_summary(name, folder)
+        store_summary(name, folder, arms)
     all_results = RUNS / "RESULTS.md"
     all_results.write_text("\n".join((folder / RESULT_FILE).read_text() for folder in folders))
     print(f"\nall tables: {all_results}")
     return 0
 
 
-def run(name: str) -> int:
+def run(name: str, arms: Sequence[str] = ()) -> int:
     """Run a scenario, or resume its latest run. If that is complete, only the report is written again."""
-    folder = latest_run(name)
+    folder = latest_run(name, arms)
     # Read first: the checkout may change while the scenario runs. Of a run that others began, nothing is known.
     origins = [] if folder is None else _read_origins(folder)
     if origins is not None and (folder is None or not (folder / RESULT_FILE).exists()):
@@ -85,7 +92,7 @@ def run(name: str) -> int:
     if folder is None:
         if any(_runs_of(name)):
             print(f"no run in {RUNS} matches the current {name}.toml: starting a new one", flush=True)
-        what = [str(FILES[name]), "--runs", str(RUNS)]
+        what = [str(_file_of(name, arms)), "--runs", str(RUNS)]
     else:
         what = ["--resume", str(folder)]
     # Ctrl-C reaches the simulation, too, which stops its jobs and tells how to resume: wait for that.
@@ -94,14 +101,35 @@ def run(name: str) -> int:
         return subprocess.call([sys.executable, "-m", "p2pcodistill", "simulate", *what])
     finally:
         signal.signal(signal.SIGINT, before)
-        if origins and (folder := latest_run(name)) is not None:
+        if origins and (folder := latest_run(name, arms)) is not None:
             (folder / ORIGINS_FILE).write_text(json.dumps(origins), encoding="utf-8")
 
 
-def latest_run(name: str) -> Path | None:
+def latest_run(name: str, arms: Sequence[str] = ()) -> Path | None:
     """The newest run folder, complete or not, that matches the scenario file as it is now. Names end with date and time."""
-    digest = scenario_digest(FILES[name])
+    digest = scenario_digest(_file_of(name, arms))
     return max((folder for folder in _runs_of(name) if is_run_of(folder, digest)), default=None)
+
+
+def _arms_of(name: str) -> list[str]:
+    return [arm["name"] for arm in load_scenario_table(FILES[name])["arms"]]
+
+
+def _file_of(name: str, arms: Sequence[str]) -> Path:
+    """The scenario's file. With `arms`, a variant that has only these is written beside the runs."""
+    whole = FILES[name]
+    if not arms:
+        return whole
+    left_out = [arm for arm in _arms_of(name) if arm not in arms]
+    data = {
+        key: [str(base_folder(whole) / path) for path in paths]
+        for key, paths in load_scenario_table(whole).get("data", {}).items()
+        if key in ("paths", "held_out")
+    }
+    RUNS.mkdir(parents=True, exist_ok=True)
+    variant = {"extends": str(whole), "without_arms": left_out, "data": data}
+    (RUNS / whole.name).write_text(tomli_w.dumps(variant), encoding="utf-8")
+    return RUNS / whole.name
 
 
 def _runs_of(name: str) -> list[Path]:
@@ -112,8 +140,9 @@ def _runs_of(name: str) -> list[Path]:
 # --- summaries ----------------------------------------------------------------------------------------------------
 
 
-def store_summary(name: str, folder: Path) -> None:
-    """Replace the scenario's summaries with that of the complete run in `folder`, if it is known which code made that."""
+def store_summary(name: str, folder: Path, arms: Sequence[str] = ()) -> None:
+    """Store the summary of the complete run in `folder`, if it is known which code made that. Of the scenario's earlier
+    summaries, only those stay that have an arm which this run has left out."""
     origins = _read_origins(folder)
     if not origins:
         print(
@@ -121,20 +150,21 @@ def store_summary(name: str, folder: Path) -> None:
             file=sys.stderr,
         )
         return
-    scenario, versions = load_scenario_table(FILES[name]), read_run_record(folder)
+    claims, versions = load_scenario_table(_file_of(name, arms))["claims"], read_run_record(folder)
     comparison = json.loads((folder / SUMMARY_FILE).read_text(encoding="utf-8"))["comparison"]
     processors = ", then ".join(dict.fromkeys(origin["processor"] for origin in origins))
     cores = "1 core" if versions["cores"] == "1" else f"{versions['cores']} cores"
+    words = f'"{name} --arms {" ".join(arms)}"' if arms else name
     summary = {
-        "command": f"make reproduce ARGS={name}",
+        "command": f"make reproduce ARGS={words}",
         "version": versions["p2pcodistill"],
         "commit": ", then ".join(dict.fromkeys(origin["commit"] for origin in origins)),
         "hardware": f"{cores} of {processors}, torch {versions['torch']}",
         "is_carried_over": False,
-        "settings": settings_digest(scenario),
+        "settings": settings_digest(load_scenario_table(FILES[name])),
         "claims": {
             claim_key(claim): _outcome(settled)
-            for claim, settled in zip(scenario["claims"], comparison["claims"], strict=True)
+            for claim, settled in zip(claims, comparison["claims"], strict=True)
         },
         "arms": {
             arm["name"]: {"loss": _mean(arm["final_loss"]), "accuracy": _mean(arm["accuracy"])}
@@ -142,7 +172,10 @@ def store_summary(name: str, folder: Path) -> None:
         },
     }
     file = SUMMARIES / f"{name}.json"
-    file.write_text(json.dumps([summary], indent=2) + "\n", encoding="utf-8")
+    left_out = {*_arms_of(name)} - {*arms} if arms else set()
+    earlier = json.loads(file.read_text(encoding="utf-8")) if file.exists() else []
+    kept = [each for each in earlier if left_out & _arms_in(each)]
+    file.write_text(json.dumps([summary, *kept], indent=2) + "\n", encoding="utf-8")
     print(f"wrote {file}")
 
 
@@ -161,6 +194,11 @@ def claim_key(claim: dict[str, Any]) -> str:
     """The name of a claim in summaries: its arm, what is measured, and the first arm that it is compared with."""
     others = [claim["towards"]] if "towards" in claim else claim.get("against", [])
     return " ".join([claim["arm"], claim.get("metric", claim["measure"]), *others[:1]])
+
+
+def _arms_in(summary: dict[str, Any]) -> set[str]:
+    """Summaries that were carried over may have an arm's claims without its loss."""
+    return {*summary["arms"], *(key.split()[0] for key in summary["claims"])}
 
 
 def _outcome(settled: dict[str, Any]) -> dict[str, Any]:

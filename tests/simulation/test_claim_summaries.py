@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -103,8 +105,8 @@ class Simulations:
         self.folder = runs / "unlabelled-20260101-100000"
         self.commit, self.finishes = "aaaaaaa", True
 
-    def __call__(self, command: object = None) -> int:
-        file = reproduce.FILES["unlabelled"]
+    def __call__(self, command: Sequence[str] = ()) -> int:
+        file = Path(command[4]) if "--runs" in command else reproduce.FILES["unlabelled"]
         self.folder.mkdir(exist_ok=True)
         (self.folder / "scenario.toml").write_text("")
         write_run_record(self.folder, 2, scenario_digest(file))
@@ -143,6 +145,42 @@ def test_a_run_replaces_figures_and_version_on_the_page(simulations: Simulations
     assert f"| `unlabelled`, {__version__} |" in page
     marked = replace(summary, version="0.0.1", is_carried_over=True, used_all_held_out=True)
     assert "| `unlabelled`, 0.0.1†‡ |" in claims.with_claims(page, claims.stored() | {"unlabelled": [marked]})
+
+
+def test_arms_that_are_not_repeated_keep_their_figures(simulations: Simulations, tmp_path: Path) -> None:
+    def commits_after(commit: str, *options: str) -> list[str]:
+        simulations.commit = commit
+        assert reproduce.main(["unlabelled", *options]) == 0
+        shutil.rmtree(simulations.folder)
+        return [run["commit"] for run in json.loads((tmp_path / "unlabelled.json").read_text())]
+
+    (claim,) = scenario("unlabelled")["claims"]
+    arms = [claim["arm"], *claim["against"]]
+    assert commits_after("a") == ["a"]
+    whole = simulations.summary()
+    assert commits_after("b", "--arms", *arms) == ["b", "a"]
+    part = simulations.summary()
+    assert {*arms} == part.arms.keys() < whole.arms.keys()
+    assert part.settings == whole.settings
+    assert part.command == f'make reproduce ARGS="unlabelled --arms {" ".join(arms)}"'
+    assert commits_after("c", "--arms", *arms) == ["c", "a"]
+    assert commits_after("d") == ["d"]
+
+
+def test_some_arms_read_the_data_of_the_whole_scenario(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reproduce, "RUNS", tmp_path)
+    monkeypatch.setattr(subprocess, "call", lambda command: 130)
+    assert reproduce.main(["table1_fine_tuning", "--arms", "alone", "fitted"]) == 130
+    (path,) = load_scenario_table(tmp_path / "table1_fine_tuning.toml")["data"]["held_out"]
+    assert (tmp_path / path).resolve() == origin.ROOT.resolve() / "data/sst2/dev.tsv"
+
+
+def test_an_unknown_arm_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        reproduce.main(["unlike_sites", "--arms", "fited"])
+    assert "has no arm 'fited': choose from alone, " in capsys.readouterr().err
 
 
 def test_a_summary_names_the_commits_that_trained_and_no_later_one(simulations: Simulations) -> None:
