@@ -157,16 +157,21 @@ def _memory(job: Job, num_ranks: int, num_others: int) -> dict[str, Any]:
             "host_fullest_rank_bytes": max(on_host),
             "host_all_ranks_bytes": sum(on_host),
         }
+    if job.has_global_model:
+        on_host = _host_bytes(job, num_ranks, num_others, is_sharded=False, is_sparse=True)
+        memory["sparse"] = {"host_fullest_rank_bytes": max(on_host), "host_all_ranks_bytes": sum(on_host)}
     return memory
 
 
-def _host_bytes(job: Job, num_ranks: int, num_others: int, *, is_sharded: bool) -> list[float]:
+def _host_bytes(
+    job: Job, num_ranks: int, num_others: int, *, is_sharded: bool, is_sparse: bool = False
+) -> list[float]:
     """What the exchange takes at each rank."""
     fragments = job.fragments
 
     def per_weight(*, has_rank_zero: bool) -> float:
         if job.has_global_model:
-            return member_bytes(num_others, has_momentum=True)
+            return member_bytes(num_others, has_momentum=True, is_sparse=is_sparse)
         return teacher_bytes(
             num_others=num_others,
             num_ranks=1,

@@ -374,18 +374,26 @@ def _job_rows(planned: dict[str, Any], job: Job, assumptions: Assumptions) -> li
             {"ddp": ""}.items() if num_ranks == 1 else {"ddp": ", DDP", "fsdp2": ", FSDP2"}.items()
         ):
             held = {key.removesuffix("_bytes"): _bytes(num_bytes) for key, num_bytes in memory[way].items()}
-            on_host = held["host_all_ranks"]
-            if num_ranks > 1:
-                on_host = f"{held['host_fullest_rank']} at the fullest rank, {on_host} at all"
             site = f"{counted(num_ranks, 'rank')}{name}"
             rows += [
                 (
                     f"{site}: each device",
                     f"{held['device_training']} with Adam, and {held['device_teachers']} for {teachers}",
                 ),
-                (f"{site}: host", on_host),
+                (f"{site}: host", _on_host(memory[way], num_ranks)),
             ]
+        if any(each["density"] for each in planned.get("pretraining", ())):
+            rows.append(
+                (f"{counted(num_ranks, 'rank')}: host, with a density", _on_host(memory["sparse"], num_ranks))
+            )
     return [*rows, ("not counted", "activations; teachers in bfloat16 take half")]
+
+
+def _on_host(memory: dict[str, float], num_ranks: int) -> str:
+    at_all = _bytes(memory["host_all_ranks_bytes"])
+    if num_ranks == 1:
+        return at_all
+    return f"{_bytes(memory['host_fullest_rank_bytes'])} at the fullest rank, {at_all} at all"
 
 
 def _gap(gap: float) -> str:

@@ -74,6 +74,14 @@ def test_a_thinner_link_gets_sparser_steps(show: Any, link_mbit: int, step_s: fl
     job = ("full:4", "--global-model", "--parameters", "1e9", "--ranks", 8)
     shown = rows(show(*job, "--link-mbit", link_mbit, "--step-s", step_s)[1])
     assert advice in shown[f"to pre-train at {link_mbit} Mbit/s"]
+    assert ("8 ranks: host, with a density" in shown) == ("density =" in advice)
+
+
+def test_further_members_cost_no_memory_with_sparse_steps(show: Any) -> None:
+    job = ("--global-model", "--parameters", "1e9", "--ranks", 1, "--link-mbit", 10)
+    few, many = (rows(show(graph, *job)[1]) for graph in ("full:4", "full:16"))
+    assert few["1 rank: host, with a density"] == many["1 rank: host, with a density"]
+    assert few["1 rank: host"] != many["1 rank: host"]
 
 
 def test_ranks_that_codistil_keep_their_shards_of_small_teachers(show: Any) -> None:
