@@ -66,13 +66,15 @@ def main(arguments: Sequence[str]) -> int:
             parser.error(f"no such scenario: {name}")
         if unknown := [arm for arm in arms if arm not in _arms_of(name)]:
             parser.error(f"{name} has no arm {unknown[0]!r}: choose from {', '.join(_arms_of(name))}")
+        if not load_scenario_table(_file_of(name, arms))["claims"]:
+            parser.error(f"{name} claims nothing about these arms alone: name their baselines, too")
     folders = []
     for number, name in enumerate(names, start=1):
         print(f"\n[{number}/{len(names)}] {name}", flush=True)
         status = run(name, arms)
         folder = latest_run(name, arms)
         if status != 0 or folder is None:
-            print(f"{name} ended with status {status}; `make reproduce` resumes it", file=sys.stderr)
+            print(f"{name} ended with status {status}; the same command resumes it", file=sys.stderr)
             return status or 1
         folders.append(folder)
         store_summary(name, folder, arms)
@@ -174,6 +176,8 @@ def store_summary(name: str, folder: Path, arms: Sequence[str] = ()) -> None:
     file = SUMMARIES / f"{name}.json"
     left_out = {*_arms_of(name)} - {*arms} if arms else set()
     earlier = json.loads(file.read_text(encoding="utf-8")) if file.exists() else []
+    if summary in earlier:  # an old run folder must not displace arms that were repeated since
+        return
     kept = [each for each in earlier if left_out & _arms_in(each)]
     file.write_text(json.dumps([summary, *kept], indent=2) + "\n", encoding="utf-8")
     print(f"wrote {file}")

@@ -149,7 +149,7 @@ def test_a_failure_ends_it_and_an_unknown_name_is_refused(
     monkeypatch.setattr(reproduce, "RUNS", tmp_path)
     monkeypatch.setattr(subprocess, "call", lambda command: 2)
     assert reproduce.main(["two_phase", "topologies"]) == 2
-    assert "two_phase ended with status 2; `make reproduce` resumes it" in capsys.readouterr().err
+    assert "two_phase ended with status 2; the same command resumes it" in capsys.readouterr().err
     with pytest.raises(SystemExit):
         reproduce.main(["three_phase"])
     assert "no such scenario: three_phase" in capsys.readouterr().err

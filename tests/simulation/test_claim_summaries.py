@@ -164,6 +164,7 @@ def test_arms_that_are_not_repeated_keep_their_figures(simulations: Simulations,
     assert part.settings == whole.settings
     assert part.command == f'make reproduce ARGS="unlabelled --arms {" ".join(arms)}"'
     assert commits_after("c", "--arms", *arms) == ["c", "a"]
+    assert commits_after("a") == ["c", "a"], "the old run is only read again"
     assert commits_after("d") == ["d"]
 
 
@@ -177,10 +178,12 @@ def test_some_arms_read_the_data_of_the_whole_scenario(
     assert (tmp_path / path).resolve() == origin.ROOT.resolve() / "data/sst2/dev.tsv"
 
 
-def test_an_unknown_arm_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.usefixtures("simulations")
+@pytest.mark.parametrize(("arm", "advice"), [("fited", "choose from alone, "), ("fitted", "their baselines")])
+def test_useless_arms_are_refused(arm: str, advice: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        reproduce.main(["unlike_sites", "--arms", "fited"])
-    assert "has no arm 'fited': choose from alone, " in capsys.readouterr().err
+        reproduce.main(["unlike_sites", "--arms", arm])
+    assert advice in capsys.readouterr().err
 
 
 def test_a_summary_names_the_commits_that_trained_and_no_later_one(simulations: Simulations) -> None:
