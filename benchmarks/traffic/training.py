@@ -215,10 +215,11 @@ class _Tap:
 
 
 def codistillation_config(run: Run) -> CodistillationConfig:
-    """The demo's configuration, with a shorter burn-in if the run is short."""
+    """The demo's configuration, with a shorter burn-in if the run is short. The distillation weight is fixed, since a
+    teacher that rests would hide what compression does to it."""
     config = demo_scenario().codistillation
     burn_in_steps = min(config.burn_in_steps, run.num_steps // 2)
-    return config.model_copy(update={"burn_in_steps": burn_in_steps})
+    return config.model_copy(update={"burn_in_steps": burn_in_steps, "weight": 1.0})
 
 
 def evaluate(task: Task, model: nn.Module, dtype: torch.dtype) -> float:
