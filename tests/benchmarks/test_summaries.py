@@ -94,11 +94,11 @@ def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], 
 def test_a_run_replaces_only_its_figures(program: Callable[[str], None], tmp_path: Path) -> None:
     before = {name for run in summary.stored("faults") for name in run.figures}
     program("print('other output'); print_figure('lost_gain', 0.251, '', on='', case=sys.argv[1])")
-    assert runner.main(["--store", "faults", "flood", "--into", str(tmp_path)]) == 0
+    assert runner.main(["--store", "faults", "kills", "--into", str(tmp_path)]) == 0
     assert sorted(name for run in summary.stored("faults") for name in run.figures) == sorted(before)
     run = summary.stored("faults")[-1]
-    assert run.figures["lost_gain flood"]["value"] == 0.251
-    assert run.command == f"python -m benchmarks faults flood --into {tmp_path.name}"
+    assert run.figures["lost_gain kills"]["value"] == 0.251
+    assert run.command == f"python -m benchmarks faults kills --into {tmp_path.name}"
     assert (run.commit, run.version) == ("aaaaaaa", __version__)
 
 
