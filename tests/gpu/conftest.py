@@ -27,4 +27,7 @@ def sites(
     made.close()
     assert not [record.exc_info for record in caplog.get_records("call") if record.exc_info]
     for wire in made.wires.values():
-        assert not wire.names_of_events() & {"SnapshotSkipped", "TeacherRefused"}, wire.events
+        assert "TeacherRefused" not in wire.names_of_events(), wire.events
+        # On a busy machine, a newer snapshot may replace one that still waits. That is no error.
+        skipped = [event for event in wire.events if type(event).__name__ == "SnapshotSkipped"]
+        assert all(event.reason == "busy" for event in skipped), skipped
