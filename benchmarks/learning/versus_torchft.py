@@ -343,7 +343,7 @@ ARMS: dict[str, Arm] = {
     "sparse": partial(run_sparse, interval_steps=SPARSE_INTERVAL_STEPS, upload_mbit=0.5),
     "sparse-often": partial(run_sparse, interval_steps=6, upload_mbit=WEAK_LINK_MBIT),
     "sparse-muon": partial(run_sparse, interval_steps=6, upload_mbit=WEAK_LINK_MBIT),
-    "sixteen": partial(run_sparse, interval_steps=SPARSE_INTERVAL_STEPS, upload_mbit=WEAK_LINK_MBIT),
+    "sixteen": partial(run_sparse, interval_steps=10, upload_mbit=WEAK_LINK_MBIT),
     "sixteen-often": partial(run_sparse, interval_steps=5, upload_mbit=WEAK_LINK_MBIT),
     "sparseloco": run_sparseloco,
 }
