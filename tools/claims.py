@@ -78,7 +78,7 @@ class Summary:
         factor, form = _FORMATS[measure]
         figure = form.format(factor * outcome["mean"], factor * outcome["half_range"])
         if num_never:
-            return f"{figure} or more (never with {num_never} of {num_seeds} seeds)"
+            return f"{figure} or more ({num_never} of {num_seeds} seeds never reached that loss)"
         return figure
 
 

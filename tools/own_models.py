@@ -84,7 +84,7 @@ def percent(share: float) -> str:
 def overview() -> Iterator[Sequence[str]]:
     yield (
         *("data", "alone", "alone, with scikit-learn", "global", "own", "recommended"),
-        *("sites that gain", "sites whose report says so", "version"),
+        *("sites that beat training alone", "sites told that they gained", "version"),
     )
     for name, title in DATA.items():
         sites = sites_of(name)

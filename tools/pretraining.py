@@ -22,7 +22,7 @@ _ARMS = {
     "sparseloco": ("SparseLoCo's rule, every 15 steps, in lockstep", _GREY),
     "sparse": ("our sparse steps, every 15 steps, with 0.5 Mbit/s", _GREEN),
     "sparse-often": ("our sparse steps, every 6 steps, with 2 Mbit/s", _GREEN),
-    "sixteen": ("sixteen sites with a batch of 2: sparse, every 15 steps, with 2 Mbit/s", _GREEN),
+    "sixteen": ("sixteen sites with a batch of 2: sparse, every 10 steps, with 2 Mbit/s", _GREEN),
     "sixteen-often": ("sixteen sites with a batch of 2: sparse, every 5 steps, with 2 Mbit/s", _GREEN),
     "adamw": ("data-parallel with AdamW", _DARK),
     "sparse-muon": ("our sparse steps with Muon, every 6 steps, with 2 Mbit/s", _GREEN),

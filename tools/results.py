@@ -114,11 +114,12 @@ def methods(results: Sequence[Result]) -> Iterator[Sequence[str]]:
 
 
 def arms(results: Sequence[Result]) -> Iterator[Sequence[str]]:
-    """A row for each arm of comparisons on the same data."""
+    """A row for each arm of comparisons on the same data. The sites' own models have another page."""
     yield "method", results[0].metric_name, "version"
     for result in results:
         for arm in result.values[ALL_SITES]:
-            yield _NAMES[arm], result.figure(arm), result.version
+            if arm != "own-model":
+                yield _NAMES[arm], result.figure(arm), result.version
 
 
 def columns(results: Sequence[Result]) -> Iterator[Sequence[str]]:
