@@ -16,6 +16,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 from benchmarks.large_models.echo_exchange import anonymous_bytes
+from p2pcodistill.federated.global_model.vectors import trim_heap
 
 WIDTH, NUM_RANKS = 2000, 4
 _SAMPLE_S = 0.02
@@ -30,6 +31,7 @@ def make_layers(num_layers: int, *, is_sharded: bool) -> nn.Module:
 
 def count_memory_from_now(folder: Path) -> None:
     """At a rank: what it holds now is not the exchange's."""
+    trim_heap()  # sharding leaves holes, which would hide up to 3 bytes a weight at each rank
     (folder / f"before-{os.getpid()}").write_text(str(anonymous_bytes(os.getpid())))
 
 
