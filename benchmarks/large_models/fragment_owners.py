@@ -1,7 +1,7 @@
 """`fragment_owners`: what the exchange of a large global model costs each rank of a site.
 
     python -m benchmarks fragment_owners [MILLIONS]              # by default 200, which takes 9 GB
-    python -m benchmarks fragment_owners MILLIONS orthogonal     # one interval; a quarter of an hour of one core for 200
+    python -m benchmarks fragment_owners MILLIONS orthogonal     # one interval; ten minutes of one core for 96
 
 A site of one rank and two sites of four gloo ranks exchange with one other member, usually under `nesterov`. The ranks hold
 replicas, as under DDP, or FSDP2's shards. Their weights take a random walk in place of training, so there are no gradients.
