@@ -4,6 +4,7 @@ import csv
 import io
 import json
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -225,12 +226,13 @@ def test_an_exact_fit_is_shown_by_its_log_loss_with_one_note_on_a_column_and_no_
     assert "never reached" not in next(tmp_path.glob("runs/compare-*/latest/report.html")).read_text()
 
 
+@pytest.mark.parametrize("save_encoder", [tiny_models.save_encoder, tiny_models.save_sentence_encoder])
 def test_without_a_step_the_global_model_is_the_pooled_one_and_fedavg_is_refused(
-    tmp_path: Path,
+    tmp_path: Path, save_encoder: Callable[[Path], Path]
 ) -> None:
     texts, file = tmp_path / "texts.csv", tmp_path / "task.toml"
     texts.write_text("text,label\n" + "".join(f"{'ab'[n % 2] * 4} {n},{'ab'[n % 2]}\n" for n in range(300)))
-    encoder = tiny_models.save_encoder(tmp_path / "encoder")
+    encoder = save_encoder(tmp_path / "encoder")
     file.write_text(
         f'[task]\nname = "text-classification"\npretrained = "{encoder}"\nclasses = ["a", "b"]\n'
         "[training]\nnum_steps = 0\n[sums]\n"

@@ -31,6 +31,7 @@ from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.specs import spec_of_node
 from p2pcodistill.training.tasks.folder import saved_module
+from p2pcodistill.training.tasks.model_folder import as_trained
 from p2pcodistill.training.trainer.home.later import codistil_saved, with_its_length
 from p2pcodistill.training.trainer.model_file import saved_as
 
@@ -87,7 +88,7 @@ def score_arms(
         for row, data in tests.items():
             if site is None or row in (ALL_SITES, site):
                 if (digest, row) not in known:
-                    model = model or load(task, path, torch.device("cpu"))
+                    model = model or load(as_trained(task, path), path, torch.device("cpu"))
                     known[digest, row] = model.evaluate(data, lambda _num_rows: None)
                 found[row, arm, seed].append(known[digest, row])
     arms = [arm.name for arm in scenario.arms]

@@ -65,6 +65,15 @@ def find_model(path: Path, assignments: Sequence[str] = ()) -> tuple[TaskConfig,
     return changed.located_in(Path()), model
 
 
+def as_trained(config: TaskConfig, model: Path) -> TaskConfig:
+    """`config`, with what the training of this `model` has chosen for the keys that it leaves open. Raises ConfigError."""
+    if not (model / TASK_FILE).is_file():
+        return config
+    trained = parse_model(_Described, {"task": _task_of(model)}, source=str(model)).task
+    left_open = {key for key, value in config if value in (None, "auto")} & trained.model_fields_set
+    return config.model_copy(update={key: getattr(trained, key) for key in left_open})
+
+
 def _has_path(value: object) -> bool:
     if isinstance(value, StrictModel):
         return any(_has_path(inner) for _, inner in value)
