@@ -86,7 +86,8 @@ class Partitions:
         that is nothing new. `weights` are those of all members."""
         apart = {each: own.metadata.history.apart.get(each, Apart()) for each in weights}
         known = apart[name]
-        num_new = told.history.apart.get(self._site, Apart()).num_own - known.num_settled
+        theirs = told.history.apart.get(self._site, Apart())
+        num_new = theirs.num_own - known.num_settled
         if num_new <= 0:
             return None
         if (
@@ -97,7 +98,13 @@ class Partitions:
         ):
             return None  # no training would follow to mend a guess, so the site stays `unsettled`
         amounts = own.amounts
-        if known.num_open:
+        tokens_apart = dict(own.metadata.history.tokens_apart)
+        # A site that has finished only publishes again if it scales back, and the others wait for that.
+        if theirs.follows(known) and not own.metadata.is_final:
+            known = known._replace(num_open=0, num_met=0.0)
+            tokens_apart.pop(name, None)
+            self.before.pop(name, None)
+        elif known.num_open:
             ours = sum(
                 weight * (apart[each].num_met if apart[each].num_open else known.num_open)
                 for each, weight in weights.items()
@@ -113,7 +120,8 @@ class Partitions:
             known = known._replace(num_met=num_met)
         known = known._replace(num_settled=known.num_settled + num_new)
         metadata = own.metadata.with_history(
-            apart=dict(sorted((own.metadata.history.apart | {name: known}).items()))
+            apart=dict(sorted((own.metadata.history.apart | {name: known}).items())),
+            tokens_apart=tokens_apart,
         )
         return replace(own, metadata=metadata, amounts=amounts)
 

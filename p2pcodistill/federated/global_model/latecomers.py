@@ -48,9 +48,12 @@ def gives_way(name: str, own: Metadata, other: str, told: Metadata) -> bool:
     theirs = told.history.tokens_apart.get(name)
     if ours is None or theirs is None or own.is_final:
         return False
-    num_shared = own.num_exchanges - own.history.apart.get(other, Apart()).num_open
-    if num_heard(told, name) > num_shared or told.history.apart.get(name, Apart()).num_met:
+    apart = own.history.apart.get(other, Apart())
+    told_apart = told.history.apart.get(name, Apart())
+    if num_heard(told, name) > own.num_exchanges - apart.num_open or told_apart.num_met:
         return False  # the other side has built on it
+    if apart.follows(told_apart) and not told.is_final:
+        return False
     ratio = MAX_RATIO if num_heard(own, other) else MAX_RATIO_OF_STRANGERS
     return ours.num_of_side < ratio * theirs.num_of_side
 

@@ -1,9 +1,13 @@
 """Which side gives way after a time apart."""
 
+from typing import Any
+
 import pytest
 from federated.global_model import labs
 
-from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.federated.global_model.absence import Partitions
+from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.history import Apart, Heard, History
 from p2pcodistill.federated.global_model.latecomers import count_tokens, gives_way, without_time_apart
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
@@ -81,3 +85,26 @@ def test_what_a_site_has_discarded_does_not_become_its_momentum_after_a_kill(
 
     _, first_launch, second_launch = norms.values()
     assert first_launch[-1] > 0 and second_launch[0] == 0
+
+
+@pytest.mark.parametrize("density", [None, 0.1])
+@pytest.mark.parametrize("back_s", [12.5, 18.0])
+def test_nothing_is_undone_if_a_site_goes_offline_just_as_a_newcomer_takes_its_model(
+    monkeypatch: pytest.MonkeyPatch, density: float | None, back_s: float
+) -> None:
+    nums_met = []
+    meet = Partitions.meet
+
+    def watched(partitions: Partitions, own: Contribution, name: str, *rest: Any) -> Contribution | None:
+        if (after := meet(partitions, own, name, *rest)) is not None:
+            nums_met.append(after.metadata.history.apart[name].num_met)
+        return after
+
+    monkeypatch.setattr(Partitions, "meet", watched)
+    events = [("join", "c", 9.0), ("kill", "a", 9.6), ("restart", "a", back_s)]
+    faults = [{"kind": kind, "sites": (site,), "at_s": at_s} for kind, site, at_s in events]
+    run = labs.train(late_steps=2, faults=faults, num_tokens=labs.BUDGET, wait_s=1.0, density=density)
+
+    assert set(nums_met) == {0}, "a site has scaled back"
+    assert run.of(WorkerWarned, "c") == [], "the newcomer has given way"
+    assert run.differ() == []
