@@ -113,7 +113,7 @@ def _what_is_served(config: NodeConfig) -> Iterator[str]:
     if table.serves_checkpoints:
         yield "after a rollback, the whole global model, unless it sets global_model.serves_checkpoints = false"
         if table.density is not None:
-            yield "under the same key, the sum of all members' steps, for a member that joins or was long away"
+            yield "with the same setting, the sum of all members' steps, for a member that joins or was long away"
     if table.initial_weights_from is not None:
         yield f"the initial weights of {table.initial_weights_from}, as everybody's start"
 

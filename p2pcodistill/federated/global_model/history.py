@@ -63,8 +63,8 @@ class Apart(NamedTuple):
     """Those of the other's for which it has scaled back since they last trained together."""
 
     def follows(self, other: Apart) -> bool:
-        """Whether this member had all that the `other` has learnt without it, before it went on alone. The two have then
-        trained one after the other, and nothing was learnt twice."""
+        """Whether this member had all that the `other` has learnt without it, before it went on alone. Nothing was
+        learnt twice then."""
         is_one_time = self.num_own - self.num_open <= other.num_settled
         return is_one_time and not self.num_met and self.num_settled >= other.num_own
 
