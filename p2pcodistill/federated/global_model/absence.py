@@ -3,7 +3,7 @@
 A site cannot tell a member that is gone from one behind a cut link. It goes on at full pace in both cases. If the other has
 done the same, both have learnt much the same, and their sum would overshoot. So when they meet again, each side gives back
 the other's share of what it has learnt in that time. All members of a side do so by the same factor, which takes the mean of
-the two sides' models, and takes no contribution apart from those that answer it. `latecomers` has the exception.
+the two sides' models, and takes no contribution apart from those that answer it. `latecomers` has the exceptions.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from torch import Tensor
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.history import Apart
-from p2pcodistill.federated.global_model.latecomers import without_time_apart
+from p2pcodistill.federated.global_model.latecomers import has_gone_on_from, without_time_apart
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts, empty_halves, pieces
 
@@ -86,8 +86,7 @@ class Partitions:
         that is nothing new. `weights` are those of all members."""
         apart = {each: own.metadata.history.apart.get(each, Apart()) for each in weights}
         known = apart[name]
-        theirs = told.history.apart.get(self._site, Apart())
-        num_new = theirs.num_own - known.num_settled
+        num_new = told.history.apart.get(self._site, Apart()).num_own - known.num_settled
         if num_new <= 0:
             return None
         if (
@@ -99,8 +98,7 @@ class Partitions:
             return None  # no training would follow to mend a guess, so the site stays `unsettled`
         amounts = own.amounts
         tokens_apart = dict(own.metadata.history.tokens_apart)
-        # A site that has finished only publishes again if it scales back, and the others wait for that.
-        if theirs.follows(known) and not own.metadata.is_final:
+        if has_gone_on_from(name, told, self._site, own.metadata):
             known = known._replace(num_open=0, num_met=0.0)
             tokens_apart.pop(name, None)
             self.before.pop(name, None)

@@ -62,12 +62,6 @@ class Apart(NamedTuple):
     num_met: Annotated[float, Field(ge=0, lt=MAX_COUNT)] = 0.0
     """Those of the other's for which it has scaled back since they last trained together."""
 
-    def follows(self, other: Apart) -> bool:
-        """Whether this member had all that the `other` has learnt without it, before it went on alone. Nothing was
-        learnt twice then."""
-        is_one_time = self.num_own - self.num_open <= other.num_settled
-        return is_one_time and not self.num_met and self.num_settled >= other.num_own
-
 
 class TokensApart(NamedTuple):
     """With a budget: what a member's model has learnt since it last trained together with another member."""

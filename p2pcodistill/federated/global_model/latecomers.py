@@ -42,18 +42,27 @@ def count_tokens(
     return own.with_history(tokens_apart=counts)
 
 
+def has_gone_on_from(name: str, own: Metadata, other: str, told: Metadata) -> bool:
+    """Whether the member `name` had all work of the `other` before going on without it, so nothing was learnt twice."""
+    if told.is_final:  # it only publishes again if it scales back, and the members wait for that
+        return False
+    if any(known.num_own for each, known in own.history.apart.items() if each != other):
+        return False  # the other may belong to a side, all of which has to scale back alike
+    ours = own.history.apart.get(other, Apart())
+    theirs = told.history.apart.get(name, Apart())
+    is_one_time = ours.num_own - ours.num_open == theirs.num_settled
+    return is_one_time and not ours.num_met and ours.num_settled == theirs.num_own
+
+
 def gives_way(name: str, own: Metadata, other: str, told: Metadata) -> bool:
     """Whether the member `name`, whose metadata is `own`, discards what it has learnt apart from the `other`."""
     ours = own.history.tokens_apart.get(other)
     theirs = told.history.tokens_apart.get(name)
-    if ours is None or theirs is None or own.is_final:
+    if ours is None or theirs is None or own.is_final or has_gone_on_from(name, own, other, told):
         return False
-    apart = own.history.apart.get(other, Apart())
-    told_apart = told.history.apart.get(name, Apart())
-    if num_heard(told, name) > own.num_exchanges - apart.num_open or told_apart.num_met:
+    num_shared = own.num_exchanges - own.history.apart.get(other, Apart()).num_open
+    if num_heard(told, name) > num_shared or told.history.apart.get(name, Apart()).num_met:
         return False  # the other side has built on it
-    if apart.follows(told_apart) and not told.is_final:
-        return False
     ratio = MAX_RATIO if num_heard(own, other) else MAX_RATIO_OF_STRANGERS
     return ours.num_of_side < ratio * theirs.num_of_side
 
@@ -65,7 +74,8 @@ def without_time_apart(own: Metadata, other: str) -> Metadata:
     apart = {}
     for name, known in history.apart.items():
         num_lost = min(known.num_open, history.apart[other].num_open)
-        apart[name] = Apart(known.num_own - num_lost, known.num_open - num_lost, known.num_settled)
+        num_met = known.num_met if known.num_open > num_lost else 0.0
+        apart[name] = Apart(known.num_own - num_lost, known.num_open - num_lost, known.num_settled, num_met)
     tokens_apart = {
         name: known._replace(num_own=max(0, known.num_own - lost.num_own))
         for name, known in history.tokens_apart.items()

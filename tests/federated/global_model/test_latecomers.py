@@ -9,7 +9,12 @@ from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.absence import Partitions
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.history import Apart, Heard, History
-from p2pcodistill.federated.global_model.latecomers import count_tokens, gives_way, without_time_apart
+from p2pcodistill.federated.global_model.latecomers import (
+    count_tokens,
+    gives_way,
+    has_gone_on_from,
+    without_time_apart,
+)
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.work import Work
 
@@ -53,6 +58,24 @@ def test_only_the_time_apart_is_discarded_and_nothing_that_the_other_has_trained
 def test_a_time_apart_that_an_earlier_release_has_begun_ends_with_the_mean() -> None:
     updated = count_tokens(Metadata(history=History(apart={"b": Apart(90, 90)})), {}, ["b"], 10)
     assert giving_way(updated, apart_from("a", 8)) == ""
+
+
+def test_a_member_has_only_gone_on_from_a_single_other_whose_work_it_had_before() -> None:
+    def has_gone_on(*, is_final: bool = False, **apart: Apart) -> bool:
+        a = Metadata(is_final=is_final, history=History(apart={"c": Apart(10, 10)}))
+        return has_gone_on_from("c", Metadata(history=History(apart=apart)), "a", a)
+
+    assert has_gone_on(a=Apart(5, 5, 10), b=Apart(0, 0, 11))
+    assert not has_gone_on(a=Apart(5, 5, 10), b=Apart(5, 5, 10)), "a and b may be one side"
+    assert not has_gone_on(a=Apart(5, 5, 9)), "an exchange is missing"
+    assert not has_gone_on(a=Apart(5, 5, 10, 10.0)), "c has taken the mean"
+    assert not has_gone_on(a=Apart(5, 2, 10)), "c may have taken the mean in an earlier time apart"
+    assert not has_gone_on(a=Apart(5, 5, 10), is_final=True)
+
+
+def test_giving_way_does_not_forget_a_mean_in_a_longer_time_apart() -> None:
+    own = apart_from("b", 2).with_history(apart={"b": Apart(2, 2), "c": Apart(9, 9, 4, 4.0)})
+    assert without_time_apart(own, "b").history.apart == {"b": Apart(), "c": Apart(7, 7, 4, 4.0)}
 
 
 def test_stored_counts_open() -> None:
