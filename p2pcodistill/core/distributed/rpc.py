@@ -286,7 +286,10 @@ class RankRpc:
     # --- messages ----------------------------------------------------------------------------------------------------
 
     def _send(self, message: Sequence[bytes], rank: int, channel: int) -> None:
-        """Raises MachineError. Rank 0 only takes an answer once its own part of the call is done."""
+        """Raises MachineError. Rank 0 only takes an answer once its own part of the call is done.
+
+        If the connection closes while a packet is being written, gloo does not wake the sender, which waits for its timeout.
+        """
         assert self._group is not None
         timeout = COLLECTIVE_TIMEOUT if self.rank and channel != _WATCH else timedelta(seconds=MAX_SILENCE_S)
         with self._reaching(rank):

@@ -204,11 +204,13 @@ def launch(case: Callable[[int, rpc.RankRpc, dist.Store], None], rank: int, fold
     if pid := os.fork():
         return pid
     die_with_parent()
-    faulthandler.dump_traceback_later(2 * GENEROUS_S)  # shows where a case hangs
+    faulthandler.dump_traceback_later(GENEROUS_S)  # shows where a case hangs
     store = dist.FileStore(str(folder / case.__name__), -1)
     store.set_timeout(timedelta(seconds=GENEROUS_S))
     dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
-    rpc.WATCH_INTERVAL_S = GENEROUS_S if case in (answer_breaks_off, rank_takes_no_message) else 0.02
+    # These end by a message's own timeout. A ping just as that closes the connection would take all of `MAX_SILENCE_S`.
+    is_unwatched = case in (answer_is_not_taken, answer_breaks_off, rank_takes_no_message)
+    rpc.WATCH_INTERVAL_S = GENEROUS_S if is_unwatched else 0.02
     rpc.MAX_STALL_S = 0.05
     if case is rank_freezes_in_call:  # before the first ping, since one that is under way keeps its limit
         rpc.MAX_SILENCE_S = 1.0
@@ -238,6 +240,9 @@ def test_a_stall_is_also_found_in_a_group_without_rank_zero() -> None:
 
 if __name__ == "__main__":
     for each in CASES:
-        pids = [launch(each, rank, Path(sys.argv[1])) for rank in range(2)]
-        ends = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids]
+        ranks = [psutil.Process(launch(each, rank, Path(sys.argv[1]))) for rank in range(2)]
+        _, hanging = psutil.wait_procs(ranks, 2 * GENEROUS_S)
+        for process in hanging:
+            process.kill()
+        ends = ["hangs" if process in hanging else int(process.wait()) for process in ranks]
         Path(sys.argv[1], f"{each.__name__}.ends").write_text(str(ends))
