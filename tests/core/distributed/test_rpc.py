@@ -84,8 +84,11 @@ def unclosed_rank_answers(rank: int, calls: rpc.RankRpc, store: dist.Store) -> N
 
 def rank_zero_has_counted_more(rank: int, calls: rpc.RankRpc, store: dist.Store) -> None:
     atexit.register(calls.close)
-    if not rank:
+    if rank:
+        store.get("counted")  # a slow `irecv` would look like a wait for an ended rank
+    else:
         dist.irecv(torch.ones(1), 1)  # with three ranks, `monitored_barrier` has the same effect
+        store.set("counted", "")
         await_looks(2)
         assert calls.each(reverse, b"ab") == [b"ba"] * 2
 
