@@ -46,16 +46,21 @@ nav:
       - explanations/choosing.md
       - how-to/from-flower.md
       - how-to/sizing.md
+  - Your own script:
+      - how-to/training-loop.md
+      - how-to/simulate-a-script.md
+      - how-to/trainers.md
+      - how-to/other-models.md
+      - how-to/large-models.md
   - Pre-training:
       - tutorials/pretraining.md
       - how-to/language-models.md
+      - how-to/pretraining-scripts.md
       - how-to/jobs.md
       - explanations/global-model.md
   - Codistillation:
       - tutorials/codistillation.md
       - explanations/codistillation.md
-      - how-to/training-loop.md
-      - how-to/simulate-a-script.md
       - how-to/shared-examples.md
       - explanations/frames.md
   - Tables and texts:
@@ -75,6 +80,7 @@ nav:
       - how-to/watch-the-federation.md
       - how-to/on-call.md
       - how-to/troubleshooting.md
+      - how-to/updating.md
   - Data protection:
       - explanations/what-leaves-a-site.md
       - explanations/security.md
