@@ -1,6 +1,7 @@
 """torchtitan across sites, with its own checkpoints, schedule and data loader.
 
-Start this in place of `-m torchtitan.train`, with the same arguments. docs/how-to/pretraining-scripts.md has the site's file.
+Start this in place of `-m torchtitan.train`, with the same arguments.
+docs/how-to/pretraining-scripts.md has the site's file.
 """
 
 import sys
