@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from helpers.patience import GENEROUS_S
 
 SCRIPT = """
@@ -15,8 +16,9 @@ import torch
 import p2pcodistill
 
 site = p2pcodistill.site()
-assert not Path("seen.txt").exists()
-Path("seen.txt").write_text(f"{site.number} of {site.num_sites}, {site.seed}, {Path(sys.argv[1]).read_text()}")
+assert Path("seen.txt").read_text() == "by hand"
+seen = Path(__file__).resolve().with_name("seen.txt")
+seen.write_text(f"{site.number} of {site.num_sites}, {site.seed}, {Path(sys.argv[1]).read_text()}")
 model = torch.nn.Linear(2, 2, bias=False)
 torch.nn.init.zeros_(model.weight)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
@@ -57,6 +59,7 @@ def simulate(folder: Path, script: str, *arguments: str) -> subprocess.Completed
 
 
 def test_sites_that_each_know_one_class_end_better_than_alone(tmp_path: Path) -> None:
+    (tmp_path / "seen.txt").write_text("by hand")
     for number in range(2):
         (tmp_path / f"{number}.txt").write_text(f"rows {number}")
     run = simulate(tmp_path, SCRIPT, "--global-model", "--seeds=5", "--latency-ms=5", "--", "{number}.txt")
@@ -76,3 +79,11 @@ def test_a_failure_shows_its_traceback_and_ends_the_other_sites(tmp_path: Path) 
     assert run.returncode == 2
     assert "site 1" in run.stderr and "in load" in run.stderr and run.stderr.endswith("KeyError: 'label'\n")
     assert run.stderr.count("Traceback") == 1 and "start again" not in run.stdout
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has leases")
+def test_another_program_is_stopped_before_it_overwrites_a_large_file(tmp_path: Path) -> None:
+    (tmp_path / "weights").write_bytes(bytes(2 << 20))
+    run = simulate(tmp_path, "import os; os.system('echo lost > weights')")
+    assert run.returncode == 2 and str(tmp_path / "weights") in run.stderr
+    assert (tmp_path / "weights").stat().st_size == 2 << 20

@@ -35,9 +35,9 @@ from p2pcodistill.simulation.outcome import report
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.doubts import doubts
-from p2pcodistill.simulation.scripts.folders import own_folder, shared_files
-from p2pcodistill.simulation.scripts.gpus import Gpus
+from p2pcodistill.simulation.scripts.gpus import Gpus, only_gpus, visible_gpus
 from p2pcodistill.simulation.scripts.job import ScriptJob, require_result
+from p2pcodistill.simulation.scripts.originals import Originals
 
 RUN = Path("runs/latest")
 
@@ -78,12 +78,12 @@ def write_events(place: NodeFiles, logged: list[Any]) -> None:
 def test_a_site_has_the_same_arguments_together_and_alone() -> None:
     sites = ["--site", "berlin", "--site", "tokyo --rows '5 0'"]
     scenario = prepared(
-        *sites, "--seeds", "7", "--ranks", "2", "--", "--data", "{name}{number}-{seed}", "{x}"
+        *sites, "--seeds", "7", "--ranks", "2", "--", "--data", "{name}{number}-{seed}", "{x}${seed}{{name}}"
     )
     together, _, alone = make_jobs(scenario)
     for job in (together, alone):
         group = tomllib.loads(files_of(job, scenario)[-1].node_file.read_text())["group"]
-        assert group["script_arguments"] == ["--data", "tokyo1-7", "{x}", "--rows", "5 0"]
+        assert group["script_arguments"] == ["--data", "tokyo1-7", "{x}${seed}{{name}}", "--rows", "5 0"]
         assert (group["num_ranks"], group["max_restarts"]) == (2, 0)
 
 
@@ -162,10 +162,13 @@ def test_scripts_start_together_and_lone_ones_get_their_share_of_the_budget(proj
     jobs = make_jobs(scenario)
     files_of(jobs[0], scenario)
     together, _, alone = (
-        ScriptJob(job, scenario, RUN, gpus={}, started_in=project, run_root=project / "runs") for job in jobs
+        ScriptJob(
+            job, scenario, RUN, gpus={}, originals=Originals(scenario, project), run_root=project / "runs"
+        )
+        for job in jobs
     )
     told = [
-        this_site.Simulation.model_validate_json(job.environment("1")[this_site.SIMULATION_VARIABLE])
+        this_site.Simulation.model_validate_json(job.environment("1", {})[this_site.SIMULATION_VARIABLE])
         for job in (together, alone)
     ]
     assert [each.num_tokens for each in told] == [None, 500]
@@ -185,27 +188,31 @@ def test_sites_only_share_gpus_if_there_are_too_few() -> None:
     gpus.release(together)
     assert gpus.take(second) == {"1": "a,b"}
     assert Gpus("abc").take(together) == {"0": "a,b", "1": "c,a"}
+    with pytest.raises(ConfigError, match="--ranks"):
+        Gpus("a").take(together)
 
 
-def test_new_files_are_a_runs_own_and_shared_ones_are_named(project: Path) -> None:
-    Path("out").mkdir()
-    Path("train.py").write_text(f'save(f"{project.parent}/scratch{{step}}.pt")')
-    for name in ("../rows.csv", "old.pt", "train.py"):
-        Path(name).touch()
-        os.utime(name, (1, 1))
-    scenario = prepared()
-    with own_folder(RUN / "alone-seed0/0", project, project / "runs") as own:
-        assert (own / "../rows.csv").is_file()
-        for name in ("model.pt", "out/last.pt", "partial", project.parent / "scratch5.pt"):
-            (own / name).write_text("weights")
-        (own / "partial").replace(own / "old.pt")
-    assert sorted(path.name for path in own.iterdir()) == ["model.pt", "old.pt"]
-    assert not Path("model.pt").exists()
-    assert [Path(path).name for path in shared_files(scenario, RUN, project, 2)] == [
-        "old.pt",
-        "last.pt",
-        "scratch5.pt",
-    ]
+@pytest.mark.parametrize(
+    ("variable", "listed", "names"),
+    [
+        ("CUDA", "0,-1,1", ["0"]),
+        ("CUDA", "NoDevFiles", []),
+        ("HIP", "2,3", ["2", "3"]),
+        ("ROCR", "2,3", ["0", "1"]),
+    ],
+)
+def test_gpus_are_dealt_as_pytorch_sees_them(
+    variable: str, listed: str, names: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import torch
+
+    monkeypatch.setattr(os, "environ", {f"{variable}_VISIBLE_DEVICES": listed})
+    monkeypatch.setattr(torch.version, "hip", None if variable == "CUDA" else "7.0")
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: len(torch.cuda._parse_visible_devices()))
+    assert visible_gpus() == names
+    for name in names:
+        os.environ.update(only_gpus(name))
+        assert torch.cuda._parse_visible_devices() == [int(name)]
 
 
 @pytest.mark.parametrize(

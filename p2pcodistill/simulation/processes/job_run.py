@@ -176,7 +176,7 @@ class JobRun:
         clock = self._clocks.get(place.site)
         environment = dict(clock.environment) if clock else {}
         if self._scripts is not None:
-            environment |= self._scripts.environment(site or place.site)
+            environment |= self._scripts.environment(site or place.site, environment)
         return SiteProcess(
             place,
             node_command=self._node_command,
@@ -225,6 +225,7 @@ class JobRun:
         while True:
             self._read_events()
             if self._scripts is not None:
+                self._scripts.check()
                 self._scripts.start_if_ready()
             while not self._is_starting and (fault := self._pop_due()) is not None:
                 await self._inject(fault, tasks)

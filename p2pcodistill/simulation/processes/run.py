@@ -13,7 +13,6 @@ import os
 import shlex
 import signal
 import sys
-import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
@@ -47,14 +46,16 @@ from p2pcodistill.simulation.run_record import (
     note_shared_files,
     note_start,
     read_setup,
+    read_shared_files,
     write_run_record,
 )
 from p2pcodistill.simulation.scenario.file import scenario_digest
 from p2pcodistill.simulation.scenario.loading import find_scenario, load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.simulation.scripts.folders import shared_files
+from p2pcodistill.simulation.scripts.doubts import doubts
 from p2pcodistill.simulation.scripts.gpus import Gpus, visible_gpus
 from p2pcodistill.simulation.scripts.job import ScriptJob
+from p2pcodistill.simulation.scripts.originals import Originals
 from p2pcodistill.simulation.search import SEARCH_FOLDER, choose, describe_choice, search_scenario
 from p2pcodistill.simulation.virtual.pool import VirtualJobs
 from p2pcodistill.training.tasks.preflight import refuse_own_files
@@ -151,12 +152,15 @@ class _Simulation:
         try:
             stopped_by = self._run()
         except (GroupError, KeyboardInterrupt):
-            print(f"finished jobs are kept; {how_to_go_on}", file=self._stream)
+            self._tell_early_end(f"finished jobs are kept; {how_to_go_on}")
             raise
         if stopped_by is not None:
-            print(f"stopped by {stopped_by.name}; {how_to_go_on}", file=self._stream)
+            self._tell_early_end(f"stopped by {stopped_by.name}; {how_to_go_on}")
             return 128 + stopped_by
         return 0
+
+    def _tell_early_end(self, line: str) -> None:
+        print(*doubts([], None, read_shared_files(self._folder)), line, sep="\n", file=self._stream)
 
     def _run(self) -> signal.Signals | None:
         folder = self._folder
@@ -228,22 +232,24 @@ class _Simulation:
             if scenario.mode == "virtual":
                 virtual = VirtualJobs(scenario, folder, watch=watch)
                 return virtual.run(waiting, num_cores=self._num_cores)
+            originals = Originals(scenario, self._setup.started_in) if scenario.has_script else None
             nodes = NodeProcesses(
                 scenario,
                 folder,
                 node_command=self._node_command,
                 watch=watch,
                 setup=self._setup,
-                run_root=self._folder.absolute().parent,
+                run_root=self._folder.resolve().parent,
+                originals=originals,
             )
-            begun_s = time.time()
             try:
+                if originals is not None:
+                    originals.lease()
                 return asyncio.run(nodes.run(waiting, num_cores=self._num_cores))
             finally:
-                if scenario.has_script:
-                    note_shared_files(
-                        self._folder, shared_files(scenario, folder, self._setup.started_in, begun_s)
-                    )
+                if originals is not None:
+                    originals.release()
+                    note_shared_files(self._folder, originals.written())
 
 
 def available_cores() -> int:
@@ -267,7 +273,9 @@ class NodeProcesses:
         watch: JobWatch,
         setup: Setup,
         run_root: Path,
+        originals: Originals | None = None,
     ) -> None:
+        self._originals = originals
         self._setup = setup
         self._run_root = run_root
         self._gpus = Gpus(visible_gpus() if scenario.has_script and scenario.group.device != "cpu" else [])
@@ -337,13 +345,13 @@ class NodeProcesses:
             remove_job(job, self._folder)
         self._watch.begin(job)
         scripts = None
-        if self._scenario.has_script:
+        if self._originals is not None:
             scripts = ScriptJob(
                 job,
                 self._scenario,
                 self._folder,
                 gpus=gpus,
-                started_in=self._setup.started_in,
+                originals=self._originals,
                 run_root=self._run_root,
             )
         run = JobRun(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -52,9 +53,16 @@ def script_group(scenario: ScenarioConfig, arm: ArmConfig, site: str, seed: int,
     group = scenario.group
     arguments = [*group.script_arguments, *scenario.sites[number].script_arguments, *arm.script_arguments]
     known = {"name": site, "number": number, "num_sites": len(scenario.sites), "seed": seed, "folder": folder}
-    for key, value in known.items():  # not `format`: other braces belong to the script
-        arguments = [argument.replace(f"{{{key}}}", str(value)) for argument in arguments]
+    # Not `format`: other braces belong to the script, as do those of `${seed}` and `{{seed}}`.
+    field = re.compile(r"\{\{\w+\}\}|(?<!\$)\{(\w+)\}")
+    arguments = [field.sub(lambda found: str(known.get(found[1], found[0])), each) for each in arguments]
     defaults = {key: value for key, value in _IMPATIENT.items() if key not in group.model_fields_set}
     if any(fault.kind == "leave" for fault in scenario.faults):  # such a site should save before it goes
         defaults.pop("stop_grace_s", None)
-    return group.model_copy(update={**defaults, "script_arguments": tuple(arguments)})
+    script = group.script and mirrored(folder, group.script)
+    return group.model_copy(update={**defaults, "script": script, "script_arguments": tuple(arguments)})
+
+
+def mirrored(site_folder: Path, path: Path) -> Path:
+    """What stands for the user's `path` in the run of one site; see `scripts/folders.py`."""
+    return site_folder.joinpath("mirror", *path.absolute().parts[1:])

@@ -1,95 +1,110 @@
-"""Keeps the runs of a script from each other's files, and finds those that they have shared all the same.
+"""The mirror in which one run of a script starts: the user's folders, in which all that the run writes is its own.
 
-Each run starts in a folder of its own, with links to what the user's working folder and its parent hold. So it reads
-`data/` or `../data/` as usual, and a new `model.pt` or `out/` is its own. What it writes through a link, or to an absolute
-path, is shared.
+So the script reads `data/` or `../data/` as usual, and may replace `model.pt` or delete `out/`. Small files are copies.
+Large files, folders with many files and what lies outside the project are links, which `guard` and `originals` protect.
 """
 
 from __future__ import annotations
 
 import itertools
-import os
-import re
-from collections import deque
-from collections.abc import Iterable, Iterator
+import shutil
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from p2pcodistill.simulation.files import SCENARIO_FILE
-from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scenario.script import mirrored
+from p2pcodistill.simulation.scripts.guard.sitecustomize import MAX_COPIED_BYTES
+from p2pcodistill.simulation.scripts.originals import MAX_COPIED_FILE_BYTES, entries
 
 _WORK_FOLDER = "work"
-_MAX_SEARCHED_FILES = 100_000
-_OUTER_PATH = re.compile(r"""(?:^|["'=])((?:~|\.\.)?/[\w.][^"'{\n]*)""", re.MULTILINE)
-_HARMLESS = re.compile(r"\..*|__pycache__|site-packages|.*\.(log|out|err|py)")
+_MAX_MIRRORED_FILES = 2000
+"""Of one folder of the project. It is mirrored whole or not at all, because `os.walk` passes over links to folders."""
 
 
 @contextmanager
-def own_folder(site_folder: Path, started_in: Path, run_root: Path) -> Iterator[Path]:
-    """The working folder of a site, which stands for `started_in`. Afterwards, it only has what the script wrote."""
-    own = site_folder / _WORK_FOLDER / (started_in.name or "root")
+def own_folder(
+    site_folder: Path, started_in: Path, run_root: Path, named: Collection[Path]
+) -> Iterator[Path]:
+    """The working folder of a site, which stands for `started_in`. Afterwards, it only has what the script wrote.
+
+    Neighbours of `started_in` belong to the project if they hold a path that the script has `named`."""
+    mirror = _Mirror(site_folder)
+    own = mirrored(site_folder, started_in)
     own.mkdir(parents=True)
-    links = []
+    (site_folder / _WORK_FOLDER).symlink_to(own.parent.relative_to(site_folder))
     try:
-        for original, mirror in ((started_in, own), (started_in.parent, own.parent)):
-            for entry in _entries(original):
-                link = mirror / entry.name
-                if link != own and entry != run_root:
-                    link.symlink_to(entry)
-                    links.append(link)
+        for folder in (started_in, *started_in.parents):
+            for entry in entries(folder):
+                is_named = any(path.is_relative_to(entry) for path in named)
+                if started_in.is_relative_to(entry) or (entry == run_root and not is_named):
+                    continue
+                is_of_project = folder == started_in or (folder == started_in.parent and is_named)
+                if is_of_project and not run_root.is_relative_to(entry):
+                    mirror.add(entry)
+                else:
+                    mirror.link(entry)
         yield own
     finally:
-        for link in filter(Path.is_symlink, links):
-            link.unlink()
+        mirror.remove_unchanged()
 
 
-def shared_files(scenario: ScenarioConfig, folder: Path, started_in: Path, since_s: float) -> list[str]:
-    """Files that all runs of the simulation in `folder` see, and that were written after the Unix time `since_s`.
+class _Mirror:
+    def __init__(self, site_folder: Path) -> None:
+        self._site_folder = site_folder
+        self._num_copied_bytes = 0
+        self._folders: list[Path] = []
+        self._files: dict[Path, tuple[int, int]] = {}
 
-    They are sought in the user's working folder, beside the script, and at the paths that its text and arguments name.
-    """
-    texts = [*scenario.group.script_arguments]
-    texts += [argument for site in scenario.sites for argument in site.script_arguments]
-    texts += [argument for arm in scenario.arms for argument in arm.script_arguments]
-    roots = [started_in]
-    if (script := scenario.group.script) is not None and script.is_file():
-        roots += [script, script.parent]
-        texts.append(script.read_text(encoding="utf-8", errors="replace"))
-    for named in _OUTER_PATH.findall("\n".join(texts)):
-        with suppress(OSError):  # a text may only look like a path
-            path = (started_in / Path(named).expanduser()).resolve()
-            if not path.name or path.parts[1] in ("dev", "proc", "sys"):
-                continue
-            roots.append(path)
-            if path.parent.name:  # the script may add a number to the name
-                roots += [entry for entry in _entries(path.parent) if entry.name.startswith(path.name)]
-    found = set()
-    for path in itertools.islice(_walk(dict.fromkeys(roots)), _MAX_SEARCHED_FILES):
-        with suppress(OSError):
-            status = path.stat()
-            is_own_output = any(os.path.samestat(status, os.fstat(stream)) for stream in (1, 2))
-            if path.is_file() and status.st_mtime > since_s and not is_own_output:
-                found.add(path)
-    # A script that saves by renaming replaces its link, but may have resumed from what that led to.
-    replaced = [started_in / own.name for own in folder.glob(f"*/*/{_WORK_FOLDER}/*/*")]
-    found.update(filter(Path.is_file, replaced))
-    return sorted(map(str, found))
+    def add(self, entry: Path) -> None:
+        try:
+            below = [*itertools.islice(entry.rglob("*"), _MAX_MIRRORED_FILES + 1)]
+            folders = {
+                path for path in (entry, *below) if path.is_dir() and (path == entry or not path.is_symlink())
+            }
+        except OSError:  # it is not this user's
+            return self.link(entry)
+        if len(below) > _MAX_MIRRORED_FILES or entry.name == ".git":
+            return self.link(entry)
+        for path in (entry, *sorted(below)):
+            if path in folders:
+                self._folders.append(mirrored(self._site_folder, path))
+                self._folders[-1].mkdir()
+            elif not self._copy(path):
+                self.link(path)
+
+    def link(self, original: Path) -> None:
+        own = mirrored(self._site_folder, original)
+        own.symlink_to(original)
+        self._files[own] = _stamp(own)
+
+    def _copy(self, original: Path) -> bool:
+        """Code is copied in any case: it may find its folders through the resolved `__file__`."""
+        if original.is_symlink() or not original.is_file():
+            return False
+        num_bytes = original.stat().st_size
+        room_bytes = min(MAX_COPIED_FILE_BYTES, MAX_COPIED_BYTES - self._num_copied_bytes)
+        if num_bytes > room_bytes and original.suffix != ".py":
+            return False
+        own = mirrored(self._site_folder, original)
+        try:
+            shutil.copy2(original, own)
+        except PermissionError:
+            own.unlink(missing_ok=True)
+            return False
+        self._num_copied_bytes += num_bytes
+        self._files[own] = _stamp(own)
+        return True
+
+    def remove_unchanged(self) -> None:
+        for own, stamp in self._files.items():
+            with suppress(OSError):
+                if _stamp(own) == stamp:
+                    own.unlink()
+        for own in reversed(self._folders):
+            with suppress(OSError):
+                own.rmdir()
 
 
-def _walk(roots: Iterable[Path]) -> Iterator[Path]:
-    """Breadth first, so that a large data set does not hide the rest. Run folders of simulations are left out."""
-    waiting = deque(roots)
-    while waiting:
-        path = waiting.popleft()
-        yield path
-        if len(waiting) < _MAX_SEARCHED_FILES:
-            entries = _entries(path)
-            if not {SCENARIO_FILE, "lock"} <= {entry.name for entry in entries}:
-                waiting.extend(entry for entry in entries if not _HARMLESS.fullmatch(entry.name))
-
-
-def _entries(folder: Path) -> list[Path]:
-    try:
-        return list(folder.iterdir())
-    except OSError:  # it is no folder, or not this user's
-        return []
+def _stamp(path: Path) -> tuple[int, int]:
+    status = path.lstat()
+    return status.st_ino, status.st_mtime_ns

@@ -1,23 +1,33 @@
-"""Deals this machine's GPUs to the sites that run a script."""
+"""Deals this machine's GPUs to the sites of a simulation."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Sequence
 
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.jobs import Job
 
-GPUS_VARIABLE = "CUDA_VISIBLE_DEVICES"
+_CUDA_VARIABLE, _HIP_VARIABLE = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"
 
 
 def visible_gpus() -> list[str]:
-    """The GPUs that this process may use, as `GPUS_VARIABLE` names them."""
-    if GPUS_VARIABLE in os.environ:
-        names = [name.strip() for name in os.environ[GPUS_VARIABLE].split(",")]
-        return [name for name in names if name not in ("", "-1")]
+    """The GPUs that PyTorch sees in this process, by the names that `only_gpus` takes. It does not initialise CUDA."""
     import torch  # late: the simulator needs it for nothing else
 
-    return [str(number) for number in range(torch.cuda.device_count())]
+    listed = os.environ.get(_CUDA_VARIABLE)
+    if torch.version.hip:
+        listed = os.environ.get(_HIP_VARIABLE, listed)
+    num_gpus = torch.cuda.device_count()  # a list ends at its first invalid entry
+    if listed is None:
+        return [str(number) for number in range(num_gpus)]
+    return [name.strip() for name in listed.split(",")][:num_gpus]
+
+
+def only_gpus(names: str) -> dict[str, str]:
+    """The variables with which a process only sees these GPUs. On ROCm, PyTorch reads that of CUDA last."""
+    has_rocm_list = _HIP_VARIABLE in os.environ or "ROCR_VISIBLE_DEVICES" in os.environ
+    return dict.fromkeys([_CUDA_VARIABLE, _HIP_VARIABLE] if has_rocm_list else [_CUDA_VARIABLE], names)
 
 
 class Gpus:
@@ -28,14 +38,19 @@ class Gpus:
         self._jobs: dict[str, str] = {}  # by GPU
 
     def take(self, job: Job) -> dict[str, str] | None:
-        """The value of `GPUS_VARIABLE` for each site, if there are GPUs at all. None if the job has to wait for some."""
+        """The GPUs of each site, if there are any at all. None if the job has to wait for some. Raises ConfigError."""
         if not self._names:
             return {}
+        num_each = job.num_ranks_per_site
+        if num_each > len(self._names):
+            raise ConfigError(
+                f"each of a site's {num_each} ranks needs a GPU of its own, and this machine has {len(self._names)}: "
+                "lower --ranks (group.num_ranks), or add --set group.device=cpu"
+            )
         taken = [name for name in self._names if name not in self._jobs][: job.num_processes]
         if len(taken) < min(job.num_processes, len(self._names)):
             return None
         self._jobs |= dict.fromkeys(taken, job.name)
-        num_each = min(job.num_ranks_per_site, len(taken))
         return {
             site.name: ",".join(taken[(index * num_each + rank) % len(taken)] for rank in range(num_each))
             for index, site in enumerate(job.sites)

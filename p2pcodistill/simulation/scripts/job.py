@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack
@@ -25,8 +26,10 @@ from p2pcodistill.simulation.faults import joiners
 from p2pcodistill.simulation.files import NodeFiles, node_files
 from p2pcodistill.simulation.jobs import Job
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scenario.script import mirrored
 from p2pcodistill.simulation.scripts.folders import own_folder
-from p2pcodistill.simulation.scripts.gpus import GPUS_VARIABLE
+from p2pcodistill.simulation.scripts.gpus import only_gpus
+from p2pcodistill.simulation.scripts.originals import Originals
 
 _CONNECT_S = 10.0
 """How long sites wait for their links. Some never come about, as between two sites behind NAT."""
@@ -43,13 +46,13 @@ class ScriptJob:
         folder: Path,
         *,
         gpus: Mapping[str, str],
-        started_in: Path,
+        originals: Originals,
         run_root: Path,
     ) -> None:
         self._job = job
         self._scenario = scenario
         self._gpus = gpus
-        self._started_in = started_in
+        self._originals = originals
         self._run_root = run_root
         self._folders = ExitStack()
         self._start_file = node_files(job, folder.absolute())[0].run_folder.parent / "started"
@@ -59,19 +62,24 @@ class ScriptJob:
 
     def working_folder(self, place: NodeFiles) -> Path:
         """Make the folder in which this node and its script start."""
-        return self._folders.enter_context(own_folder(place.run_folder, self._started_in, self._run_root))
+        originals = self._originals
+        return self._folders.enter_context(
+            own_folder(place.run_folder, originals.started_in, self._run_root, originals.roots)
+        )
 
-    def environment(self, site: str) -> dict[str, str]:
-        """The variables for the node of `site`. A lone site keeps its number, and so its data."""
+    def environment(self, site: str, others: Mapping[str, str]) -> dict[str, str]:
+        """The variables for the node of `site`, on top of `others`. A lone site keeps its number, and so its data."""
+        python_path = {**os.environ, **others}.get("PYTHONPATH")
         simulation = Simulation(start_file=self._start_file, num_tokens=self._lone_budget_tokens())
         variables = {
+            **self._originals.environment(self._start_file.parent / site, python_path),
             NUMBER_VARIABLE: str(self._scenario.site_names.index(site)),
             NUM_SITES_VARIABLE: str(len(self._scenario.sites)),
             SEED_VARIABLE: str(self._job.seed),
             SIMULATION_VARIABLE: simulation.model_dump_json(),
         }
         if self._gpus or self._scenario.group.device == "cpu":
-            variables[GPUS_VARIABLE] = self._gpus.get(site, "")
+            variables |= only_gpus(self._gpus.get(site, ""))
         return variables
 
     def _lone_budget_tokens(self) -> int | None:
@@ -87,6 +95,10 @@ class ScriptJob:
         """`site` has logged `record`."""
         if site in self._awaited:
             self._awaited[site].update(record)
+
+    def check(self) -> None:
+        """Raise GroupError if the scripts have to be stopped."""
+        self._originals.require_no_writer()
 
     def start_if_ready(self) -> None:
         """Let the scripts train, once all have joined and their nodes have connected."""
@@ -107,7 +119,8 @@ class ScriptJob:
 def script_failure(job: Job, place: NodeFiles, exited: GroupExited) -> str:
     """How the site's script failed, with its traceback, or else with its last lines."""
     log = RunPaths(place.run_folder).group_log
-    lines = log_tail(log, max_lines=200).splitlines()
+    mirror = str(mirrored(place.run_folder.absolute(), Path("/")))
+    lines = log_tail(log, max_lines=200).replace(mirror, "").splitlines()
     first = next((index for index, line in enumerate(lines) if _TRACEBACK in line), -12)
     how = exited.signal or f"status {exited.exit_status}"
     return "\n".join(

@@ -29,6 +29,7 @@ from p2pcodistill.simulation.jobs import Job, make_jobs
 from p2pcodistill.simulation.processes.machines import add_impostor
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scripts.gpus import only_gpus, visible_gpus
 from p2pcodistill.simulation.synthetic.job import run_synthetic_job
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 
@@ -81,12 +82,9 @@ def _import_libraries(scenario: ScenarioConfig) -> None:
 
 def take_gpu(number: int) -> None:
     """If the machine has several GPUs, let this process see only one of them, which depends on `number`."""
-    import torch
-
-    num_gpus = torch.cuda.device_count()  # does not initialise CUDA, see _FORKABLE in pool.py
-    if num_gpus > 1:
-        visible = os.environ.get("CUDA_VISIBLE_DEVICES") or ",".join(map(str, range(num_gpus)))
-        os.environ["CUDA_VISIBLE_DEVICES"] = visible.split(",")[number % num_gpus]
+    gpus = visible_gpus()  # does not initialise CUDA, see _FORKABLE in pool.py
+    if len(gpus) > 1:
+        os.environ.update(only_gpus(gpus[number % len(gpus)]))
 
 
 def _print_to(log: Path) -> None:

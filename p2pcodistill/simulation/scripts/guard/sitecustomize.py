@@ -1,0 +1,126 @@
+"""Keeps a simulated script, and the Python processes that it starts, from changing the user's files.
+
+Before the script writes to a link in its mirror, that link becomes a file of its own. If it would reach the original
+in another way, it gets a PermissionError. Only the standard library is imported, because the script has yet to begin.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import shutil
+import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import module_from_spec
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+GUARD_VARIABLE = "P2PCODISTILL_GUARD"
+"""The arguments of `Guard`, as JSON."""
+MODEL_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".pth.tar", ".h5", ".onnx")
+MAX_COPIED_BYTES = 64 << 20
+_CACHES = {".cache", "__pycache__"}
+_NATIVE_WRITERS = {"torch.serialization": ("save", "f"), "safetensors": ("serialize_file", "filename")}
+"""By module: a function that writes without an audit event, and the name of its second argument, the path."""
+
+
+class Guard:
+    """Guards what is older than the Unix time `since_s`: below `roots`, behind the links in `mirror`, and all models."""
+
+    def __init__(self, mirror: str, roots: Sequence[str], since_s: float) -> None:
+        self._mirror = Path(mirror).resolve()
+        self._roots = roots
+        self._since_s = since_s
+
+    def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """For `sys.addaudithook`."""
+        if event == "open":
+            if arguments[2] & (os.O_WRONLY | os.O_RDWR) and not arguments[2] & os.O_EXCL:
+                self._before_write(arguments[0], truncates=bool(arguments[2] & os.O_TRUNC))
+        elif event == "os.truncate":
+            self._before_write(arguments[0], truncates=False)
+        elif event in ("os.remove", "os.rename", "shutil.rmtree") and arguments[-1] in (-1, None):
+            for name in arguments[: 2 if event == "os.rename" else 1]:
+                self._before_removal(Path(os.fsdecode(name)).absolute())
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
+        """For `sys.meta_path`: wrap each of `_NATIVE_WRITERS` when its module is imported."""
+        if name not in _NATIVE_WRITERS or (spec := PathFinder.find_spec(name, path)) is None:
+            return None
+        loader: Any = spec.loader
+        execute, (function, keyword) = loader.exec_module, _NATIVE_WRITERS[name]
+
+        def execute_and_wrap(module: ModuleType) -> None:
+            execute(module)
+            write = getattr(module, function)
+
+            @functools.wraps(write)
+            def guarded(*arguments: Any, **options: Any) -> Any:
+                self._before_write(
+                    arguments[1] if len(arguments) > 1 else options.get(keyword), truncates=True
+                )
+                return write(*arguments, **options)
+
+            setattr(module, function, guarded)
+
+        loader.exec_module = execute_and_wrap
+        return spec
+
+    def _before_write(self, name: object, *, truncates: bool) -> None:
+        if not isinstance(name, str | bytes | os.PathLike):
+            return
+        path = Path(os.fsdecode(name)).absolute()
+        if not self._is_guarded(path):
+            return
+        original = path.resolve()
+        if not self._is_own(path.parent) or (not truncates and original.stat().st_size > MAX_COPIED_BYTES):
+            raise PermissionError(refusal(original))
+        staged = path.with_name(f".copy-{os.getpid()}")  # other ranks may open the file meanwhile
+        shutil.copyfile(os.devnull if truncates else original, staged)
+        staged.replace(path)
+
+    def _before_removal(self, path: Path) -> None:
+        if not (self._is_own(path.parent) or path.is_symlink()):
+            for file in filter(self._is_guarded, path.rglob("*") if path.is_dir() else [path]):
+                raise PermissionError(refusal(file.resolve()))
+
+    def _is_own(self, path: Path) -> bool:
+        return path.resolve().is_relative_to(self._mirror.parent)
+
+    def _is_guarded(self, path: Path) -> bool:
+        try:
+            if not path.is_file() or path.stat().st_ctime > self._since_s or self._is_own(path):
+                return False
+        except OSError:  # another process has just removed it
+            return False
+        if path.name.endswith(MODEL_SUFFIXES):
+            return True
+        if path.suffix == ".lock" or _CACHES.intersection(path.parts):
+            return False
+        roots = (self._mirror, *self._roots)
+        return any(each.is_relative_to(root) for each in (path, path.resolve()) for root in roots)
+
+
+def refusal(original: Path) -> str:
+    """Why the script was stopped."""
+    return (
+        f"{original} was about to be changed, and a simulation leaves your files as they are: let the script save in "
+        "p2pcodistill.site().folder, which is {folder} in its arguments, and open its data for reading only"
+    )
+
+
+def _install() -> None:
+    if GUARD_VARIABLE in os.environ:
+        guard = Guard(**json.loads(os.environ[GUARD_VARIABLE]))
+        sys.addaudithook(guard.audit)
+        sys.meta_path.insert(0, guard)
+    others = [entry for entry in sys.path if Path(entry) != Path(__file__).parent]
+    if (hidden := PathFinder.find_spec(__name__, others)) is not None and hidden.loader is not None:
+        hidden.loader.exec_module(module_from_spec(hidden))
+
+
+if __name__ == "sitecustomize":
+    _install()

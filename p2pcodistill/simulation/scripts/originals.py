@@ -1,0 +1,138 @@
+"""The user's files while a simulation runs: the old ones stay as they are, and new ones that all runs share are named.
+
+`guard` sees what Python writes. Other programs and native libraries are stopped by leases: Linux holds up whoever opens
+a leased file for writing, and tells the holder, which has 45 seconds to end that process.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import itertools
+import json
+import os
+import re
+import signal
+import sys
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from p2pcodistill.errors import GroupError
+from p2pcodistill.simulation.files import SCENARIO_FILE
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scenario.script import mirrored
+from p2pcodistill.simulation.scripts.guard import sitecustomize as guard
+
+MAX_COPIED_FILE_BYTES = 1 << 20
+_MAX_ALIKE = 100
+_MAX_SEARCHED_FILES = 100_000
+_MAX_LEASES = 256
+"""Each takes an open file."""
+_OUTER_PATH = re.compile(r"""(?:^|["'=])((?:~|\.\.)?/[\w.][^"'{\n]*)""", re.MULTILINE)
+_HARMLESS = re.compile(r"\..*|__pycache__|site-packages|.*\.(log|out|err|py)")
+
+
+class Originals:
+    """The files in the working folder `started_in`, beside the script, and at the paths that its text and arguments
+    name. Call `release` once all scripts have ended."""
+
+    def __init__(self, scenario: ScenarioConfig, started_in: Path) -> None:
+        self._scenario = scenario
+        self.started_in = started_in.resolve()
+        self.roots = _roots(scenario, self.started_in)
+        self._since_s = time.time()
+        self._leases: dict[Path, int] = {}
+
+    def environment(self, site_folder: Path, python_path: str | None) -> dict[str, str]:
+        """The variables that put the guard into the processes of a site."""
+        told = {"mirror": mirrored(site_folder, Path("/")), "roots": self.roots, "since_s": self._since_s}
+        return {
+            guard.GUARD_VARIABLE: json.dumps(told, default=str),
+            "PYTHONPATH": os.pathsep.join(filter(None, [str(Path(guard.__file__).parent), python_path])),
+            "PWD": str(mirrored(site_folder, self.started_in)),
+        }
+
+    def lease(self) -> None:
+        """Lease the models, and then the project's largest files, as far as the file system allows."""
+        ranked = [
+            (is_model, status.st_size, path)
+            for path, status in _files(self.roots)
+            if (is_model := path.name.endswith(guard.MODEL_SUFFIXES))
+            or (status.st_size > MAX_COPIED_FILE_BYTES and path.is_relative_to(self.started_in))
+        ]
+        if sys.platform == "linux":
+            for *_, path in sorted(set(ranked), reverse=True)[:_MAX_LEASES]:
+                try:
+                    self._leases[path] = descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+                    fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)  # SIGIO would end this process
+                    fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+                except OSError:
+                    if path in self._leases:
+                        os.close(self._leases.pop(path))
+
+    def require_no_writer(self) -> None:
+        """Raise GroupError if a process waits to write to a leased file."""
+        for path, descriptor in self._leases.items():
+            if fcntl.fcntl(descriptor, fcntl.F_GETLEASE) == fcntl.F_UNLCK:
+                raise GroupError(guard.refusal(path))
+
+    def release(self) -> None:
+        """Give up the leases."""
+        while self._leases:
+            os.close(self._leases.popitem()[1])
+
+    def written(self) -> list[str]:
+        """The files that all runs see, and that were written since this object was made."""
+        files = _files(_roots(self._scenario, self.started_in))
+        return sorted({str(path) for path, status in files if status.st_mtime > self._since_s})
+
+
+def _roots(scenario: ScenarioConfig, started_in: Path) -> list[Path]:
+    texts = [*scenario.group.script_arguments]
+    texts += [argument for site in scenario.sites for argument in site.script_arguments]
+    texts += [argument for arm in scenario.arms for argument in arm.script_arguments]
+    roots = [started_in]
+    if (script := scenario.group.script) is not None and script.is_file():
+        roots += [script.resolve(), script.parent.resolve()]
+        texts.append(script.read_text(encoding="utf-8", errors="replace"))
+    for named in _OUTER_PATH.findall("\n".join(texts)):
+        with suppress(OSError):  # a text may only look like a path
+            path = (started_in / Path(named).expanduser()).resolve()
+            if not path.name or path.parts[1] in ("dev", "proc", "sys") or path == Path("/tmp"):
+                continue
+            if path.exists():
+                roots.append(path)
+            if path.parent.name:  # the script may add a number to the name
+                alike = (entry for entry in entries(path.parent) if entry.name.startswith(path.name))
+                roots += itertools.islice(alike, _MAX_ALIKE)
+    return [*dict.fromkeys(roots)]
+
+
+def _files(roots: Iterable[Path]) -> Iterator[tuple[Path, os.stat_result]]:
+    for path in itertools.islice(_walk(roots), _MAX_SEARCHED_FILES):
+        with suppress(OSError):
+            status = path.stat()
+            if path.is_file() and not any(os.path.samestat(status, os.fstat(stream)) for stream in (1, 2)):
+                yield path, status
+
+
+def _walk(roots: Iterable[Path]) -> Iterator[Path]:
+    """Breadth first, so that a large data set does not hide the rest. Run folders of simulations are left out."""
+    waiting = deque(roots)
+    while waiting:
+        path = waiting.popleft()
+        yield path
+        if len(waiting) < _MAX_SEARCHED_FILES:
+            below = entries(path)
+            if not {SCENARIO_FILE, "lock"} <= {entry.name for entry in below}:
+                waiting.extend(entry for entry in below if not _HARMLESS.fullmatch(entry.name))
+
+
+def entries(folder: Path) -> list[Path]:
+    """What `folder` holds."""
+    try:
+        return list(folder.iterdir())
+    except OSError:  # it is no folder, or not this user's
+        return []

@@ -1,0 +1,97 @@
+"""A simulated script reads the user's files, and changes none of them."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.scenario.script import mirrored
+from p2pcodistill.simulation.scripts import folders
+from p2pcodistill.simulation.scripts.originals import Originals
+
+LARGE = b"trained" * 200_000
+FILES = {
+    **dict.fromkeys(["model.pt", "out/last.safetensors", "out/big.csv"], LARGE),
+    **dict.fromkeys(["scores.csv", "../results/best.txt", "../elsewhere/old.ckpt"], b"old"),
+    **{f"photos/cats/{number}.png": b"cat" for number in range(9)},
+}
+
+
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(folders, "_MAX_MIRRORED_FILES", 8)
+    for name, contents in FILES.items():
+        (tmp_path / "project" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "project" / name).write_bytes(contents)
+    return tmp_path / "project"
+
+
+def run(project: Path, code: str) -> tuple[str, list[str], list[str]]:
+    """What `code` complains of, its own files in the end, and the shared ones. It knows the real project as `HOME`."""
+    script, site = project / "train.py", project / "runs/site"
+    script.write_text(f"import os, shutil, sys\nfrom pathlib import Path\nHOME = Path(sys.argv[1])\n{code}")
+    table = {
+        "name": "a",
+        "num_sites": 2,
+        "group": {"script": str(script)},
+        "arms": [{"name": "a", "kind": "alone"}],
+    }
+    originals = Originals(load_scenario(script, table=table), project)
+    with folders.own_folder(site, project, site.parent, originals.roots) as own:
+        assert (own / "model.pt").is_symlink() and (own / "photos").is_symlink()
+        environment = os.environ | originals.environment(site, None)
+        command = [sys.executable, mirrored(site, script), project]
+        done = subprocess.run(command, cwd=own, env=environment, capture_output=True, text=True)
+    assert [name for name, contents in FILES.items() if (project / name).read_bytes() != contents] == []
+    shared = [Path(path).name for path in originals.written() if not Path(path).is_relative_to(site)]
+    return done.stderr, sorted(path.name for path in own.parent.rglob("*") if not path.is_dir()), shared
+
+
+@pytest.mark.parametrize(
+    ("code", "own"),
+    [
+        ("assert sum(len(files) for *_, files in os.walk('photos')) == 9", []),
+        ("Path('model.pt').write_text('new'); Path('out/new.pt').touch()", ["model.pt", "new.pt"]),
+        (
+            "open('out/big.csv', 'a').write('x'); assert os.path.getsize('out/big.csv') == 1_400_001",
+            ["big.csv"],
+        ),
+        ("shutil.rmtree('out'); os.remove('model.pt')", []),
+        ("Path('part').touch(); os.replace('part', 'model.pt')", ["model.pt"]),
+        ("os.system('echo new > scores.csv')", ["scores.csv"]),
+        ("Path('../results/best.txt').write_text('new')", ["best.txt"]),
+        ("shutil.copy('scores.csv', Path(__file__).resolve().parent / 'model.pt')", ["model.pt"]),
+        (
+            "import torch, safetensors.torch as st; torch.save(1, f='model.pt'); st.save_file({}, 'out/last.safetensors')",
+            ["last.safetensors", "model.pt"],
+        ),
+    ],
+)
+def test_what_a_run_writes_is_its_own(project: Path, code: str, own: list[str]) -> None:
+    assert run(project, code) == ("", own, [])
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "(HOME / 'scores.csv').write_text('new')",
+        "Path('part').touch(); shutil.move('part', HOME / 'model.pt')",
+        "shutil.rmtree(HOME / 'out', ignore_errors=True)",
+        "os.rename(HOME / 'out', HOME / 'earlier')",
+        "os.remove('photos/cats/0.png')",
+        "open(HOME.parent / 'elsewhere/old.ckpt', 'r+')",
+        "import safetensors; safetensors.serialize_file({}, HOME / 'out/last.safetensors')",
+    ],
+)
+def test_a_script_that_reaches_an_original_is_stopped(project: Path, code: str) -> None:
+    assert "site().folder" in run(project, code)[0].splitlines()[-1]
+
+
+def test_new_files_that_all_runs_share_are_named(project: Path) -> None:
+    code = f"for step in 5, 5: open(f'{project.parent}/scratch{{step}}.pt', 'w'); open('photos/index', 'w')"
+    assert run(project, code) == ("", [], ["index", "scratch5.pt"])
