@@ -97,6 +97,9 @@ nav:
       - reference/python.md
       - reference/data-files.md
       - reference/thresholds.md
+      - reference/promises.md
+      - reference/exchange.md
+      - reference/monitoring.md
       - reference/run-folder.md
       - reference/scenarios.md
       - reference/protocol.md

@@ -204,7 +204,7 @@ def test_the_readme_quotes_the_stored_figures() -> None:
 
 
 def test_each_promise_to_the_officer_names_tests_that_exist() -> None:
-    page = (ROOT / "docs/explanations/what-leaves-a-site.md").read_text()
+    page = (ROOT / "docs/reference/promises.md").read_text()
     promises = page.partition("| promise | test |\n|---|---|\n")[2].partition("\n\n")[0].splitlines()
     assert promises
     for promise in promises:

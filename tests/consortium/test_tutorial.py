@@ -11,7 +11,9 @@ import pytest
 from helpers.patience import GENEROUS_S
 from helpers.tutorials import Reader
 
-PAGE = (Path(__file__).parents[2] / "docs/tutorials/consortium.md").read_text()
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = (DOCS / "tutorials/consortium.md").read_text()
+MEMBERS = (DOCS / "how-to/manage-members.md").read_text()
 
 
 @pytest.fixture
@@ -19,11 +21,13 @@ def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Reader]:
     monkeypatch.setattr(
         "p2pcodistill.services.member_list.DELIVERY_TIMEOUT_S", 0.1
     )  # if no node runs, nobody can answer
-    with contextlib.closing(Reader(PAGE, tmp_path, run="trial", lead="berlin")) as reader:
+    with contextlib.closing(Reader(PAGE + MEMBERS, tmp_path, run="trial", lead="berlin")) as reader:
         yield reader
 
 
 SETTING_UP = ("Berlin begins the run", "Tokyo and Lima accept", "Berlin admits them", "Train")
+ADMITTING = "Admit a site, also while the run goes on"
+OSLO = "p2pcodistill node oslo.toml"
 
 
 @pytest.mark.timeout(4 * GENEROUS_S)
@@ -53,7 +57,9 @@ def test_from_an_empty_folder_to_a_prediction(
     )  # 60 by always saying benign
 
     if with_fourth:
-        reader.follow("A fourth hospital joins")
+        reader.follow(ADMITTING)
+        reader.type("oslo", OSLO)
+        reader.follow("Train")
         assert reader.common_model(*reader.nodes).keys() == reader.nodes.keys()
         assert "rows,n,469," in (reader.run_folder("oslo") / "table1.csv").read_text()
 
@@ -72,13 +78,11 @@ def test_a_site_that_is_admitted_half_way_needs_no_lead(
         reader.type(site, f"{line} {patience}")
     reader.until("tokyo", "step-measured", step=250)
 
-    accept, admit, (site, node), *_ = reader.commands("A fourth hospital joins")
-    reader.type(*accept)
-    reader.type(*admit)
+    reader.follow(ADMITTING)
     reader.until("tokyo", "members-changed", number=3)
     reader.nodes["berlin"].terminate()
     reader.nodes["berlin"].wait(GENEROUS_S)
-    reader.type(site, f"{node} {patience}")
+    reader.type("oslo", f"{OSLO} {patience}")
 
     steps = reader.common_model("oslo", "tokyo", "lima")
     assert 0 < steps.pop("berlin") < 500 and steps == dict.fromkeys(("tokyo", "lima", "oslo"), 500)

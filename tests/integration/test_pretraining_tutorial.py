@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import re
 from pathlib import Path
 
 import pytest
@@ -19,9 +20,15 @@ def test_from_shards_to_a_model_that_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("p2pcodistill.services.member_list.DELIVERY_TIMEOUT_S", 0.1)  # no node runs yet
-    page = PAGE.replace("num_tokens=1500000", f"num_tokens={NUM_TOKENS}").replace('"*.py"', '"[a-c]*.py"')
+    page = PAGE.replace("1_500_000", str(NUM_TOKENS)).replace('"*.py"', '"[a-c]*.py"')
     with contextlib.closing(Reader(page, tmp_path, run="llama", lead="north")) as reader:
-        assert reader.follow("North begins the run", "South accepts", "Train") == 5
+        new, invite = reader.commands("North begins the run")
+        reader.type(*new)
+        tables = page.partition("```toml\n")[2].partition("```")[0]
+        invitation = tmp_path / "north/llama/llama.run.toml"
+        invitation.write_text(re.sub(r"(?ms)^\[task\].*?(?=^# ---)", tables, invitation.read_text()))
+        reader.type(*invite)
+        assert reader.follow("South accepts", "Train") == 4
         steps = reader.common_model("north", "south")
 
     # The budget has ended the run, and both labs have a part in it.

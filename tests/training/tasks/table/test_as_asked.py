@@ -131,7 +131,7 @@ def test_a_run_makes_the_sums_that_the_page_lists_and_no_others(
         re.sub("-(sizes|flags|padded|terms|verdict|votes|grids-.*)$", "", name) for name in made
     }  # the steps of one test of cells
 
-    page = (Path(__file__).parents[4] / "docs/explanations/what-leaves-a-site.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/reference/promises.md").read_text()
     rows = page.partition("| sum of a regression |")[2].partition("\n\n")[0].splitlines()[2:]
     rows = [row for row in rows if ("| without " if rule else "| with ") not in row]
     made = {re.sub("^refusal-.*", "refusal", name) for name in made}
