@@ -116,6 +116,10 @@ class Codistillation(Callback):  # type: ignore[misc]
         self._begin(trainer, pl_module.codistiller)
         if trainer.enable_validation and self._options.get("validate") is None:
             self._validation = ValidationLoss(trainer)
+        pl_module.codistiller.context.judge.serve(
+            validate=self._validation,
+            advice="give the trainer a validation loader, and log val_loss in validation_step",
+        )
         if self._budget is not None:
             self._budget.follow()
 

@@ -9,6 +9,7 @@ force, and nothing of the library is copied.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import logging
 import os
@@ -127,7 +128,7 @@ def _join(trainer: Trainer, options: Mapping[str, Any]) -> Codistiller:
     is_named = any(name != f"LABEL_{index}" for index, name in labels.items())
     classes = [labels[index] for index in sorted(labels)] if is_named else None
     # The real weight follows when training begins.
-    options = {**options, "validate": None}  # `step` would call it while the model is `fit_to_copy`
+
     known: dict[str, Any] = {"forward": answer, "classes": classes, "vocabulary": vocabulary, "weight": 1.0}
     with fit_to_copy(model):
         joined = join(model, **known | {name: value for name, value in options.items() if value is not None})
@@ -386,6 +387,10 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             replace_jit_checkpoint(self)
             preemption.listen()
         self._restore_codistiller()
+        self.codistiller.context.judge.serve(
+            validate=None if self.eval_dataset is None else self._validation_loss,
+            advice="give the trainer an eval_dataset with labels",
+        )
         if (fit := self.codistiller.context.fit) is not None:
             fit.classes.has_label_per_row = is_classifier(self)
             fit.validation.trusts_logits = True
@@ -404,13 +409,12 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         if (fit := self.codistiller.context.fit) is not None:
             fit.repeats.told_passes = self.state.epoch
         num_tokens = self._tokens.take(self.codistiller) if self._counts_tokens else None
-        with fit_to_copy(self.model):
+        may_validate = self.codistiller.has_teachers and self._join_options.get("shared") is None
+        with contextlib.nullcontext() if may_validate else fit_to_copy(self.model):
             self.codistilled_updates.step(is_last=is_last, num_tokens=num_tokens)
-        if fit is not None and not (is_last or self.codistiller.stop_requested):
-            if (validate := self._join_options.get("validate")) is not None:
-                fit.ask(validate, self.codistiller.num_steps)
-            elif self.eval_dataset is not None:
-                fit.ask(self._validation_loss, self.codistiller.num_steps, may_fail=True)
+        is_served = self._join_options.get("validate") is None and self.eval_dataset is not None
+        if fit is not None and is_served and not (is_last or self.codistiller.stop_requested):
+            fit.ask(self._validation_loss, self.codistiller.num_steps, may_fail=True)
         if self._budget is not None:
             self._budget.follow()
 

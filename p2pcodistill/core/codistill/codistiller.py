@@ -12,6 +12,7 @@ in, by every rank of the group at the same step.
 from __future__ import annotations
 
 import contextlib
+import functools
 import sys
 import time
 import warnings
@@ -47,9 +48,10 @@ from p2pcodistill.core.teachers.bank import Forward, TeacherBank, forward_statel
 from p2pcodistill.core.teachers.criterion import Criterion
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.head_logits import HeadLogits, gather_logits
+from p2pcodistill.core.teachers.judge import Judge, Validate, check_validate
 from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
-from p2pcodistill.core.teachers.own_validation import Validate, check_validate
 from p2pcodistill.core.teachers.part import ModelPart, Published
+from p2pcodistill.core.teachers.schedule import agreement_is_due
 from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.teachers.writing import Write
@@ -154,6 +156,16 @@ class CoreCodistiller:
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
         teachers."""
         no_teachers = TeacherBank(part, (), forward_stateless)
+        no_gate = Gate((), config.gate_margin, no_teachers.device, criterion=criterion, loss=config.loss)
+        forward = forward or forward_stateless
+        judge_of = functools.partial(
+            Judge,
+            ranks=self._ranks,
+            forward=forward,
+            validate=validate if stand_in is None else None,
+            clock=clock,
+            report=self.report,
+        )
         alone = Context(
             model=student,
             config=config.model_copy(
@@ -161,17 +173,19 @@ class CoreCodistiller:
             ),  # strategies may compute with it
             schedule=[],
             teachers=no_teachers,
-            gate=Gate((), config.gate_margin, no_teachers.device, criterion=criterion, loss=config.loss),
+            gate=no_gate,
+            judge=judge_of(no_teachers, no_gate),
             limits=Limits(config),
             ranks=self._ranks,
             link=None,
             clock=clock,
             report=self.report,
-            forward=forward or forward_stateless,
+            forward=forward,
             write=write,
             exchange=exchange,
         )
-        self.context = collaboration.setup(alone, strategies)
+        context = collaboration.setup(alone, strategies)
+        self.context = replace(context, judge=judge_of(context.teachers, context.gate))
         """What the strategies work with."""
         if exchange is not None:
             _check_teacher_models(
@@ -182,6 +196,13 @@ class CoreCodistiller:
             strategy.setup(self.context)
         self._late = LateWeights(part) if exchange is not None and stand_in is None else None
         self.context = replace(self.context, fit=self._teaching.fit)
+        self._needs_judge = (
+            self.has_teachers
+            and stand_in is None
+            and bool(
+                self._teaching.fit or self._own_strategies or any(each.tries_weights for each in strategies)
+            )
+        )
 
         self._endings = [*collaboration.endings]
         self._endings += [strategy.finish for strategy in strategies if strategy.has_ending]
@@ -388,9 +409,11 @@ class CoreCodistiller:
                 given = logits if self._are_logits_left_as_given else gather_logits(logits, keeps_head=False)
                 batch = Batch(given, inputs, targets, mask)
                 terms = [strategy.loss(batch, self._num_steps) for strategy in self._strategies]
-        elif self.context.fit is not None and logits is not None:
+        elif self._needs_judge and logits is not None:
             inputs = (inputs, targets) if self._passes_targets else inputs
-            self.context.fit.validate(Batch(logits, inputs, targets, mask), self._num_steps)
+            self.context.judge.show(Batch(logits, inputs, targets, mask), self._num_steps)
+            if self.context.fit is not None and not self.context.judge.is_asking:
+                self.context.fit.validate(Batch(logits, inputs, targets, mask), self._num_steps)
         if found := [term for term in terms if term is not None]:
             return sum(found[1:], found[0])
         return torch.zeros(
@@ -421,6 +444,8 @@ class CoreCodistiller:
         if (late := self._stop_watching()) is not None:
             self._after_first_update(late)
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
+        may_agree = self._ranks.world_size == 1 or agreement_is_due(self.context.config, self._num_steps)
+        self.context.judge.after_update(self._num_steps, may_agree=self._needs_judge and may_agree)
         for strategy in self._strategies:
             strategy.after_update(self._num_steps)
         if self.is_connected:
@@ -621,7 +646,7 @@ class CoreCodistiller:
     @property
     def _is_validating_mixtures(self) -> bool:
         """What `validate` logs meanwhile is not the student's loss."""
-        return self.context.fit is not None and self.context.fit.is_asking
+        return self.context.judge.is_asking or (self.context.fit is not None and self.context.fit.is_asking)
 
     def reset_state(self) -> None:
         """Let every teacher start its next batch without a carried state, as the student does after a document or an

@@ -27,8 +27,10 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.ranks import Ranks as Ranks
 from p2pcodistill.core.teachers.bank import Forward, TeacherBank
+from p2pcodistill.core.teachers.batch import Batch as Batch
 from p2pcodistill.core.teachers.fit import TeacherFit
 from p2pcodistill.core.teachers.gate import Gate
+from p2pcodistill.core.teachers.judge import Judge
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.teachers.writing import Write
@@ -45,15 +47,6 @@ Evaluate: TypeAlias = Callable[[], float]
 def unmeasured() -> float:
     """The `Evaluate` of a site without validation data."""
     return math.nan
-
-
-class Batch(NamedTuple):
-    """What the training loop has passed to `Codistiller.loss`. The `logits` need a gradient, and are not sharded."""
-
-    logits: Tensor
-    inputs: Any
-    targets: Any
-    mask: Tensor | None
 
 
 class Link(Protocol):
@@ -106,6 +99,8 @@ class Context:
     teachers: TeacherBank
     """The neighbours' models, of which there may be none. Its `student` is the part of the model that travels."""
     gate: Gate
+    judge: Judge
+    """Asks the site's validation about the student's present weights."""
     limits: Limits
     ranks: Ranks
     link: Link | None

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import random
 from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -124,6 +126,54 @@ def in_eval_mode(model: nn.Module) -> Iterator[None]:
         yield
     finally:
         restore_modes(modes)
+
+
+@contextlib.contextmanager
+def leaving_no_trace(model: nn.Module, *, keeps_hooks: bool, keeps_mode: bool = False) -> Iterator[None]:
+    """Let `model` run as its copies do: in eval mode, without gradients and without the script's hooks.
+
+    The modules get copies of their attributes meanwhile, as they may keep auxiliary losses or caches there. `eval` is not
+    called, because some adapters then merge their weights."""
+    attributes = {module: vars(module) for module in model.modules()}
+    try:
+        for module, own in attributes.items():
+            copies = {
+                name: value.copy()
+                for name, value in own.items()
+                if (type(value) in (dict, list) and name != "_parameters")
+                or (name in _HOOKS and not keeps_hooks)
+            }
+            module.__dict__ = (
+                own | copies | {"training": keeps_mode and module.training, "_compiled_call_impl": None}
+            )
+            if module.training:  # it may update its statistics
+                module._buffers.update(
+                    {name: each.clone() for name, each in module.named_buffers(recurse=False)}
+                )
+            if not keeps_hooks:
+                vars(module).pop("_output_capturing_hooks_installed", None)  # see `copy_frozen`
+        for table, key, hook in [] if keeps_hooks else list(_hooks(model)):
+            if not _is_part_of(model, hook):
+                del table[key]
+        with torch.no_grad():
+            yield
+    finally:
+        for module, own in attributes.items():
+            module.__dict__ = own
+        torch.clear_autocast_cache()  # a later pass would get no gradient through weights that were cast here
+
+
+@contextlib.contextmanager
+def same_random_numbers(device: torch.device) -> Iterator[None]:
+    """Rewind the global generators afterwards, so that training draws the numbers that it would have drawn."""
+    of_python = random.getstate()
+    of_numpy = np.random.get_state()
+    try:
+        with torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
+            yield
+    finally:
+        random.setstate(of_python)
+        np.random.set_state(of_numpy)
 
 
 def restore_modes(modes: Mapping[nn.Module, bool]) -> None:

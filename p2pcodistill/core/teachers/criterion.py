@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, TypeAlias
 
+import torch
 from torch import Tensor
 from torch.nn import functional
 
@@ -25,6 +26,11 @@ def cross_entropy(logits_C: Tensor, targets: Any) -> Tensor:
     A target that is not one of the classes means that the position has no label; examples are -100, and 255 in many
     segmentation data sets. So does a distribution of zeros. Raises ValueError for any other kind of targets.
     """
+    return label_losses(logits_C, targets).sum() / have_labels(targets, logits_C).sum()
+
+
+def label_losses(logits_C: Tensor, targets: Any) -> Tensor:
+    """The terms of `cross_entropy` in one row, with 0 where there is no label."""
     is_labelled_P = have_labels(targets, logits_C).flatten()
     logits_PC = logits_C.flatten(0, -2)
     if targets.is_floating_point():
@@ -36,11 +42,9 @@ def cross_entropy(logits_C: Tensor, targets: Any) -> Tensor:
         parts = ((computed(head_PC[chunk]), targets_P[chunk]) for chunk in chunks_of(head_PC))
     else:
         parts = in_parts(logits_PC, targets_P)
-    first, *others = (
-        functional.cross_entropy(part_PC.float(), labels_P, ignore_index=IGNORED_CLASS, reduction="sum")
-        for part_PC, labels_P in parts
+    return torch.cat(
+        [functional.cross_entropy(part_PC.float(), labels_P, reduction="none") for part_PC, labels_P in parts]
     )
-    return sum(others, first) / is_labelled_P.sum()
 
 
 def have_labels(targets: Any, logits_C: Tensor) -> Tensor:

@@ -60,7 +60,7 @@ from p2pcodistill.training.trainer.optimizer import make_optimizer, set_step
 from p2pcodistill.training.trainer.phases import AwaitingMembers, AwaitingTeacher, FinalMean, Phase
 from p2pcodistill.training.trainer.private import make_private
 from p2pcodistill.training.trainer.rng import random_states, restore_random_states, seed_random_states
-from p2pcodistill.training.trainer.teacher_validation import show_validation_batches
+from p2pcodistill.training.trainer.teacher_validation import serve_validation, show_validation_batches
 
 MAX_SAVING_RATIO = 0.05
 """The time that training a large model may spend on writing checkpoints, divided by that for training."""
@@ -115,6 +115,7 @@ class Training:
             None if spec.privacy is None else make_private(self._task, spec.task, self._model, spec.privacy)
         )
         self._codistiller = self._join(join)
+        serve_validation(self.learner, self._codistiller)
         seed_random_states(spec.training.seed, reader)
         exchanging = self._codistiller.exchanging
         self._rollback = 0 if exchanging is None else exchanging.rollback

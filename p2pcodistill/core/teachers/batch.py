@@ -1,0 +1,44 @@
+"""What a training loop passes to `loss`, and a copy of it on which models can run later."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils import _pytree as pytree
+
+from p2pcodistill.core.teachers.bank import own_containers
+
+
+class Batch(NamedTuple):
+    """What the training loop has passed to `Codistiller.loss`. The `logits` need a gradient, and are not sharded."""
+
+    logits: Tensor
+    inputs: Any
+    targets: Any
+    mask: Tensor | None
+
+
+class KeptBatch:
+    """A batch without its logits, on the host. It remembers the autocast of the present moment on `device`."""
+
+    def __init__(self, inputs: Any, targets: Any, mask: Tensor | None, device: torch.device) -> None:
+        leaves, self._structure = pytree.tree_flatten((own_containers(inputs), targets, mask))
+        with torch.inference_mode(False):
+            self._leaves = [
+                (leaf.detach().to("cpu", copy=True), leaf.device) if type(leaf) is Tensor else (leaf, None)
+                for leaf in leaves
+            ]
+        self.num_bytes = sum(leaf.nbytes for leaf in leaves if type(leaf) is Tensor)
+        kind = device.type
+        self._autocast = kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind)
+
+    @contextlib.contextmanager
+    def opened(self) -> Iterator[tuple[Any, Any, Tensor | None]]:
+        """Inputs, targets and mask, on their devices and under that autocast."""
+        leaves = [leaf if device is None else leaf.to(device) for leaf, device in self._leaves]
+        with torch.autocast(*self._autocast):
+            yield pytree.tree_unflatten(leaves, self._structure)

@@ -1,0 +1,274 @@
+"""The one place that asks a site's validation about a candidate: a mean of weights, or a mixture of predictions.
+
+    if judge.is_available and judge.has_time(step):
+        with judge.asking():
+            before = judge.loss()
+            ...  # put other weights into the student
+            after = judge.loss()
+
+The validation is a function of the model, or batches that a loop has shown or can draw. All ranks make the same calls,
+between two updates, and get the same answers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import math
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.core.distributed.meeting import has_any_failed
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.teachers.bank import Forward, TeacherBank
+from p2pcodistill.core.teachers.batch import Batch, KeptBatch
+from p2pcodistill.core.teachers.copying import in_eval_mode, same_random_numbers
+from p2pcodistill.core.teachers.gate import Gate
+from p2pcodistill.core.teachers.predictions import Predictions, mean_of_ranks
+from p2pcodistill.core.teachers.sharding import reshard
+from p2pcodistill.core.teachers.shown_batches import ShownBatches
+from p2pcodistill.core.teachers.time_budget import TimeBudget
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.errors import ConfigError
+
+Validate: TypeAlias = Callable[[nn.Module], float | Tensor | None]
+"""model -> the site's validation loss. A rank that has no part in the validation returns None."""
+Draw: TypeAlias = Callable[[int], Iterable[tuple[Any, Any]]]
+"""step -> the inputs and targets of this rank's part of a sample of validation batches."""
+
+TIME_SHARE = 0.09
+"""Of the time spent on training. It leaves room under a tenth for a validation that takes longer than the last."""
+_RETRY_STEPS = 100
+"""What has failed is tried again after twice the steps so far, and so many more."""
+_ADVICE = "pass join validate=, a function from a model to your validation loss"
+
+
+class UnusableError(Exception):
+    """The validation cannot compare candidates. All ranks raise this together, and say why."""
+
+
+def check_validate(validate: Validate | None) -> None:
+    """Raise ConfigError now, and not after burn-in, unless `validate` can be called with a model."""
+    try:
+        if validate is not None:
+            inspect.signature(validate).bind(nn.Module())
+    except TypeError as error:
+        raise ConfigError(
+            f"validate= cannot be called with a model alone ({error}): pass a function that takes one, and returns its loss"
+        ) from None
+
+
+class Judge:
+    """Asks the site's validation about the student of `bank`."""
+
+    def __init__(
+        self,
+        bank: TeacherBank,
+        gate: Gate,
+        ranks: Ranks,
+        *,
+        forward: Forward,
+        validate: Validate | None,
+        clock: Callable[[], float],
+        report: Callable[[Event], None],
+    ) -> None:
+        self._bank, self._gate, self._ranks = bank, gate, ranks
+        self._model, self._forward, self._report = bank.student.module, forward, report
+        self._validate = validate
+        self._is_scripts = validate is not None
+        self._draw: Draw | None = None
+        self.advice = _ADVICE
+        """How the user of this training loop can provide validation data."""
+        self.time = TimeBudget(clock, ranks)
+        self.is_asking = False
+        """Whether the student may be a candidate, whose losses must not be logged."""
+        self.takes_batches = True
+        """Whether `show` would keep a batch."""
+        self.shown = ShownBatches(bank, gate, ranks, -1)
+        self.shown_step = -1
+        """When any rank has last been shown batches, as far as the ranks have agreed."""
+        self._step = 0
+        self._retry_steps = {"function": 0, "batches": 0, "mixing": 0}
+        self._trusts_criterion = True
+        self._told: set[str] = set()
+
+    # --- what a training loop supplies -----------------------------------------------------------------------------------
+
+    def serve(self, *, advice: str, validate: Validate | None = None, draw: Draw | None = None) -> None:
+        """Take a trainer's validation, unless the script has given its own. If it fails, that is only warned of."""
+        self.advice, self._draw = advice, draw
+        if not self._is_scripts:
+            self._validate = validate
+
+    def show(self, batch: Batch, step: int) -> None:
+        """On any rank: take a validation batch. Those of one step are one validation, which replaces the last."""
+        has_loss = self._gate.criterion is not None or self._gate.outputs.kind != "none"
+        if self.takes_batches and batch.targets is not None and has_loss:
+            if step != self.shown.step:
+                self.shown = ShownBatches(self._bank, self._gate, self._ranks, step)
+            self.shown.add(batch)
+
+    def after_update(self, step: int, *, may_agree: bool) -> None:
+        """On every rank, before the strategies. Now and then, the ranks `may_agree` on whether there are batches."""
+        self._step = step
+        self.time.note_update(step)
+        if may_agree and self._draw is None:
+            self._agree_on_batches()
+
+    def _agree_on_batches(self) -> None:
+        self.shown_step = self._ranks.min_max(self.shown.step)[1]
+
+    # --- what strategies ask ---------------------------------------------------------------------------------------------
+
+    @property
+    def is_available(self) -> bool:
+        """Whether there is a validation. That may change: batches may come later, and a trainer's validation may fail."""
+        return self.has_function or self._has_batches
+
+    @property
+    def has_function(self) -> bool:
+        """Whether the validation is a function, which may take any time."""
+        return self._validate is not None and self._works("function")
+
+    @property
+    def _has_batches(self) -> bool:
+        return (self._draw is not None or self.shown_step >= 0) and self._works("batches")
+
+    def has_time(self, step: int, purpose: str = "weights", share: float = TIME_SHARE) -> bool:
+        """Whether `purpose` would stay within this `share` of the training time with one more `asking`."""
+        return step >= self.time.next_step(step, purpose, share)
+
+    @contextlib.contextmanager
+    def asking(self, purpose: str = "weights") -> Iterator[None]:
+        """The context for `loss`, without gradients. Within it, all candidates are judged on the same rows."""
+        self.is_asking = True
+        try:
+            with self.time.spending(purpose), torch.no_grad():
+                if self._draw is not None and self.shown.step != self._step:
+                    self.shown = ShownBatches(self._bank, self._gate, self._ranks, self._step)
+                    with same_random_numbers(self._bank.device):
+                        drawn = self._draw(self._step)
+                        self.shown.kept = [KeptBatch(*each, None, self._bank.device) for each in drawn]
+                yield
+        finally:  # a loop may catch the error, and go on
+            self.is_asking = False
+
+    def loss(self) -> float:
+        """The validation loss of the student's weights as they are now. It is NaN if they are ruined, or if the
+        validation has failed, which is then no longer available. Raises what the script's own function raises."""
+        if self.has_function and (loss := self._call_plainly()) is not None:
+            return loss
+        predictions = self._predict(())
+        return math.nan if predictions is None else predictions.loss({})
+
+    # --- a function ------------------------------------------------------------------------------------------------------
+
+    def _call_plainly(self) -> float | None:
+        """None if the function fails, or only shows batches."""
+        self.takes_batches = self.shown.step != self._step
+        try:
+            loss = self._call(may_fail=not self._is_scripts)
+            self._agree_on_batches()
+            if loss is None and self.shown_step != self._step:
+                raise UnusableError("it gives no loss")
+            return loss
+        except UnusableError as error:
+            self._give_up("function", "the validation", error, self.advice)
+            return None
+        finally:
+            self.takes_batches = True
+
+    def _call(self, *, may_fail: bool) -> float | None:
+        """The mean of what the ranks' functions return, if any does."""
+        assert self._validate is not None, "there is a function"
+        with self._running(may_fail=may_fail), in_eval_mode(self._model):
+            result = self._validate(self._model)
+            try:
+                total = 0.0 if result is None else float(result)
+            except (TypeError, ValueError, RuntimeError):
+                raise ConfigError(
+                    f"validate has returned a {type(result).__name__}: let it return one number, the validation loss"
+                ) from None
+        if isinstance(result, Tensor) and result.dtype in (torch.float16, torch.bfloat16):
+            self.warn(
+                "precision",
+                f"validate returns a {result.dtype}, which is too coarse to show what a neighbour adds: compute the "
+                "loss from logits.float()",
+            )
+        share = mean_of_ranks(self._ranks, result is not None)
+        return mean_of_ranks(self._ranks, total) / share if share else None
+
+    # --- batches ---------------------------------------------------------------------------------------------------------
+
+    def new_predictions(self) -> Predictions:
+        """An empty collection, which goes by the site's loss."""
+        criterion = self._gate.criterion if self._trusts_criterion else None
+        return Predictions(self._gate.outputs, criterion, self._ranks)
+
+    def check_criterion(self, predictions: Predictions) -> bool:
+        """Whether the criterion can be called later on these. If not, the default loss stands for it from now on."""
+        if predictions.is_repeatable():
+            return True
+        self._trusts_criterion = False
+        why = "the criterion depends on more than its arguments, so neighbours are judged by the default loss"
+        self.warn("criterion", f"{why}: {_ADVICE}")
+        return False
+
+    def _predict(self, teachers: Collection[str]) -> Predictions | None:
+        """None if there are no batches, or if the models cannot run on them."""
+        if not self._has_batches:
+            return None
+        self.check_criterion(self.shown.first)
+        predictions = self.new_predictions()
+        try:
+            with self._running(
+                may_fail=True
+            ):  # `forward` and the criterion need only work on training batches
+                self.shown.predict(self._forward, teachers, predictions)
+            if not mean_of_ranks(self._ranks, predictions.num_positions):
+                raise UnusableError("the model is sharded, and only some ranks have called loss on one")
+        except UnusableError as error:
+            self._give_up(
+                "batches", "a validation batch", error, f"{_ADVICE}, which may use windows or patches"
+            )
+            return None
+        return predictions
+
+    # --- the script's code, and its failures -----------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _running(self, *, may_fail: bool) -> Iterator[None]:
+        """If the code `may_fail`, any rank's error becomes an UnusableError on all. That cannot be if the model is
+        sharded: the others are gathering weights, and this rank's next collectives would meet theirs."""
+        may_fail = may_fail and not self._bank.student.is_sharded
+        try:
+            with same_random_numbers(self._bank.device):
+                yield
+        except Exception as error:
+            if not may_fail:
+                raise
+            has_any_failed(self._ranks, error)
+            raise UnusableError(f"{type(error).__name__}: {error}") from error
+        finally:
+            torch.clear_autocast_cache()  # it holds casts of these weights, without a gradient
+        if may_fail and has_any_failed(self._ranks, None):
+            raise UnusableError("it has failed on another rank")
+        reshard(self._model)
+
+    def _works(self, way: str) -> bool:
+        return self._step >= self._retry_steps[way]
+
+    def _give_up(self, way: str, data: str, error: Exception, advice: str) -> None:
+        self._retry_steps[way] = 2 * self._step + _RETRY_STEPS
+        why = " ".join(str(error).split())[:120]
+        self.warn(way, f"the neighbours cannot be judged on {data} ({why}): {advice}")
+
+    def warn(self, topic: str, why: str) -> None:
+        """Tell the node, once for each `topic`."""
+        if topic not in self._told:
+            self._told.add(topic)
+            self._report(WorkerWarned(why))
