@@ -8,6 +8,7 @@ theme:
   name: material
   font: false # the site loads nothing from elsewhere
   features: [content.code.copy, navigation.sections, search.highlight]
+extra_css: [site.css]
 plugins:
   - search
   - mkdocstrings:
