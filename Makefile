@@ -10,7 +10,8 @@ BIN := $(VENV)/bin
 # Two stamps: for the package alone, which is all that the demo needs, and with all extras and tools.
 DEMO_READY := $(VENV)/.ready-for-demo
 READY := $(VENV)/.ready
-INSTALL = $(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt $(PIP_ARGS)
+PINS := --constraint constraints.txt
+INSTALL = $(BIN)/python -m pip install --quiet --no-compile $(PINS) $(PIP_ARGS)
 COMPILE := PYTHONDONTWRITEBYTECODE= $(BIN)/python -c
 # For the benchmarks against hivemind, which needs an older numpy, Flower and torchft.
 PEERS := .venv-peers
@@ -18,6 +19,7 @@ PEERS_READY := $(PEERS)/.ready
 # The newest torchtitan, which is tested beside the one in .venv.
 TITAN := $(VENV)/newest-torchtitan
 TITAN_READY := $(TITAN)/.ready
+NEWEST := .venv-newest
 ARGS ?=
 
 # What the GPU check imports, besides PyTorch. Pip adds what these need.
@@ -25,7 +27,7 @@ GPU_PACKAGES := blake3 blosc2 cryptography msgpack networkx numpy pcodec psutil 
 GPU_BUNDLE := build/gpu-check
 GPU_PYTHON ?= 3.12
 
-.PHONY: demo reproduce test quick fuzz soak check docs site bench bench-peers gpu-check gpu-bundle clean help
+.PHONY: demo reproduce test test-newest quick fuzz soak check docs site bench bench-peers gpu-check gpu-bundle clean help
 
 demo: $(DEMO_READY) ## two sites codistil on real text, with a live view; ends with a table and a report
 	$(BIN)/p2pcodistill simulate simulations/pair.toml $(ARGS)
@@ -36,6 +38,12 @@ reproduce: $(READY) ## run the scenarios of all claims; takes five hours, resume
 
 test: $(READY) $(TITAN_READY) ## the test suite
 	$(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder $(ARGS) # 3 even on two cores: tests with real processes wait
+
+test-newest: ## the test suite without constraints.txt, in a fresh .venv-newest; an older PYTHON may get older libraries
+	rm -rf $(NEWEST)
+	$(MAKE) $(NEWEST)/.ready VENV=$(NEWEST) PINS=
+	@$(NEWEST)/bin/python -m pip freeze | grep -E '^(torch|transformers)[= ]'
+	$(MAKE) test VENV=$(NEWEST) PINS=
 
 quick: $(READY) ## the tests without real sites that take less than a second each: about five minutes on two cores
 	$(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder -m "not slow and not soak" $(ARGS)
@@ -83,8 +91,8 @@ gpu-bundle: $(READY) ## build/gpu-check.tar.gz: the same for a machine with PyTo
 	tar -c --exclude=__pycache__ p2pcodistill benchmarks | tar -x -C $(GPU_BUNDLE)
 	tar -czf $(GPU_BUNDLE).tar.gz -C build gpu-check
 
-clean: ## remove .venv, .venv-peers and caches, but not runs/
-	rm -rf $(VENV) $(PEERS) .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis build *.egg-info
+clean: ## remove the virtual environments and caches, but not runs/
+	rm -rf $(VENV) $(PEERS) $(NEWEST) .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis build *.egg-info
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/'
@@ -100,7 +108,7 @@ $(READY) $(DEMO_READY): pyproject.toml constraints.txt
 	$(INSTALL) torch
 	@# Importing compiles. For torch, another core does that while the rest is installed.
 	@$(COMPILE) 'import torch._dynamo, torch.distributed.run' 2>/dev/null & \
-	  { $(if $(WITH_UV),$(BIN)/uv pip install --quiet --python $(BIN)/python --constraint constraints.txt --editable '.$(EXTRAS)' ||) \
+	  { $(if $(WITH_UV),$(BIN)/uv pip install --quiet --python $(BIN)/python $(PINS) --editable '.$(EXTRAS)' ||) \
 	    PYTHONWARNINGS=ignore $(INSTALL) --editable '.$(EXTRAS)'; } && wait
 	@$(COMPILE) 'import p2pcodistill.training.trainer.main, torch._dynamo, matplotlib.figure'
 	@touch $@ $(DEMO_READY)
