@@ -31,6 +31,7 @@ from p2pcodistill.core.topology.statistics import (
     num_teachers_at_once,
     spectral_gap,
 )
+from p2pcodistill.core.transport.streams import MAX_STREAMS
 from p2pcodistill.core.words import aligned_lines, counted
 from p2pcodistill.errors import ConfigError, IdentityError, TopologyError
 
@@ -176,6 +177,7 @@ def figures(topology: Topology, assumptions: Assumptions) -> dict[str, Any]:
         "upload_bytes": {key: value * num_bytes for key, value in asdict(students).items()},
         "download_bytes": {key: value * num_bytes for key, value in asdict(teachers).items()},
         "all_reduce_bytes": num_all_reduce_bytes,
+        "has_losses": any(link.loss_ratio for link in topology.links.values()),
         "slowest_link": slowest and {"from": slowest[0][0], "to": slowest[0][1], "checkpoint_s": slowest[1]},
         "teacher_compute_ratio": {
             key: value * assumptions.teacher_share for key, value in asdict(at_once).items()
@@ -316,6 +318,13 @@ def _lines(spec: str, facts: dict[str, Any], assumptions: Assumptions, job: Job 
         )
     if facts["slowest_link"]:
         rows.append(("slowest link", _link_line(facts["slowest_link"], interval_s)))
+    if facts["has_losses"]:
+        rows.append(
+            (
+                "  links with losses",
+                f"up to {MAX_STREAMS} times as slow through a proxy, under gVisor or on macOS",
+            )
+        )
     if facts["teacher_compute_ratio"] is not None:
         rows += _teacher_rows(facts["teacher_compute_ratio"], teachers, assumptions)
     if job is not None:

@@ -19,7 +19,7 @@ _BOTTLENECKS: dict[str | None, str] = {
     Bottleneck.SEND_BUFFER: "this host's send buffers: have net.ipv4.tcp_wmem raised here",
     Bottleneck.RECEIVE_BUFFER: "the peer's host: have net.ipv4.tcp_rmem raised there, unless its node is just busy",
     Bottleneck.HOSTS: "one of the two hosts, as the link has room: give both nodes free cores and a fast disk",
-    Bottleneck.OPEN_FILES: "too few open files for more connections: raise `ulimit -Hn` at both sites",
+    Bottleneck.OPEN_FILES: "a limit on connections: raise `ulimit -Hn`, and max_streams if it is set, at both sites",
     Bottleneck.WINDOW: "what a node requests in one round trip: exchange less often if frames are late",
     Bottleneck.CAP: "this site's cap: raise max_upload_mbit if frames are late",
     Bottleneck.RELAY: "the way through the relay: a direct link can use several connections",

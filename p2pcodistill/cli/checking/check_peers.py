@@ -175,6 +175,7 @@ class PeerCheck:
             run=CHECK_RUN,
             proxy=plan.proxy,
             detours=plan.detours,
+            max_streams=config.max_streams,
         )
         self._heard = {name: _Heard() for name in plan.endpoints}
         self._strangers: dict[str, None] = {}

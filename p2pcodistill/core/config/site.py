@@ -142,7 +142,7 @@ class CoreConfig(StrictModel):
     relays_may_read: bool = True
     """Whether a member with `only_relays` gets this site's checkpoints and card if it, or a member behind it, runs a version
     before 0.2.0, which needs this. The node then warns. With `false`, the site exchanges nothing that way. With `[sums]`,
-    which those versions lack, it never does."""
+    which those versions lack, it never does. `new` and `accept` write `false`."""
     proxy: Annotated[str, read_by(check_proxy)] | None = None
     """Dial peers through this proxy: `http://HOST:PORT`, `https://HOST:PORT` or `socks5://HOST:PORT`, with `USER@` before
     the host if it needs a login; or `environment`, for what the variables `https_proxy` and `no_proxy` say; none: dial
@@ -166,6 +166,9 @@ class CoreConfig(StrictModel):
     The store may hold four times as much for the site and for each teacher, and at least 64 GiB."""
     max_upload_mbit: PositiveFloat | None = None
     """Upload cap for all peers together, in megabits per second, shared fairly; none: no cap."""
+    max_streams: Annotated[int, Field(ge=1, le=12)] = 12
+    """The most TCP connections that carry frames between this site and one peer; one more carries control messages. Lower
+    it if a proxy or a firewall limits connections."""
     linger_s: NonNegativeFloat = 600.0
     """How long a finished site keeps serving its last checkpoint to students that are still training, counted from the last
     chunk that any of them received."""

@@ -13,13 +13,17 @@ MAX_WAIT_S = 600.0
 """Strangers may use up files for a while, and training continues meanwhile. After this long, it is more likely that this
 process leaks files itself."""
 RETRY_S = 0.05
+_MACOS_OPEN_MAX = 10240
+"""macOS may refuse more, although its hard limit is unlimited."""
 
 
 def raise_limit() -> int:
     """Raise this process's limit as far as the system allows, and return it: strangers could soon use up the usual 1024."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(OSError, ValueError):  # macOS may allow fewer than it claims
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    limit, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for wanted in (most, max(limit, _MACOS_OPEN_MAX)):
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, most))
+            break
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if limit == resource.RLIM_INFINITY else limit
 

@@ -126,6 +126,7 @@ class Node(Generic[ConfigT, StateT]):
             run=config.run,
             proxy=plan.proxy,
             detours=plan.detours,
+            max_streams=config.max_streams,
         )
         self._folder = plan.open_run_folder()
         self._store = FrameStore(

@@ -35,6 +35,7 @@ class Bottleneck(StrEnum):
     HOSTS = "hosts"
     """TCP sends all that it is given."""
     OPEN_FILES = "open-files"
+    """More streams would help, but open files or a site's `max_streams` forbid them."""
     WINDOW = "window"
     CAP = "cap"
     RELAY = "relay"

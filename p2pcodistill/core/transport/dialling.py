@@ -148,6 +148,9 @@ class Dialler:
         self._timing, self._rng = timing, rng
         self._change = {name: asyncio.Event() for name in endpoints}
         self._new_streams = {name: TokenBucket(_MAX_STREAMS_PER_S, _MAX_BURST_STREAMS) for name in endpoints}
+        self._obstacles: dict[
+            str, tuple[int, str]
+        ] = {}  # how many tunnels were open when one failed, and why
 
     def note_change(self, peer: str) -> None:
         """The address of `peer` has changed, or whether `peer` is denied."""
@@ -182,6 +185,8 @@ class Dialler:
             elif silent_s is not None and time.monotonic() - silent_s >= self._timing.unanswered_s:
                 self._lanes.refuse(peer, UnansweredError.reason, f"{silence} Still trying")
                 silent_s = None
+            if is_complete:
+                self._obstacles.pop(peer, None)
             if is_steady:
                 backoff.reset()
             await asyncio.sleep(backoff.next_s())
@@ -237,11 +242,49 @@ class Dialler:
     ) -> dict[Lane, str]:
         """What libzmq has to connect to for each lane. Raises UnresolvedError, or what `Tunnels.open` does."""
         if (tunnels := self._tunnels_to(address)) is not None:
-            return {lane: await opened.enter_async_context(tunnels.open(peer, address)) for lane in Lane}
+            try:
+                return {lane: await opened.enter_async_context(tunnels.open(peer, address)) for lane in Lane}
+            except (ProxyError, UnansweredError) as error:
+                if self._obstacles.get(peer) != (obstacle := (tunnels.num_open, str(error))):
+                    self._obstacles[peer] = obstacle
+                    await self._make_room(tunnels)
+                raise
         target = await resolve_address(address, attempt)
         if target is None:
             raise UnresolvedError(_unresolved(peer, address))
         return dict.fromkeys(Lane, target)
+
+    async def _make_room(self, tunnels: Tunnels) -> None:
+        """If further streams have used up what the proxy allows, share that evenly among the peers from now on."""
+        lanes = self._lanes
+        addresses = {
+            name: each.address
+            for name, each in self._endpoints.items()
+            if each.address and tunnels.is_for(each.address) and name not in lanes.denied
+        }
+        channels = [each for name in addresses for each in lanes.peers[name].channels if each.dialled]
+        widest = max(channels, key=lambda channel: len(channel.routes), default=None)
+        if widest is None or len(widest.routes) <= len(Lane):
+            return
+        if not await tunnels.is_full(widest.peer, addresses[widest.peer]):
+            return
+        heard_s = widest.heard_s  # if that peer is not heard again, it was an outage
+        while widest.heard_s == heard_s:
+            await asyncio.sleep(self._timing.keep_alive_s)
+            if widest.broken or widest is not lanes.peers[widest.peer].in_use:
+                return
+        num_tunnels = min(tunnels.num_open // len(addresses), len(widest.routes) - 1)
+        lanes.max_streams = min(lanes.max_streams, max(1, num_tunnels - 1))  # one is the control lane
+        why = f"the proxy {tunnels.proxy} allows this site only {tunnels.num_open} connections"
+        remedy = (
+            f"set max_streams = {lanes.max_streams}, as the node does until it restarts, or have more allowed"
+        )
+        lanes.refuse(None, ProxyError.reason, f"{why}: {remedy}")
+        for channel in channels:
+            if channel.streams.num_wanted > lanes.max_streams:  # streams only end with their channel
+                lanes.lose(channel, why)
+            elif channel.streams.max_streams is not None:
+                channel.streams.max_streams = min(channel.streams.max_streams, lanes.max_streams)
 
     async def _dial(
         self,

@@ -518,10 +518,7 @@ def _note_connection(channel: Channel, number: int, frame: zmq.Frame) -> None:
     if number == Lane.CONTROL:
         return
     descriptor = channel.streams.by_number[number].descriptor = descriptor_of(frame)
-    state = tcp.read_state(descriptor)
-    # Any algorithm but the usual, loss-based ones is an administrator's choice.
-    if state is not None and state.is_loss_based and state.min_round_trip_us >= 1e6 * LONG_ROUND_TRIP_S:
-        tcp.prefer_bbr(descriptor)
+    tcp.prefer_bbr(descriptor, LONG_ROUND_TRIP_S)
 
 
 async def _keep_reading(

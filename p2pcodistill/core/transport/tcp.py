@@ -56,7 +56,10 @@ def read_state(descriptor: int) -> TcpState | None:
     return None
 
 
-def prefer_bbr(descriptor: int) -> None:
-    """Take BBR if Linux allows that. It mistakes no random loss for congestion, and has no slow start after a pause."""
-    with suppress(OSError), borrowed(descriptor) as connection:
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
+def prefer_bbr(descriptor: int, min_round_trip_s: float) -> None:
+    """Take BBR on a long link, if Linux allows that. It mistakes no random loss for congestion, and has no slow start after
+    a pause. Any algorithm but the usual, loss-based ones is an administrator's choice, and stays."""
+    state = read_state(descriptor)
+    if state is not None and state.is_loss_based and state.min_round_trip_us >= 1e6 * min_round_trip_s:
+        with suppress(OSError), borrowed(descriptor) as connection:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")

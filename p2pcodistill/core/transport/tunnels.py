@@ -21,7 +21,9 @@ from collections.abc import AsyncIterator
 from http import HTTPStatus
 
 from p2pcodistill.core.config.proxy import Proxy, host_and_port
+from p2pcodistill.core.transport import tcp
 from p2pcodistill.core.transport.base import is_ip_literal, split_address
+from p2pcodistill.core.transport.bottleneck import LONG_ROUND_TRIP_S
 from p2pcodistill.core.transport.sockets import Timing, readable, resolve_address
 from p2pcodistill.errors import ConfigError, ProxyError, UnansweredError
 
@@ -58,6 +60,7 @@ class Tunnels:
 
     def __init__(self, proxy: Proxy, timing: Timing) -> None:
         self.proxy, self._timing = proxy, timing
+        self.num_open = 0
         self._logging_in = asyncio.Lock()
         self._accepted: _Credentials = None
         self._refused: tuple[_Credentials, str] = None, ""
@@ -76,6 +79,7 @@ class Tunnels:
         Raises ProxyError if the proxy is the obstacle, and UnansweredError if it cannot reach the peer.
         """
         far_reader, far_writer = await self._connect(peer, address)
+        self.num_open += 1
         try:
             with _listen_on_loopback() as entrance:
                 entrance.setblocking(False)
@@ -91,13 +95,23 @@ class Tunnels:
                         copying.cancel()
                         await asyncio.wait([copying])
         finally:
+            self.num_open -= 1
             far_writer.transport.abort()
+
+    async def is_full(self, peer: str, address: str) -> bool:
+        """Whether the proxy refuses one more tunnel to a peer to which it has some. Its answers do not tell a limit on
+        connections from a forbidden or absent host."""
+        try:
+            async with self.open(peer, address):
+                return False
+        except (ProxyError, UnansweredError) as error:
+            return not isinstance(error, _LoginError)
 
     async def _connect(self, peer: str, address: str) -> _Streams:
         try:
             credentials = self.proxy.credentials()
         except ConfigError as error:
-            raise ProxyError(str(error)) from None
+            raise _LoginError(str(error)) from None
         if credentials is not None and credentials != self._accepted:
             async with self._logging_in:  # or each peer would cost an attempt
                 if credentials != self._accepted:
@@ -113,7 +127,7 @@ class Tunnels:
         if credentials != refused:
             self._pause_s = 0.0
         elif time.monotonic() < self._paused_until_s:
-            raise ProxyError(why)
+            raise _LoginError(why)
         try:
             streams = await self._ask(peer, address, credentials)
         except _LoginError as error:
@@ -129,6 +143,8 @@ class Tunnels:
 
     async def _ask(self, peer: str, address: str, credentials: _Credentials) -> _Streams:
         reader, writer = await self._reach_proxy()
+        if not writer.is_closing():
+            tcp.prefer_bbr(writer.get_extra_info("socket").fileno(), LONG_ROUND_TRIP_S)
         request = _Request(self.proxy, credentials, peer, address, reader, writer)
         timeout_s = self._timing.proxy_timeout_s
         with contextlib.ExitStack() as on_failure:
@@ -287,7 +303,7 @@ class _Request:
         )
         return ProxyError(
             f"the proxy {self._proxy} refuses to connect to {self._peer} at {self._address} ({answer}): ask its "
-            f"administrator to allow this host and port{remedy}"
+            f"administrator to allow this host and port, with two connections for each peer{remedy}"
         )
 
     def _login_refused(self, answer: str) -> _LoginError:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
@@ -68,8 +69,8 @@ last dial may still be closing."""
 _SPARE_FILES = 128
 _FILES_PER_PEER = 4
 """The two lanes that it dials, and two frames."""
-_FILES_PER_DIAL = 4
-"""A dialled connection, its socket's mailbox, and those of its monitor."""
+_FILES_PER_DIAL = 4 if sys.platform == "linux" else 7
+"""A dialled connection, its socket's mailbox, and the two of its monitor. Without `eventfd`, a mailbox is a socket pair."""
 _FILES_PER_TUNNEL = 2
 _MAX_IO_THREADS = 4
 """They encrypt, each for its share of the connections. More would outrun the one thread that hashes and stores."""
@@ -117,6 +118,7 @@ class ZeroMQTransport:
         run: str = "",
         proxy: Proxy | None = None,
         detours: Detours | None = None,
+        max_streams: int = MAX_STREAMS,
     ) -> None:
         """`rng` draws how long to wait between dials. `denied` are the peers to `deny` from the start. If `run` is given, a
         peer's process in another run cannot take the place of its process in this one. Peers are dialled through `proxy`."""
@@ -132,6 +134,7 @@ class ZeroMQTransport:
         self._lanes = Lanes(
             identity, keys, self._inbox, self._refusals, denied=denied, run=run, relays=detours.relays
         )
+        self._lanes.max_streams = max_streams
         self._circuits = None
         if detours.relays:
             self._circuits = Circuits(self._lanes, detours.relays, lambda: self.listen_address, self._timing)
@@ -172,7 +175,7 @@ class ZeroMQTransport:
             self._lanes.refuse(None, OversizedError.reason, why)
             return 1
         num_stream_files = num_dial_files + len(linked - dialled)
-        return min(1 + (max_files - num_files) // max(1, num_stream_files), MAX_STREAMS)
+        return min(1 + (max_files - num_files) // max(1, num_stream_files), self._lanes.max_streams)
 
     # --- the Protocol ----------------------------------------------------------------------------------------------
 

@@ -22,6 +22,7 @@ class SmallProxy:
     ) -> None:
         self.scheme, self.password, self.port = scheme, password, 0
         self.forbids = False
+        self.max_connections = 1000
         self.answer: bytes | None = None
         self.asked: list[tuple[str, int]] = []
         self.num_refused_logins = 0
@@ -74,7 +75,7 @@ class SmallProxy:
                 self.num_refused_logins += 1
                 return
             self.asked.append(target)
-            if self.forbids:
+            if self.forbids or sum(not task.done() for task in self._serving) > self.max_connections:
                 writer.write(_socks_reply(2) if is_socks else b"HTTP/1.1 403 Access violation\r\n\r\n")
                 return
             try:

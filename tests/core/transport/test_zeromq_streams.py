@@ -32,10 +32,13 @@ def long_link_and_many_cores(monkeypatch):
     monkeypatch.setattr(zeromq, "usable_cores", lambda: 8)
 
 
-async def open_pair(transports, proxy=None) -> tuple[ZeroMQTransport, ZeroMQTransport]:
+async def open_pair(
+    transports, proxy=None, others=None, **options
+) -> tuple[ZeroMQTransport, ZeroMQTransport]:
     """Only the first one dials. Each calls the other `peer`."""
     hub = await open_site(transports, HIGH, timing=CALM, peer=PeerEndpoint(LOW.public))
-    ward = ZeroMQTransport(LOW, ANYWHERE, {"peer": reached_at(HIGH, hub)}, timing=CALM, proxy=proxy)
+    peers = {"peer": reached_at(HIGH, hub), **(others or {})}
+    ward = ZeroMQTransport(LOW, ANYWHERE, peers, timing=CALM, proxy=proxy, **options)
     await ward.open()
     transports.append(ward)
     for site in (ward, hub):
@@ -87,6 +90,44 @@ async def test_a_proxy_that_refuses_further_streams_for_a_while_costs_no_session
         proxy.forbids = False
         await use_all_streams(hub, ward)
         await ward.close()
+
+
+@pytest.mark.parametrize(("scheme", "num_free"), [("http", 0), ("socks5", 1)])
+async def test_streams_make_room_at_a_full_proxy_for_a_peer_that_starts_later(transports, scheme, num_free):
+    key = Identity.generate()
+    async with SmallProxy(scheme) as proxy, asyncio.timeout(GENEROUS_S):
+        proxy.max_connections = 1 + MAX_STREAMS + num_free
+        ward, hub = await open_pair(transports, proxy.seen_by_site(), {"late": PeerEndpoint(key.public)})
+        await use_all_streams(hub, ward)
+        late = await open_site(transports, key, timing=CALM, peer=PeerEndpoint(LOW.public))
+        ward.move("late", late.listen_address)
+        assert f"max_streams = {5 + num_free}" in (await expect(ward, Rejected)).why
+        missing = {Opened("late"), Opened("peer")}
+        while missing:
+            missing.discard(await ward.receive())
+        assert ward._lanes.max_streams == 5 + num_free
+        await ward.close()
+
+
+async def test_a_peer_that_the_proxy_cannot_reach_costs_the_others_no_streams(transports):
+    absent = {"absent": PeerEndpoint(Identity.generate().public)}
+    async with SmallProxy("http") as proxy:
+        ward, hub = await open_pair(transports, proxy.seen_by_site(), absent)
+        await use_all_streams(hub, ward)
+        proxy.asked.clear()
+        with socket.socket() as deaf:
+            deaf.bind(("127.0.0.1", 0))
+            ward.move("absent", f"tcp://127.0.0.1:{deaf.getsockname()[1]}")
+            await upload_until(ward, hub, lambda: len(proxy.asked) > 4)
+            assert sum(target != deaf.getsockname() for target in proxy.asked) == 1
+            assert len(streams_of(ward)) == MAX_STREAMS
+            await ward.close()
+
+
+async def test_the_limit_of_one_site_binds_its_peer(transports):
+    ward, hub = await open_pair(transports, max_streams=3)
+    await upload_until(hub, ward, lambda: len(streams_of(hub)) >= 3)
+    assert hub._lanes.peers["peer"].in_use.streams.num_wanted == 3
 
 
 @pytest.mark.parametrize("number", [0, 1, MAX_STREAMS + 1])
