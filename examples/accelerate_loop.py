@@ -84,7 +84,7 @@ while codistiller.num_steps < NUM_STEPS and not codistiller.stop_requested:
             if is_over:
                 break
 
-codistiller.publish()
+codistiller.finish()
 codistiller.close()
 if accelerator.is_main_process:
     accelerator.unwrap_model(model).save_pretrained(folder / "model")

@@ -42,10 +42,10 @@ def train():
         if codistiller.stop_requested:  # the node was asked to stop, and the ranks have agreed on this step
             break
 
+    codistiller.finish()
     if get_rank() == 0:
         run_folder = Path(os.environ.get("P2PCODISTILL_RUN_FOLDER", "."))  # set by the node
         torch.save(model.module.state_dict(), run_folder / "model.pt")
-    codistiller.publish()  # the final weights, for sites that are still learning
     codistiller.close()
 
 

@@ -49,5 +49,5 @@ if __name__ == "__main__":
         loss.backward()
         optimizer.step()
         codistiller.step()
-    codistiller.publish()
+    codistiller.finish()
     codistiller.close()

@@ -79,7 +79,7 @@ while codistiller.num_steps < 1000 and not codistiller.stop_requested:
             codistiller.log(val_loss=validate(model))
         save(folder / str(codistiller.num_steps))
 
-codistiller.publish()  # on every rank, because each holds a part
+codistiller.finish()  # on every rank, because each holds a part
 weights = get_model_state_dict(model, options=StateDictOptions(full_state_dict=True, cpu_offload=True))
 if dist.get_rank() == 0:
     torch.save(weights, run_folder / "model.pt")

@@ -65,7 +65,7 @@ while codistiller.num_steps < NUM_STEPS and not codistiller.stop_requested:
             codistiller.log(val_loss=validate(model.eval()))
         model.train()
 
-codistiller.publish()
+codistiller.finish()
 codistiller.close()
 model.save_pretrained(folder / "model")
 tokenizer.save_pretrained(folder / "model")

@@ -1,4 +1,4 @@
-"""Each site has 100 digits to learn from. Codistillation adds the numbered lines.
+"""Each site has 100 digits to learn from. The numbered lines let it work with the others, as its file says.
 
     python examples/minimal.py                               trains alone
     p2pcodistill simulate examples/minimal.py --sites 3      shows what three sites gain
@@ -14,11 +14,9 @@ import p2pcodistill
 
 site = p2pcodistill.site()
 torch.manual_seed(site.seed)
-digits = load_digits()
-images = torch.tensor(digits.data / 16, dtype=torch.float32)
-labels = torch.tensor(digits.target)
-rows = torch.randperm(len(images))[site.number :: site.num_sites]  # in place of this site's data
-train, held_out = rows.tensor_split([100])
+images, labels = map(torch.tensor, load_digits(return_X_y=True))
+images = images.float() / 16
+train, held_out = torch.randperm(len(images))[site.number :: site.num_sites].tensor_split([100])
 
 
 def validate(model):
@@ -27,22 +25,16 @@ def validate(model):
 
 model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.2)
-codistiller = p2pcodistill.join(model, validate=validate)  # 1
+codistiller = p2pcodistill.join(model, validate=validate, weight=len(train))  # 1
 
-for step in range(1000):
-    inputs = images[train] + 0.3 * torch.randn(len(train), 64)  # augmentation
+for _ in range(1000):
+    inputs, targets = images[train] + 0.3 * torch.randn(len(train), 64), labels[train]
     logits = model(inputs)
-    loss = F.cross_entropy(logits, labels[train])
+    loss = F.cross_entropy(logits, targets) + codistiller.loss(logits, inputs, targets)  # 2
     optimizer.zero_grad()
-    (loss + codistiller.loss(logits, inputs, labels[train])).backward()  # 2
+    loss.backward()
     optimizer.step()
     codistiller.step()  # 3
-    if (step + 1) % 50 == 0:
-        hits = model(images[held_out]).argmax(dim=1) == labels[held_out]
-        codistiller.log(loss=loss, val_loss=validate(model), accuracy=hits.float().mean())
-    if codistiller.stop_requested:
-        break
 
-codistiller.publish()  # the final weights, for sites that are still learning
-torch.save(model.state_dict(), site.folder / "model.pt")
-codistiller.close()
+codistiller.finish()  # 4
+torch.save(model.state_dict(), "model.pt")

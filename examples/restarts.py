@@ -57,5 +57,5 @@ while codistiller.num_steps < 1000 and not codistiller.stop_requested:
         for _, old in sorted(checkpoints(rank).items())[:-2]:
             old.unlink()
 
-codistiller.publish()
+codistiller.finish()
 codistiller.close()

@@ -86,7 +86,7 @@ while codistiller.num_steps < 900 and not codistiller.stop_requested:
     if codistiller.num_steps % 50 == 0:
         codistiller.log(loss=loss.detach(), **evaluate(model))
 
-codistiller.publish()
+codistiller.finish()
 codistiller.close()
 torch.save(model.state_dict(), Path(os.environ.get("P2PCODISTILL_RUN_FOLDER", "."), "model.pt"))
 print(f"Dice of the ten digits on this site's validation data: {evaluate(model)['dice']:.3f}")

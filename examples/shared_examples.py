@@ -20,5 +20,5 @@ while codistiller.num_steps < 1000 and not codistiller.stop_requested:
     codistiller.step()
     if codistiller.num_steps % 100 == 0:
         codistiller.log(loss=F.cross_entropy(logits, targets))
-codistiller.publish()
+codistiller.finish()
 codistiller.close()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, TypeAlias, cast
@@ -30,6 +30,7 @@ from p2pcodistill.core.group.exchange import GroupExchange
 from p2pcodistill.core.group.job.attach import told_in_one_line
 from p2pcodistill.core.group.job.key import is_in_job, read_job
 from p2pcodistill.core.strategies.base import Strategy
+from p2pcodistill.core.strategies.counts import tokens_of
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers
 from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.core.teachers.bank import Forward
@@ -38,7 +39,7 @@ from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
 from p2pcodistill.core.teachers.own_validation import Validate, check_validate
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.writing import Write
-from p2pcodistill.core.telemetry.training_events import RowsCounted
+from p2pcodistill.core.telemetry.training_events import RowsCounted, WorkerWarned
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -53,6 +54,11 @@ from p2pcodistill.federated.sums.summing import SumSetup, counted_rows
 
 MAX_OWN_MODEL_WEIGHTS = 500_000_000
 """With more trained weights, a site only makes an own model if its file asks for one: that adds hours on GPUs."""
+
+_UNWEIGHED = (
+    "this site has the weight 1 in the global model, which is only right if all sites do and are of one size: pass join "
+    "weight=, the number of training examples"
+)
 
 _logger = logging.getLogger("p2pcodistill")
 
@@ -126,7 +132,7 @@ def join(
         classes: The names of the classes. Weights are only taken from sites that were given the same.
         vocabulary: A tokenizer's `get_vocab()`. Weights are only taken from sites that were given the same.
         strategies: Ways of learning of your own (see `Strategy`), besides those that the site's file selects.
-        weight: The site's number of training examples, unless `[global_model]` gives one.
+        weight: The site's number of training examples, unless `[global_model]` gives one. Without either, it is 1.
         class_counts: The training examples of each class, for `Codistiller.correct`.
         num_steps: The updates that the site will make. Give it if sites make different numbers of them.
         num_tokens: The tokens that all members together train on, unless `[global_model]` gives them. They replace
@@ -153,11 +159,10 @@ def join(
             optimizer.step()
             codistiller.step()
         codistiller.finish()
-        codistiller.close()
         ```
     """
     if (simulation := read_simulation()) is not None:
-        num_tokens = simulation.num_tokens or num_tokens
+        num_tokens = simulation.budget(tokens_of(num_tokens))
     local = LocalTraining(optimizer, weight, class_counts, num_steps, num_tokens)
     joined = core.join(
         model,
@@ -213,15 +218,21 @@ class _Features(core.Extension):
             spec = exchange.spec
             assert isinstance(spec, ExchangeSpec), "it was read as `spec_type` or `launch_type`"
             privacy = spec.privacy if isinstance(spec, GroupSpec) else None
+            table = spec.global_model
+            needs_weight = (
+                table and table.weight is None and not table.has_outer_optimizer and privacy is None
+            )
+            num_rows = self.local.weight
+            if needs_weight and num_rows is None:
+                self.local = replace(self.local, weight=1.0)
+                exchange.report(WorkerWarned(_UNWEIGHED))
             roster = roster_of(spec.site, spec.teachers, spec.former)
             options["collaboration"] = self.choose(privacy, spec.global_model, roster, spec.checkpoint_folder)
             options["own_model_share"] = _own_model_share(
                 spec.global_model, part, is_asked_for=spec.asks_for_own_model
             )
             if spec.sums is not None:
-                options["sums"] = SumSetup(
-                    spec.sums, connect_sums(exchange), privacy is not None, self.local.weight
-                )
+                options["sums"] = SumSetup(spec.sums, connect_sums(exchange), privacy is not None, num_rows)
         options |= {"exchange": exchange, "strategies": self.strategies}
         if (simulation := read_simulation()) is not None:
             return SimulatedCodistiller(simulation, part, config, **options)

@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import hashlib
 import time
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from p2pcodistill.assembly.this_site import Simulation
+from p2pcodistill.assembly.this_site import Simulation, read_simulation
 from p2pcodistill.core.codistill.codistiller import POLL_S
+from p2pcodistill.core.codistill.training_log import Number
+from p2pcodistill.core.strategies.base import Evaluate, unmeasured
 from p2pcodistill.core.teachers.bank import map_tensors
 from p2pcodistill.core.teachers.head_logits import HeadLogits
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.federated.own_model.events import StartFingerprinted
+from p2pcodistill.federated.own_model.events import OTHER_MODEL_LOGGED, StartFingerprinted
 
 _NUM_SAMPLED = 1 << 14
+_MAX_CHOSEN_SEED = 1 << 40
+"""PyTorch seeds itself with a far larger number."""
 
 
 class SimulatedCodistiller(Codistiller):
@@ -29,8 +36,25 @@ class SimulatedCodistiller(Codistiller):
         while not simulation.start_file.exists():
             time.sleep(POLL_S)
         super().__init__(*arguments, **options)
-        self._first_weights = self._fingerprint_weights()
+        self._joined_weights = self._fingerprint_weights()
+        self._first_weights: str | None = None
+        self._final_weights: tuple[torch.dtype, str | None] | None = None
         self._first_batch: str | None = None
+        self._inputs: dict[bool, str | None] = {}  # of the first call with gradients, and of that without
+        self._hook = None
+        if not isinstance(model := self.context.model, torch.jit.ScriptModule):  # which takes no hooks
+            self._hook = model.register_forward_pre_hook(_Hook(self._note_call), with_kwargs=True)
+
+    def _note_call(self, arguments: Any, keywords: dict[str, Any]) -> None:
+        if self._has_stepped or torch.is_grad_enabled() in self._inputs:
+            return
+        self._inputs[torch.is_grad_enabled()] = _fingerprint((arguments, [*keywords.values()]))
+        if torch.is_grad_enabled():
+            self._note_weights()
+
+    def _note_weights(self) -> None:
+        if not self.has_global_model:  # a script may have loaded weights since it joined
+            self._first_weights = self._fingerprint_weights()
 
     def loss(
         self,
@@ -43,19 +67,84 @@ class SimulatedCodistiller(Codistiller):
         """See `Codistiller`."""
         if not self._has_stepped and self._first_batch is None and torch.is_grad_enabled():
             self._first_batch = _fingerprint((inputs, targets))
-            if not self.has_global_model:  # a script may have loaded weights since it joined
-                self._first_weights = self._fingerprint_weights()
+            self._note_weights()
         return super().loss(logits, inputs, targets, mask=mask)
 
     def step(self, *, is_last: bool = False, num_tokens: int | None = None) -> None:
         """See `Codistiller`."""
         if not self._has_stepped:
-            self.report(StartFingerprinted(self.num_steps, self._first_weights, self._first_batch))
+            self._report_start()
         super().step(is_last=is_last, num_tokens=num_tokens)
+
+    def _report_start(self) -> None:
+        self._inputs.pop(False, None)
+        if self._has_validate:
+            self._validation_loss()
+        if self._hook is not None:
+            self._hook.remove()
+        seed = torch.initial_seed()
+        self.report(
+            StartFingerprinted(
+                self.num_steps,
+                self._first_weights,
+                self._first_batch,
+                self._joined_weights,
+                inputs=self._inputs.get(True),
+                held_out=self._inputs.get(False),
+                is_seeded=seed <= _MAX_CHOSEN_SEED,
+            )
+        )
+
+    def finish(self, evaluate: Evaluate = unmeasured) -> None:
+        """See `Codistiller`."""
+        super().finish(evaluate)
+        if self.has_global_model:
+            self._final_weights = self._dtype, self._fingerprint_weights()
+
+    def log(self, *, loss: Number | None = None, val_loss: Number | None = None, **metrics: Number) -> None:
+        """See `Codistiller`."""
+        if val_loss is not None and self._final_weights is not None:
+            dtype, weights = self._final_weights
+            if dtype == self._dtype and weights != self._fingerprint_weights():
+                self._warn(OTHER_MODEL_LOGGED)
+        super().log(loss=loss, val_loss=val_loss, **metrics)
+
+    @property
+    def _dtype(self) -> torch.dtype:
+        return next(self.context.model.parameters()).dtype
 
     def _fingerprint_weights(self) -> str | None:
         trained = [weight for weight in self.context.model.parameters() if weight.requires_grad]
         return _fingerprint(trained[:4] + trained[-4:])
+
+
+class _Hook:
+    """A forward pre-hook that does nothing in compiled code, and in copies of the model."""
+
+    def __init__(self, note: Callable[[Any, dict[str, Any]], None] | None = None) -> None:
+        self._note = note
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Hook, ()
+
+    def __call__(self, _: torch.nn.Module, arguments: Any, keywords: dict[str, Any]) -> None:
+        if not torch.compiler.is_compiling() and self._note is not None:
+            self._note(arguments, keywords)
+
+
+def check_trial(codistiller: Codistiller, num_steps: float, lacking: str | None) -> None:
+    """Before a trainer's `num_steps` under `simulate`: warn if they are too few for a verdict, and raise ConfigError
+    if it is `lacking` something to validate."""
+    if read_simulation() is None:
+        return
+    if lacking:
+        raise ConfigError(f"a simulation compares validation losses: give the trainer {lacking}")
+    burn_in_steps = codistiller.context.config.burn_in_steps
+    if codistiller.has_teachers and not codistiller.has_budget and 0 < num_steps <= burn_in_steps:
+        why = (
+            f"all {num_steps} steps will be burn-in: train for longer, or lower codistillation.burn_in_steps"
+        )
+        codistiller.report(WorkerWarned(why))
 
 
 def _fingerprint(nested: Any) -> str | None:
@@ -64,7 +153,7 @@ def _fingerprint(nested: Any) -> str | None:
 
     def add(tensor: Tensor) -> Tensor:
         is_ordinary = type(tensor) in (Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
-        if is_ordinary and not (tensor.is_nested or tensor.is_meta):
+        if is_ordinary and tensor.ndim and not (tensor.is_nested or tensor.is_meta):
             # An odd stride does not always hit the same column.
             sample = tensor.detach().flatten()[:: tensor.numel() // _NUM_SAMPLED | 1]
             hashes.append(hashlib.sha256(repr(sample.tolist()).encode()).digest())

@@ -95,7 +95,14 @@ class Simulation(StrictModel):
     start_file: Path
     """Exists once all sites are ready to train."""
     num_tokens: int | None = None
-    """For a lone site: its share of the global model's budget."""
+    """The budget of the global model that this run is compared with, unless only the script knows it."""
+    num_shares: int = 1
+    """The number of sites that share that budget."""
+
+    def budget(self, of_script: int | None) -> int | None:
+        """The tokens for this run, if the script has passed these to `join`."""
+        of_all = self.num_tokens or of_script
+        return max(1, of_all // self.num_shares) if of_all else None
 
 
 def read_simulation() -> Simulation | None:

@@ -18,6 +18,7 @@ examples:
   p2pcodistill simulate pair
   p2pcodistill simulate simulations/pair.toml --data corpus/
   p2pcodistill simulate train.py --sites 3 --topology ring -- --data part{number}.csv
+  p2pcodistill simulate -m lab.train --global-model
   p2pcodistill simulate --resume latest
 
 A script runs at all sites together, and then at each alone. In its arguments,
@@ -42,7 +43,7 @@ def add_simulate(commands: Commands) -> None:
     """Add this command to those of the command line."""
     simulate = commands.add_parser(
         "simulate",
-        usage="%(prog)s [FILE] [options] [-- ARGUMENT ...]",
+        usage="%(prog)s [FILE | -m MODULE] [options] [-- ARGUMENT ...]",
         help="run several sites on this machine and compare them with baselines",
         description="Run your training script or a scenario at several sites on this machine, and write a report.",
         epilog=_EPILOG,
@@ -51,7 +52,6 @@ def add_simulate(commands: Commands) -> None:
     file = simulate.add_argument(
         "file",
         metavar="FILE",
-        type=Path,
         help="your script (.py), a scenario (.toml), or the name of one in simulations/, such as pair",
     )
     arguments = simulate.add_argument(
@@ -93,6 +93,7 @@ def add_simulate(commands: Commands) -> None:
     )
     add_set(simulate)
     script = simulate.add_argument_group("for a script")
+    script.add_argument("-m", "--module", help="a module in place of FILE, as for python -m")
     sites = script.add_mutually_exclusive_group()
     sites.add_argument(
         "--sites", metavar="N", type=positive, help="the number of sites that run the script (default: 2)"
@@ -123,19 +124,23 @@ def _simulate(options: argparse.Namespace) -> int:
 
     require_file_first(options.file, options.data)
     if options.resume is not None:
-        for name in ("file", "set", "data", "namespaces", "topology", "seeds", *_FOR_SCRIPTS):
+        for name in ("file", "module", "set", "data", "namespaces", "topology", "seeds", *_FOR_SCRIPTS):
             if getattr(options, name):
                 raise ConfigError(
                     f"--resume continues the scenario in the run folder as it was started: leave out {_flag(name)}"
                 )
         return resume(options.resume, run_root=options.runs, stream=sys.stdout)
+    if options.module is not None:
+        if options.file is not None:  # argparse takes the module's first argument for a file
+            options.arguments = [options.file, *(options.arguments or ())]
+        options.file = f"{options.module}.py"
     if options.file is None:
         raise ConfigError("simulate needs a scenario: pass FILE, or --resume RUN to continue one")
     overrides = [f"{key}={json.dumps(value)}" for key, value in _given(options, "topology", "seeds").items()]
-    path = options.file
+    path = Path(options.file)
     table = None
     if path.suffix == ".py":
-        table = _scenario_of_script(options)
+        table = _scenario_of_script(path, options)
         path = Path(path.name)  # as if the scenario were in the working folder
     elif path.suffix in (".ipynb", ".sh") or any(each.endswith(".py") for each in options.arguments or ()):
         raise ConfigError(
@@ -163,7 +168,7 @@ def _given(options: argparse.Namespace, *names: str) -> dict[str, Any]:
     return {name: getattr(options, name) for name in names if getattr(options, name) is not None}
 
 
-def _scenario_of_script(options: argparse.Namespace) -> dict[str, Any]:
+def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, Any]:
     """What a scenario file would say in place of these options."""
     from p2pcodistill.core.config.strict import override
     from p2pcodistill.core.topology.build import default_members
@@ -171,10 +176,10 @@ def _scenario_of_script(options: argparse.Namespace) -> dict[str, Any]:
     assigned = override({}, options.set)
     kind = "global-model" if options.global_model or "global_model" in assigned else "codistilled"
     table: dict[str, Any] = {
-        "name": "-".join(re.findall(r"[A-Za-z0-9]+", options.file.stem))[:40] or "script",
-        "report": {"title": options.file.name},
+        "name": "-".join(re.findall(r"[A-Za-z0-9]+", path.stem))[:40] or "script",
+        "report": {"title": options.module or path.name},
         "group": {
-            "script": str(options.file),
+            **({"module": options.module} if options.module else {"script": str(path)}),
             "script_arguments": options.arguments or [],
             "num_ranks": options.ranks or 1,
         },

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 from collections.abc import Mapping, Sized
@@ -9,16 +10,21 @@ from typing import Any
 
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.utilities import CombinedLoader
+from torch import Tensor
 from torch.utils.data import SubsetRandomSampler
 
 from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE
 from p2pcodistill.assembly.joining import check_options, join
+from p2pcodistill.assembly.simulated import check_trial
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.assembly.updates import Updates, describe_site
+from p2pcodistill.core.codistill.setup_checks import sample_of
+from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.teachers.part import Published
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.federated.own_model.events import OTHER_MODEL_TESTED
 from p2pcodistill.lightning.budget import Budget
 from p2pcodistill.lightning.ending import (
     end_training,
@@ -28,7 +34,7 @@ from p2pcodistill.lightning.ending import (
     validate,
 )
 from p2pcodistill.lightning.other_callbacks import Bracket
-from p2pcodistill.lightning.validation import ValidationLoss
+from p2pcodistill.lightning.validation import ValidationLoss, logged_figures
 
 
 class Codistillation(Callback):  # type: ignore[misc]
@@ -45,8 +51,8 @@ class Codistillation(Callback):  # type: ignore[misc]
     Asked to stop, the trainer writes `last.ckpt` and ends, from which `fit(ckpt_path="last")` resumes. The trial steps of
     Lightning's `Tuner` have no teachers.
 
-    What the module logs as `train_loss`, `val_loss` and `val_...` also reaches the node. The distillation loss and the
-    teachers' lag are logged beside it.
+    What the module logs as `train_loss`, `val_loss` and `val_...` also reaches the node, as do `val/loss` and the like.
+    The distillation loss and the teachers' lag are logged beside it.
 
     Args:
         published: What travels. By default, only weights that need a gradient when training begins; choose `"all"` if
@@ -73,6 +79,7 @@ class Codistillation(Callback):  # type: ignore[misc]
         self._budget: Budget | None = None
         self._validation: ValidationLoss | None = None
         self._step = 0
+        self._global_samples: dict[str, Tensor] = {}
         self._hidden = _hide_single_rank()
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
@@ -114,6 +121,8 @@ class Codistillation(Callback):  # type: ignore[misc]
         if self._budget is not None:
             self._budget.take_schedulers()
         self._begin(trainer, pl_module.codistiller)
+        lacking = None if trainer.enable_validation else "a validation loader"
+        check_trial(pl_module.codistiller, trainer.estimated_stepping_batches, lacking)
         if trainer.enable_validation and self._options.get("validate") is None:
             self._validation = ValidationLoss(trainer)
         pl_module.codistiller.context.judge.serve(
@@ -161,7 +170,7 @@ class Codistillation(Callback):  # type: ignore[misc]
 
     def _log(self, trainer: Trainer, pl_module: LightningModule) -> None:
         codistiller = pl_module.codistiller
-        if (loss := trainer.callback_metrics.get("train_loss")) is not None:
+        if (loss := logged_figures(trainer, "train").get("loss")) is not None:
             codistiller.log(loss=loss)
         if codistiller.last_distillation_loss is not None:
             pl_module.log("distillation_loss", codistiller.last_distillation_loss)
@@ -169,11 +178,17 @@ class Codistillation(Callback):  # type: ignore[misc]
             pl_module.log(f"teacher_staleness_steps/{name}", float(num_steps))
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        metrics = {
-            name.removeprefix("val_"): value
-            for name, value in trainer.callback_metrics.items()
-            if name.startswith("val_")
-        }
+        metrics = logged_figures(trainer, "val")
+        if (
+            "loss" not in metrics
+            and self._codistiller is not None
+            and trainer.is_global_zero
+            and read_simulation()
+        ):
+            why = 'a simulation compares validation losses: call self.log("val_loss", ...) in validation_step'
+            if not trainer.sanity_checking:  # some modules log nothing there
+                raise ConfigError(why)
+            self._warn(why)
         if not trainer.sanity_checking and self._codistiller is not None and "loss" in metrics:
             self._codistiller.log(val_loss=metrics.pop("loss"), **metrics)
 
@@ -184,7 +199,8 @@ class Codistillation(Callback):  # type: ignore[misc]
 
     def _finish_validating(self, trainer: Trainer, pl_module: LightningModule) -> None:
         # All ranks have to validate or none, also if only rank 0 logs the loss.
-        has_loss = trainer.enable_validation and "val_loss" in trainer.callback_metrics
+        has_loss = trainer.enable_validation and "loss" in logged_figures(trainer, "val")
+        has_loss |= trainer.enable_validation and read_simulation() is not None
         self._finish(trainer, pl_module, can_validate=trainer.strategy.broadcast(has_loss))
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -214,7 +230,21 @@ class Codistillation(Callback):  # type: ignore[misc]
         if self._bracket is not None:
             self._bracket.restore(self._warn)
         save_results(trainer, pl_module)
+        if pl_module.codistiller.global_model is not None:
+            self._global_samples = _samples_of(pl_module)
         self._end(pl_module)
+
+    def on_test_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if self._global_samples and self._codistiller is None:
+            now = _samples_of(pl_module)
+            if any(
+                not now[name].equal(of.to(now[name]))
+                for name, of in self._global_samples.items()
+                if name in now
+            ):
+                logging.getLogger("p2pcodistill").warning(OTHER_MODEL_TESTED)
+
+    on_validation_start = on_predict_start = on_test_start
 
     def _warn(self, why: str) -> None:
         if self._codistiller is not None:
@@ -237,6 +267,11 @@ class Codistillation(Callback):  # type: ignore[misc]
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Remember the state until training begins."""
         self._saved = state_dict
+
+
+def _samples_of(module: LightningModule) -> dict[str, Tensor]:
+    trained = {name: to_local(weight) for name, weight in module.named_parameters() if weight.requires_grad}
+    return {name: sample_of(weight) for name, weight in trained.items() if weight.numel()}
 
 
 def _hide_single_rank() -> dict[str, str]:

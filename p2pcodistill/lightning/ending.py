@@ -30,6 +30,7 @@ from p2pcodistill.federated.own_model.own_training import (
     student_of,
 )
 from p2pcodistill.federated.own_model.recommendation import forget_unless_for
+from p2pcodistill.lightning.validation import logged_figures
 
 OWN_MODEL_NAME = "own-model"
 
@@ -174,7 +175,7 @@ def validate(trainer: Trainer) -> float:
         trainer.fit_loop.epoch_loop.val_loop.run()
     finally:
         trainer.callbacks, trainer.loggers, trainer.training = callbacks, loggers, True
-    return float(trainer.callback_metrics.get("val_loss", math.nan))  # only that of rank 0 counts
+    return float(logged_figures(trainer, "val").get("loss", math.nan))  # only that of rank 0 counts
 
 
 def last_checkpoint(trainer: Trainer) -> Path:

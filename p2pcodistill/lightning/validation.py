@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import inspect
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -16,6 +17,10 @@ from torchmetrics import Metric
 
 from p2pcodistill.assembly.validation_sample import ValidationSample, mean_loss
 
+_STAGES = {
+    stage: re.compile(rf"^({words})[\W_]|[\W_]({words})(?![a-z])", re.IGNORECASE)
+    for stage, words in (("train", "train|training"), ("val", "val|valid|validation|eval|dev"))
+}
 _OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 
 
@@ -57,6 +62,16 @@ class ValidationLoss:
         finally:
             trainer.training = True
         return _loss_among((dict(result) if isinstance(result, Mapping) else {"loss": result}) | logged)
+
+
+def logged_figures(trainer: Trainer, stage: str) -> dict[str, Any]:
+    """What the module has logged for the `stage` `train` or `val`, by names without that word. Its main loss is `loss`."""
+    metrics = trainer.callback_metrics
+    figures = {_STAGES[stage].sub("", name): metrics[name] for name in metrics if _STAGES[stage].search(name)}
+    for name in sorted(figures, key=len):  # the names of its parts are longer
+        if "loss" in name.lower():
+            return {"loss": figures.pop(name), **figures}
+    return figures
 
 
 def _loss_among(told: Mapping[str, Any]) -> Tensor | None:

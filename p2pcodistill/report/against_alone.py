@@ -14,6 +14,7 @@ from p2pcodistill.consortium.cards.overview import metric_in_words
 from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.columns import Column, FittedTable
+from p2pcodistill.report.fairness import obstacles
 from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.report.history import SiteHistory
 
@@ -27,42 +28,48 @@ _OUTCOMES = {
     "better": "ended better than alone",
     "probably better": "probably ended better than alone",
     "tie": "tied with training alone",
-    "unknown": "cannot be compared",
 }
 
 
 def against_alone(arms: Sequence[ArmResult], baseline: str | None) -> list[dict[str, Any]]:
     """For `summary.json`: an entry for each site of each codistilled arm, against the lone arm `baseline`.
 
-    Its figures are means over the seeds under which the site has finished in both.
+    Its figures are means over the seeds under which the site has finished in both. If the verdict is `unknown`, the
+    entry says `why`.
     """
-    lone = {arm.seed: arm.sites for arm in arms if arm.name == baseline}
-    pairs: dict[tuple[str, str], list[tuple[SiteHistory, SiteHistory]]] = {}
+    lone = {arm.seed: arm for arm in arms if arm.name == baseline}
+    pairs: dict[tuple[str, str], list[tuple[ArmResult, ArmResult]]] = {}
     for arm in arms:
         if arm.kind != "codistilled" or arm.seed not in lone:
             continue
         for site, history in arm.sites.items():
-            pair = history, lone[arm.seed].get(site, SiteHistory())
             of_site = pairs.setdefault((arm.name, site), [])
-            if all(each.reached_end and each.evaluations for each in pair):
-                of_site.append(pair)
-    return [
-        {
-            "arm": name,
-            "site": site,
-            "verdict": verdict(
-                [(ours.evaluations[-1][1], alone.evaluations[-1][1]) for ours, alone in of_site]
-            ),
-            "num_seeds": len(of_site),
-            "together": _means([ours for ours, _ in of_site]),
-            "alone": _means([alone for _, alone in of_site]),
-        }
-        for (name, site), of_site in pairs.items()
-    ]
+            both = history, lone[arm.seed].sites.get(site, SiteHistory())
+            if all(each.reached_end and each.evaluations for each in both):
+                of_site.append((arm, lone[arm.seed]))
+    return [{"arm": name, "site": site, **_compare(site, of_site)} for (name, site), of_site in pairs.items()]
+
+
+def _compare(site: str, pairs: Sequence[tuple[ArmResult, ArmResult]]) -> dict[str, Any]:
+    runs = [(together.sites[site], alone.sites[site]) for together, alone in pairs]
+    losses = [(ours.evaluations[-1][1], alone.evaluations[-1][1]) for ours, alone in runs]
+    outcome, why = verdict(losses), None
+    if outcome == "unknown":
+        why = "training alone has diverged" if runs else "one of the two runs has not finished"
+    elif outcome != "diverged":
+        of_seeds = zip(pairs, losses, strict=True)
+        why = next((why for pair, of in of_seeds for why in obstacles(site, *pair, verdict([of]))), None)
+    return {
+        "verdict": "unknown" if why else outcome,
+        "why": why,
+        "num_seeds": len(runs),
+        "together": _means([ours for ours, _ in runs]),
+        "alone": _means([alone for _, alone in runs]),
+    }
 
 
 def verdict(losses: Sequence[tuple[float, float]]) -> str:
-    """One of `_OUTCOMES`, given a site's loss together and alone under each seed.
+    """One of `_OUTCOMES` or `unknown`, given a site's loss together and alone under each seed.
 
     It is a tie if the mean difference is tiny, or if a paired, one-sided t-test cannot tell it from the spread of the seeds.
     With few seeds, that test also misses large differences. These are probable if no seed speaks against them.
@@ -97,7 +104,7 @@ def _means(histories: Sequence[SiteHistory]) -> dict[str, float]:
 
 
 def verdict_lines(entries: Sequence[Mapping[str, Any]]) -> list[str]:
-    """A sentence for each arm, which names the sites that were harmed first."""
+    """A line for each arm, which names the sites that were harmed first, and says what cannot be told."""
     arms = dict.fromkeys(entry["arm"] for entry in entries)
     lines = []
     for arm in arms:
@@ -106,8 +113,31 @@ def verdict_lines(entries: Sequence[Mapping[str, Any]]) -> list[str]:
             if sites := [of["site"] for of in entries if of["arm"] == arm and of["verdict"] == outcome]:
                 told.append(f"{sites_in_words(sites)} {words}")
         where = f" in the arm {arm}" if len(arms) > 1 else ""
-        lines.append(f"By the validation loss{where}, {'; '.join(told)}.")
+        sentences = [f"By the validation loss{where}, {'; '.join(told)}."] if told else []
+        untold = [of for of in entries if of["arm"] == arm and of["verdict"] == "unknown"]
+        for why in dict.fromkeys(of["why"] for of in untold):
+            named = sites_in_words([of["site"] for of in untold if of["why"] == why])
+            sentences.append(f"The simulation cannot tell whether {named} gained{where}, because {why}.")
+        lines.append(" ".join(sentences))
     return lines
+
+
+def best_arm(entries: Sequence[Mapping[str, Any]]) -> str | None:
+    """Of the arms in which a site has gained: one that harms the fewest, and then lowers the sites' losses by the largest
+    share. A site without a verdict counts as unchanged."""
+    ranks = {}
+    for arm in dict.fromkeys(of["arm"] for of in entries if of["verdict"].endswith("better")):
+        own = [of for of in entries if of["arm"] == arm]
+        losses = [
+            (of["together"]["val_loss"], of["alone"]["val_loss"])
+            for of in own
+            if of["verdict"].endswith(("better", "worse"))
+        ]
+        ranks[arm] = (
+            sum(of["verdict"].endswith(("worse", "diverged")) for of in own),
+            sum((ours - alone) / max(abs(ours), abs(alone)) for ours, alone in losses) / len(own),
+        )
+    return min(ranks, key=ranks.__getitem__, default=None)
 
 
 def sites_in_words(names: Sequence[str]) -> str:

@@ -10,10 +10,14 @@ from p2pcodistill.metrics.scores import show
 _LOSSES = (LOSS, "bits_per_byte")
 LOG_LOSS, SQUARED_ERROR = NAMED_LOSSES = "log loss", "squared error"
 """These stand in place of a unit."""
+LOGGED_UNIT = "as logged"
+"""That of a script's loss, which only the script knows."""
 
 
 def loss_in_words(unit: str, form: str = "loss, {}") -> str:
     """What the loss with this `unit` is called: its name, or else the unit in `form`."""
+    if unit == LOGGED_UNIT:
+        return "loss"
     return unit if unit in NAMED_LOSSES else form.format(unit)
 
 

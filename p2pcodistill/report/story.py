@@ -24,7 +24,7 @@ def story(summary: Summary) -> list[str]:
         all have finished. For a script, the verdict on each site instead.
     """
     if "against_alone" in summary:
-        return verdict_lines(summary["against_alone"])
+        return verdict_lines(summary["ways"])
     arms = summary["arms"]
     if (
         not summary["has_gap"]

@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 
 from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.core.telemetry.state.fetched import fp16_ratio
-from p2pcodistill.report.against_alone import against_alone
+from p2pcodistill.report.against_alone import against_alone, best_arm
 from p2pcodistill.report.arms import KINDS, ArmResult, Kind, headline_arms
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.main_metric import main_metric_of
@@ -58,6 +58,7 @@ def summarise(
     is_compared: bool = True,
     has_gap: bool = True,
     has_script: bool = False,
+    extra_arms: Collection[str] = (),
 ) -> Summary:
     """What `summary.json` holds: JSON without NaN.
 
@@ -65,7 +66,8 @@ def summarise(
     for the headline; by default, these are the `headline_arms` of `arms`, which lack some while a run goes on. `is_compared`
     is False for a single site's own run, which has no other arms. `has_gap` is False for a run that is not meant to have
     arms of all `KINDS`, so that none is reported as missing, or if its pooled arm has other data than its codistilled sites.
-    With `has_script`, each site may have its own validation data, and is compared with itself in `against_alone`.
+    With `has_script`, each site may have its own validation data, and is compared with itself in `ways`. `against_alone`
+    has the same entries without those of the `extra_arms`, and `best_way` names the best arm, if any site has gained.
 
     Taken for each seed, then as the mean over seeds; None if it is None for one of them:
 
@@ -123,7 +125,9 @@ def summarise(
     )
     summary["final_metric"] = {kind: _mean_final_metric(first, kind, metric or "") for kind in KINDS}
     if has_script:
-        summary["against_alone"] = against_alone(arms, chosen.get("alone"))
+        summary["ways"] = ways = against_alone(arms, chosen.get("alone"))
+        summary["against_alone"] = [entry for entry in ways if entry["arm"] not in extra_arms]
+        summary["best_way"] = best_arm(ways)
     summary["arms"] = [_arm_summary(arm, first, is_paired=has_script) for arm in arms]
     summary["notes"] = notes(summary, arms)
     return summary

@@ -34,7 +34,7 @@ def headline(summary: Summary) -> str:
     if not summary["is_compared"]:
         return _site_headline(summary)
     if summary.get("against_alone"):
-        return " ".join(verdict_lines(summary["against_alone"]))
+        return " ".join(verdict_lines(summary["ways"]))
     told = [f"{losses[kind]:.3f} for {_who(kind, summary)}" for kind in KINDS if losses[kind] is not None]
     if not told:
         sites = [site for arm in summary["arms"] for site in arm["sites"].values()]
@@ -184,7 +184,8 @@ def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
         # Language models have none; it is the last to leave.
         Column(metric_in_words(metric), [score(metric, of["metrics"].get(metric)) for of in sites], leaves=9),
         Column(
-            f"held-out\n{summary['loss_unit']}", [number(values["final_val_loss"], 3) for values in sites]
+            "held-out\n" + loss_in_words(summary["loss_unit"], "{}"),
+            [number(values["final_val_loss"], 3) for values in sites],
         ),
         Column(
             "steps to\nmatch alone", [percent(of["steps_to_baseline_loss_ratio"]) for of in sites], leaves=8

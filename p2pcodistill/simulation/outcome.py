@@ -19,6 +19,7 @@ from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms
 from p2pcodistill.report.columns import FittedTable
 from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.main_metric import LOGGED_UNIT
 from p2pcodistill.report.recorded import loss_unit_of_task
 from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, tell, write_summary
 from p2pcodistill.report.story import story
@@ -37,6 +38,7 @@ from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE as SYNTHETIC_RESULT_FILE
 from p2pcodistill.simulation.scripts.doubts import doubts
+from p2pcodistill.simulation.scripts.ways import advice, teaching
 from p2pcodistill.simulation.search import describe_choice
 
 if TYPE_CHECKING:
@@ -90,11 +92,15 @@ def _report_training(
         compared=headline_arms((arm.kind, arm.name) for arm in scenario.arms),
         has_gap=_has_gap(scenario),
         has_script=scenario.has_script,
+        extra_arms=scenario.report.extra_arms,
     )
     warnings = []
     if scenario.has_script:
+        remarks += teaching(arms)
         warnings = doubts(arms, summary["compared_arms"].get("alone"), read_shared_files(folder))
+    best = [] if missing else advice(scenario, summary)
     summary["notes"] = [
+        *best,
         *warnings,
         *unfinished(scenario, [arm for arm in results if arm not in arms]),
         *remarks,
@@ -135,8 +141,10 @@ def _report_training(
     if comparison is not None:
         tables = [arms_table(comparison), *([claims_table(comparison)] if comparison.settled else [])]
     if summary.get("against_alone"):
-        tables = [verdict_table(summary["against_alone"]), "", *tables]
-    tell(tables, [*missing, *remarks, *convergence_of_arms(arms)], out, stream, story=[*told, *warnings])
+        tables = [verdict_table(summary["ways"]), "", *tables]
+    tell(
+        tables, [*missing, *remarks, *convergence_of_arms(arms)], out, stream, story=[*told, *best, *warnings]
+    )
 
 
 def _first_codistilled(scenario: ScenarioConfig, arms: Sequence[ArmResult]) -> ArmConfig | None:
@@ -288,7 +296,7 @@ def num_steps_of(scenario: ScenarioConfig, arms: Sequence[ArmResult]) -> int:
 def loss_unit_of(scenario: ScenarioConfig) -> str:
     """The unit of held-out losses."""
     if scenario.has_script:
-        return "as logged"
+        return LOGGED_UNIT
     return loss_unit_of_task(scenario.task, has_pieces=scenario.data.vocabulary_size is not None)
 
 

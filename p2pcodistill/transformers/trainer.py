@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
 
 from p2pcodistill.assembly.joining import check_options, find_site, join
+from p2pcodistill.assembly.simulated import check_trial
 from p2pcodistill.assembly.updates import Updates, describe_site
 from p2pcodistill.assembly.validation_sample import ValidationSample, mean_loss
 from p2pcodistill.core.checkpoint.snapshot import unwrap
@@ -41,6 +42,7 @@ from p2pcodistill.transformers.checkpoints import (
     lock,
     save_state,
 )
+from p2pcodistill.transformers.classes import classes_of
 from p2pcodistill.transformers.comparison import Comparison, Step, answer
 from p2pcodistill.transformers.ending import end_training
 from p2pcodistill.transformers.head import TrainerHead
@@ -124,9 +126,7 @@ def codistil(
 def _join(trainer: Trainer, options: Mapping[str, Any]) -> Codistiller:
     model, tokenizer = trainer.model, getattr(trainer.processing_class, "tokenizer", trainer.processing_class)
     vocabulary = tokenizer.get_vocab() if hasattr(tokenizer, "get_vocab") else None
-    labels = getattr(getattr(inner_model(model), "config", None), "id2label", None) or {}
-    is_named = any(name != f"LABEL_{index}" for index, name in labels.items())
-    classes = [labels[index] for index in sorted(labels)] if is_named else None
+    classes = classes_of(getattr(inner_model(model), "config", None))
     # The real weight follows when training begins.
 
     known: dict[str, Any] = {"forward": answer, "classes": classes, "vocabulary": vocabulary, "weight": 1.0}
@@ -387,6 +387,9 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             replace_jit_checkpoint(self)
             preemption.listen()
         self._restore_codistiller()
+        check_trial(
+            self.codistiller, self.state.max_steps, "an eval_dataset" if self.eval_dataset is None else None
+        )
         self.codistiller.context.judge.serve(
             validate=None if self.eval_dataset is None else self._validation_loss,
             advice="give the trainer an eval_dataset with labels",

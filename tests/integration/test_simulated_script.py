@@ -22,7 +22,8 @@ seen.write_text(f"{site.number} of {site.num_sites}, {site.seed}, {Path(sys.argv
 model = torch.nn.Linear(2, 2, bias=False)
 torch.nn.init.zeros_(model.weight)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
-codistiller = p2pcodistill.join(model, optimizer, weight=1, outputs="classes")
+validate = lambda model: torch.nn.functional.cross_entropy(model(inputs), labels)
+codistiller = p2pcodistill.join(model, optimizer, validate=validate, weight=1, outputs="classes")
 inputs, labels = torch.eye(2), torch.arange(2)
 own = [site.number]
 for _ in range(20):
@@ -32,7 +33,6 @@ for _ in range(20):
     optimizer.step()
     codistiller.step()
 codistiller.finish()
-codistiller.log(val_loss=torch.nn.functional.cross_entropy(model(inputs), labels))
 """
 FAILING = """
 import sys, time

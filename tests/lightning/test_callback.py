@@ -249,3 +249,23 @@ def test_a_validation_loader_is_enough_and_sees_nothing_of_the_fit(
     (event,) = (event for event in exchange.events if event.name == "teachers-weighed")
     assert (event.batches, event.weights) == ("own validation", {"tokyo": weight})
     assert len(model.outputs) == 8 and model.num_rows.compute() == 24
+
+
+@pytest.mark.parametrize("form", ["val/{}", "{}/validation", "Valid_{}"])
+def test_the_usual_names_of_figures_reach_the_node(
+    form: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    figures = {form.format("aux_loss"): 1.0, form.format("loss"): 2.0, "interval_s": 3.0}
+    monkeypatch.setattr(Classifier, "validation_step", lambda self, _: self.log_dict(figures))
+    fit(exchange := ScriptedExchange(), tmp_path, monkeypatch, max_epochs=1)
+    (logged,) = (event for event in exchange.events if isinstance(event, Evaluated))
+    assert (logged.val_loss, logged.metrics) == (2.0, {"aux_loss": 1.0})
+
+
+def test_a_trial_without_validation_ends_before_it_trains(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("P2PCODISTILL_SIMULATION", '{"start_file": "."}')
+    with pytest.raises(ConfigError, match="validation loader"):
+        fit(exchange := ScriptedExchange(), tmp_path, monkeypatch, max_epochs=1, limit_val_batches=0)
+    assert not exchange.published

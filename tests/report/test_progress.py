@@ -224,7 +224,7 @@ def test_teachers_that_are_kept_from_teaching_are_named_until_they_teach_again()
     resumed = replace(TRAINING_STARTED, start_step=60)
     assert progress_of(GATED, resumed).resting_teachers == {"tokyo": GATED.why}
     line = describe(progress_of(NODE_STARTED, swapped, GATED))
-    assert "tokyo 0 steps stale and not teaching" in line
+    assert "teacher tokyo is 0 steps stale and not teaching" in line
 
 
 def test_unknown_records_change_nothing():
@@ -247,7 +247,7 @@ def test_describe_says_what_is_known_and_nothing_else():
         Evaluated(60, 1.5, 0.1),
     )
     assert describe(progress) == (
-        "training, step 60/100, loss 1.250, held-out 1.500, tokyo 0 steps stale, 1/1 peers, "
+        "training, step 60/100, loss 1.250, held-out 1.500, teacher tokyo is 0 steps stale, 1/1 peers, "
         "sent 1.6 MB, received 800.0 kB, checkpoints 18.0 times smaller than 16-bit weights, 10.0 steps/s, 0:04 left"
     )
 

@@ -21,12 +21,13 @@ from p2pcodistill.core.group.job.key import JobKey
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventLog
-from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined
+from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, NodeStarted
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.training_events import Evaluated
+from p2pcodistill.core.telemetry.training_events import Evaluated, TeacherSwapped, TeachersWeighed
 from p2pcodistill.errors import ConfigError, GroupError
+from p2pcodistill.federated.global_model.events import GlobalModelJoined
 from p2pcodistill.federated.own_model.events import StartFingerprinted
-from p2pcodistill.report.against_alone import verdict
+from p2pcodistill.report.against_alone import against_alone, best_arm, verdict, verdict_lines
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.simulation.files import NodeFiles, loopback, node_files, write_node_files
@@ -35,6 +36,7 @@ from p2pcodistill.simulation.outcome import report
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.doubts import doubts
+from p2pcodistill.simulation.scripts.first_steps import FirstSteps
 from p2pcodistill.simulation.scripts.gpus import Gpus, only_gpus, visible_gpus
 from p2pcodistill.simulation.scripts.job import ScriptJob, require_result
 from p2pcodistill.simulation.scripts.originals import Originals
@@ -62,9 +64,14 @@ def files_of(job: Job, scenario: ScenarioConfig) -> list[NodeFiles]:
     return write_node_files(job, scenario, RUN, addresses=[loopback(5600 + n) for n in range(len(job.sites))])
 
 
-def events(*losses: float, weights: str = "w", batch: str = "b", step: int = 0) -> list[Any]:
+def events(*losses: float, weights: str = "w", batch: str = "b", step: int = 0, **others: Any) -> list[Any]:
     evaluations = [Evaluated(100 * n, loss, 0.0, {"dice": 1 / loss}) for n, loss in enumerate(losses, 1)]
-    return [GroupJoined(), StartFingerprinted(step, weights, batch), *evaluations, GroupExited(0, None)]
+    return [
+        GroupJoined(),
+        StartFingerprinted(step, weights, batch, **others),
+        *evaluations,
+        GroupExited(0, None),
+    ]
 
 
 def write_events(place: NodeFiles, logged: list[Any]) -> None:
@@ -171,7 +178,7 @@ def test_scripts_start_together_and_lone_ones_get_their_share_of_the_budget(proj
         this_site.Simulation.model_validate_json(job.environment("1", {})[this_site.SIMULATION_VARIABLE])
         for job in (together, alone)
     ]
-    assert [each.num_tokens for each in told] == [None, 500]
+    assert [each.budget(None) for each in told] == [None, 500]
     for site in "01":
         assert not told[0].start_file.exists()
         together.note(site, to_record(GroupJoined()))
@@ -217,7 +224,7 @@ def test_gpus_are_dealt_as_pytorch_sees_them(
 
 @pytest.mark.parametrize(
     ("logged", "named"),
-    [([], "join"), (events()[:1], "no step"), (events(), r"log\(val_loss="), (events(1, step=50), "step 50")],
+    [([], "join"), (events()[:1], "no step"), (events(), r"log\(val_loss=")],
 )
 def test_a_script_without_a_result_is_told_what_to_add(logged: list[Any], named: str) -> None:
     job = make_jobs(prepared())[-1]
@@ -287,3 +294,105 @@ def test_an_unfair_comparison_gets_a_warning(other: Any, alone: Any, seeds: list
     ]
     (warning,) = doubts(arms, "alone", [])
     assert named in warning
+
+
+def script_job(project: Path, *arguments: str) -> ScriptJob:
+    """That of the last lone site."""
+    scenario = prepared(*arguments)
+    originals = Originals(scenario, project)
+    return ScriptJob(
+        make_jobs(scenario)[-1], scenario, RUN, gpus={}, originals=originals, run_root=RUN.parent
+    )
+
+
+@pytest.mark.parametrize(("arguments", "expected"), [((), 1000), (("--global-model",), 500)])
+def test_a_scripts_own_budget_is_shared_like_that_of_the_file(
+    project: Path, arguments: Any, expected: int
+) -> None:
+    told = script_job(project, *arguments).environment("1", {})[this_site.SIMULATION_VARIABLE]
+    assert this_site.Simulation.model_validate_json(told).budget(1000) == expected
+
+
+def test_a_script_that_resumes_an_old_run_is_stopped_at_its_first_step(project: Path) -> None:
+    job = script_job(project)
+    job.note("1", to_record(StartFingerprinted(50, None, None)))
+    with pytest.raises(GroupError, match="step 50"):
+        job.check()
+
+
+def test_a_module_gets_its_arguments_as_typed() -> None:
+    assert main(["simulate", "-m", "train", "--sites", "3", "--", "out=s3://a/", "--fast"]) == 0
+    group = load_scenario(RUN / "scenario.toml").group
+    assert (group.module, group.script, group.script_arguments) == ("train", None, ("out=s3://a/", "--fast"))
+
+
+def test_the_first_steps_show_unlike_runs_and_like_sites() -> None:
+    together, *_, alone = make_jobs(prepared())
+    first_steps = FirstSteps()
+
+    def told(job: Job, site: str, batch: str, **others: Any) -> str:
+        return "".join(first_steps.doubts(job, site, to_record(StartFingerprinted(0, "w", batch, **others))))
+
+    assert "no seed" in told(together, "0", "a", is_seeded=False)
+    assert "same batches" in told(together, "1", "a")
+    assert told(alone, "0", "a") == ""
+    assert "other batches" in told(alone, "1", "b")
+
+
+def taught(*weights: float, last_version: int = 10) -> list[Any]:
+    """A site whose one teacher arrives, and gets each of `weights` at once."""
+    logged: list[Any] = [NodeStarted("a", "run", "", 0, ["b"], 1, teachers=["b"])]
+    for weight in weights:
+        logged += [swapped(10), TeachersWeighed(10, {"b": weight}, "validation"), swapped(last_version)]
+    return logged
+
+
+def swapped(step: int) -> TeacherSwapped:
+    return TeacherSwapped(step=step, teacher="b", incarnation=0, teacher_step=step)
+
+
+@pytest.mark.parametrize(
+    ("together", "alone", "expected", "named"),
+    [
+        (events(1), events(2, weights="other"), "unknown", "other weights"),
+        (events(1), events(2, batch="other"), "unknown", "other batches"),
+        (events(1, inputs="a"), events(2, inputs="b"), "unknown", "other batches"),
+        (events(1, held_out="a"), events(2, held_out="b"), "unknown", "other rows"),
+        (events(2), events(2, 1), "unknown", "200 alone"),
+        (events(1), events(2, 2), "better", "better"),
+        (taught() + events(1), events(1), "unknown", "nothing was learnt"),
+        (taught(0) + events(1), events(1), "tie", "tied"),
+        (taught(0) + events(1), events(2), "unknown", "chance"),
+        (taught(0, last_version=90) + events(1), events(1), "unknown", "fair trial"),
+        (taught(1, last_version=90) + events(2), events(1), "worse", "worse"),
+        ([GlobalModelJoined(["b"], 1.0, False), *events(1)], events(2), "unknown", "finish()"),
+    ],
+)
+def test_a_verdict_compares_like_with_like(together: Any, alone: Any, expected: str, named: str) -> None:
+    logs = {"codistilled": together, "alone": alone}
+    arms = [
+        ArmResult(kind, kind, 0, {"a": SiteHistory.of(map(to_record, log))}) for kind, log in logs.items()
+    ]
+    (entry,) = against_alone(arms, "alone")
+    (line,) = verdict_lines([entry])
+    assert entry["verdict"] == expected and named in line
+    assert ("cannot tell" in line) == (expected == "unknown")
+
+
+def test_the_best_way_harms_the_fewest_sites() -> None:
+    def best(**losses: tuple[float, float]) -> str | None:
+        return best_arm(
+            [
+                {
+                    "arm": arm,
+                    "verdict": verdict([(loss, 1)]),
+                    "together": {"val_loss": loss},
+                    "alone": {"val_loss": 1},
+                }
+                for arm, of_sites in losses.items()
+                for loss in of_sites
+            ]
+        )
+
+    assert best(mild=(0.9, 1), good=(0.8, 0.9), harsh=(0.1, 1.1)) == "good"
+    assert best(idle=(1, 1), harmful=(1, 2)) is None

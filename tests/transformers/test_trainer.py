@@ -6,6 +6,7 @@ import gc
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -56,6 +57,7 @@ from p2pcodistill.core.telemetry.training_events import (
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
+from p2pcodistill.transformers import classes
 from p2pcodistill.transformers import trainer as integration
 
 NUM_WORDS = 40
@@ -506,6 +508,21 @@ def test_sites_are_told_apart_by_the_names_of_their_classes(site: Site, tmp_path
     model.config.id2label = {2: "bad", 0: "good", 1: "fair"}
     integration.codistil(Trainer(model, arguments(tmp_path)))
     assert site.meaning == (["good", "fair", "bad"], None)
+
+
+def test_names_in_label2id_count_unless_the_run_has_begun_without_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = bert(BertForSequenceClassification).config
+    assert classes.classes_of(config) is None
+    config.label2id = {"bad": 2, "good": 0, "fair": 1}
+    spec = SimpleNamespace(model_path=tmp_path / "model.safetensors")
+    monkeypatch.setattr(classes, "read_group_spec", lambda: spec)
+    for _ in range(2):
+        assert classes.classes_of(config) == ["good", "fair", "bad"]
+        (tmp_path / "events.jsonl").write_text('{"event": "frame-published"}\n')
+    (tmp_path / "classes-from-label2id").unlink()
+    assert classes.classes_of(config) is None
 
 
 def train_once(

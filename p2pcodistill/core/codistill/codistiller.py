@@ -11,8 +11,11 @@ in, by every rank of the group at the same step.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
+import math
+import os
 import sys
 import time
 import warnings
@@ -101,6 +104,9 @@ class CoreCodistiller:
         optimizer: GivenOptimizers | None = None,
     ) -> None:
         check_validate(validate)
+        self._has_validate = validate is not None and shared is None
+        self._logged: tuple[int, float] | None = None  # the script's last `val_loss`, and its step
+        self._finished_in: int | None = None  # the process that has called `finish`
         self._validate = validate
         self._exchange = exchange
         self._run = run
@@ -576,23 +582,53 @@ class CoreCodistiller:
         return self._num_steps
 
     def finish(self, evaluate: Evaluate = unmeasured) -> None:
-        """After the last update, on every rank: publish, wait for the other members, and leave the global model in the
-        model. Save it afterwards. Does not wait if training was stopped early. It calls `eval` of a schedule-free optimizer.
+        """After the last update, on every rank, whatever the site's file says: publish the last weights, and leave the
+        site's final model in the model. Save it afterwards.
 
-        Without `[global_model]`, this publishes and, given `evaluate`, does `try_final_mean`.
+        A member of a global model waits for the others, and calls `eval` of a schedule-free optimizer. A site that averages
+        does `try_final_mean`, if it can validate. Nothing waits if training was stopped early.
+
+        What the `validate` of `join` returns for the final model is logged, unless the script logs another `val_loss`.
+        If the script does not call `close`, that happens when it exits.
 
         Args:
-            evaluate: Returns the validation loss of the model as it is then. With it, members that make the global model
-                much worse at this site are named.
+            evaluate: Returns the validation loss of the model as it is then, in place of `validate`. With it, members
+                that make the global model much worse at this site are named.
         """
         self._check_call("finish")
         if not self._collaboration.has_start:  # there has been no update
             self.poll()
+        validates = self._has_validate and self.is_connected and not self.stop_requested
+        logs = validates and self._lacks_final_loss()
+        if validates and evaluate is unmeasured and not self._collaboration.endings:
+            evaluate = self._validation_loss
         self._collaboration.before_finish()
         self.publish()
         if self._collaboration.endings or evaluate is not unmeasured:
             self._finishing = evaluate
             self.wait()
+        if logs and not (self.is_held or self.stop_requested):
+            loss = self._validation_loss()
+            if self.context.judge.is_available:
+                self.log(val_loss=loss)
+        self._finished_in = os.getpid()
+
+    def _validation_loss(self) -> float:
+        with self.context.judge.asking("report"):
+            return self.context.judge.loss()
+
+    def _lacks_final_loss(self) -> bool:
+        """A script that logs losses of its own only lacks it if they are those of `validate`, and the weights may change."""
+        if (logged := self._ranks.broadcast_object(self._logged)) is None:
+            return True
+        step, loss = logged
+        may_change = step == self._num_steps and bool(self._endings)
+        return may_change and math.isclose(loss, self._validation_loss(), rel_tol=1e-4)
+
+    def close_at_exit(self) -> None:
+        """For `atexit`: `close`, if the script has called `finish`, and has not failed since."""
+        if self._finished_in == os.getpid() and not hasattr(sys, "last_value"):
+            self.close()
 
     def start_from_teacher(self, *, last_step: int) -> int | None:
         """Before the first update, on every rank: give the student the weights of a teacher's newest checkpoint; of several
@@ -748,6 +784,8 @@ class CoreCodistiller:
         if val_loss is not None and self.context.fit is not None:
             self.context.fit.note_logged_loss(to_float(val_loss), self._num_steps)
         if self._exchange is not None and self._ranks.rank == 0:
+            if val_loss is not None:
+                self._logged = self._num_steps, to_float(val_loss)
             self._log.add(
                 self._num_steps,
                 loss=loss,
@@ -825,6 +863,7 @@ class CoreCodistiller:
 
         If an exception is being handled, it reports that training has not finished.
         """
+        atexit.unregister(self.close_at_exit)
         self._stop_watching()
         self._collaboration.close()
         if self._exchange is not None:

@@ -378,7 +378,7 @@ class GroupExchange(RankExchange):
 
     def _close_at_exit(self) -> None:
         self._close(
-            _failure(getattr(sys, "last_value", None)) or "has ended without calling codistiller.close()"
+            _failure(getattr(sys, "last_value", None)) or "has ended without calling codistiller.finish()"
         )
 
     def _close(self, why_unfinished: str) -> None:

@@ -3,6 +3,7 @@ exchange. `p2pcodistill.join` calls it with an `Extension` for the features."""
 
 from __future__ import annotations
 
+import atexit
 import functools
 import json
 import logging
@@ -125,6 +126,7 @@ def join(
         **options,
     )
     preemption.listen()
+    atexit.register(codistiller.close_at_exit)
     return codistiller
 
 

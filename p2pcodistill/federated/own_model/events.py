@@ -7,6 +7,15 @@ from typing import ClassVar
 
 from p2pcodistill.core.telemetry.event import Event
 
+OTHER_MODEL_LOGGED = (
+    "the last val_loss is of other weights than the global model's: load no best checkpoint after finish()"
+)
+OTHER_MODEL_TESTED = (
+    "the script tests other weights than the global model's, such as this site's best checkpoint: leave out ckpt_path, "
+    "and pass the module"
+)
+"""A warning in the script's output, because the node no longer listens by then."""
+
 
 @dataclass(frozen=True, slots=True)
 class BaselineAdvanced(Event):
@@ -40,3 +49,16 @@ class StartFingerprinted(Event):
     step: int
     weights: str | None
     batch: str | None
+    joined_weights: str | None = None
+    """Those at `join`. A member of a global model has no `weights`, because these may hold the others' training."""
+    inputs: str | None = None
+    """What the model was first called with, which is known even if the script passes no `batch` to `loss`."""
+    held_out: str | None = None
+    """What `validate` first calls it with."""
+    is_seeded: bool = True
+
+    def reads_like(self, other: StartFingerprinted) -> bool:
+        """Whether both are known to begin with the same batch."""
+        if self.batch and other.batch:
+            return self.batch == other.batch
+        return self.inputs is not None and self.inputs == other.inputs

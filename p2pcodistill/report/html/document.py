@@ -86,7 +86,7 @@ def write_report(
         tiles=_tiles(summary) if overview is None and not summary.get("against_alone") else [],
         transport_tiles=_transport_tiles(summary) if overview is None else [],
         quality=quality_table(summary) if summary["is_compared"] else None,
-        verdicts=verdict_table(summary["against_alone"]) if summary.get("against_alone") else None,
+        verdicts=verdict_table(summary["ways"]) if summary.get("against_alone") else None,
         has_script="against_alone" in summary,
         sections="" if overview is None else render_sections(overview),
         has_global_model=summary["has_global_model"],

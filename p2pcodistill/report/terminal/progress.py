@@ -78,7 +78,7 @@ def _others_in_words(progress: SiteState) -> list[str]:
         if teacher.has_written and teacher.resting and not (teacher.expired or teacher.is_ruined):
             how[name] = " and only writing text"
     return [
-        f"{teacher} {steps} steps stale{how.get(teacher, '')}"
+        f"teacher {teacher} is {steps} step{'' if steps == 1 else 's'} stale{how.get(teacher, '')}"
         for teacher, steps in progress.staleness_steps.items()
     ]
 

@@ -40,7 +40,12 @@ from p2pcodistill.simulation.processes.namespaces import SiteNetwork
 from p2pcodistill.simulation.processes.site_process import SiteProcess, describe_exit
 from p2pcodistill.simulation.scenario.faults import NEEDS_RUNNING, FaultConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.simulation.scripts.job import ScriptJob, require_result, script_failure
+from p2pcodistill.simulation.scripts.job import (
+    ScriptJob,
+    pass_on_late_warning,
+    require_result,
+    script_failure,
+)
 
 POLL_INTERVAL_S = 0.25
 FAULT_POLL_INTERVAL_S = 0.05
@@ -149,7 +154,9 @@ class JobRun:
             self._require_all_faults()
             for place in places:
                 if self._scripts is not None and place.site in expected_to_finish(self._job, self._scenario):
+                    self._scripts.check()
                     require_result(self._job, place)
+                    pass_on_late_warning(place)
         finally:
             try:
                 if self._scripts is not None:

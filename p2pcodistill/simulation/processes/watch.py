@@ -6,13 +6,19 @@ import time
 from collections.abc import Mapping, Sequence
 
 from p2pcodistill.assembly.simulation_events import SyntheticMeasured
-from p2pcodistill.core.telemetry.records import Record
-from p2pcodistill.core.telemetry.training_events import StepMeasured, TrainingEnded, TrainingStarted
+from p2pcodistill.core.telemetry.records import Record, to_record
+from p2pcodistill.core.telemetry.training_events import (
+    StepMeasured,
+    TrainingEnded,
+    TrainingStarted,
+    WorkerWarned,
+)
 from p2pcodistill.report.terminal.run_progress import JobProgress, RunProgress
 from p2pcodistill.report.terminal.view import View
 from p2pcodistill.simulation.finished import FinishedJobs
 from p2pcodistill.simulation.jobs import Job
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scripts.first_steps import FirstSteps
 
 _STEP_EVENTS = frozenset(
     event.name for event in (TrainingStarted, StepMeasured, TrainingEnded, SyntheticMeasured)
@@ -34,6 +40,7 @@ class JobWatch:
         self._scenario, self._stage = scenario, stage
         self._progress, self._finished, self._view = progress, finished, view
         self._begun_s: dict[str, float] = {}
+        self._first_steps = FirstSteps()
         view.show_jobs(progress)
 
     def begin(self, job: Job) -> None:
@@ -49,6 +56,8 @@ class JobWatch:
             if isinstance(step, int):
                 self._progress.advance(self._stage[job.name], site, step, record.get("num_steps"))
         self._view.update(group_of(job, self._scenario), site, record)
+        for why in self._first_steps.doubts(job, site, record):
+            self._view.update(group_of(job, self._scenario), site, record | to_record(WorkerWarned(why)))
 
     def end(self, job: Job) -> None:
         """`job` has ended by itself. Raises GroupError if its training had not finished."""

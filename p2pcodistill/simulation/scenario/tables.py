@@ -88,3 +88,5 @@ class ReportConfig(StrictModel):
     """Metrics of evaluations, such as `accuracy` and `teacher_distance`, that are also plotted over steps."""
     bars: tuple[Literal["final-loss", "churn", "calibration-error", "diversity"], ...] = ()
     """Measures that are shown as a bar for each arm."""
+    extra_arms: tuple[str, ...] = ()
+    """Arms of a script whose verdicts `summary.json` only lists under `ways`, and not under `against_alone`."""

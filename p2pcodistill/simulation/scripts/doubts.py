@@ -8,11 +8,14 @@ from collections.abc import Iterator, Sequence
 from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.report.against_alone import sites_in_words
 from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.fairness import MIN_STEPS_RATIO, unlike_starts
 from p2pcodistill.report.history import SiteHistory
 
 _MAX_NAMED_FILES = 3
-_MIN_STEPS_RATIO = 0.9
-"""Two numbers of steps are alike if the smaller is this share of the larger."""
+SAME_BATCHES = (
+    "they read the same batches, so none knows more than the others: choose each site's data by "
+    "p2pcodistill.site().number, or put {number} into the script's arguments"
+)
 _OVERFITTED_RATIO = 0.01
 
 
@@ -28,8 +31,8 @@ def doubts(arms: Sequence[ArmResult], baseline: str | None, shared_files: Sequen
             "overwrite each other's, and may resume from them: save in p2pcodistill.site().folder."
         )
     lone = {arm.seed: arm.sites for arm in arms if arm.name == baseline}
-    has_several = len({arm.name for arm in arms if arm.kind == "codistilled"}) > 1
-    sites_of: dict[str, dict[str, None]] = {}
+    ways = dict.fromkeys(arm.name for arm in arms if arm.kind == "codistilled")
+    places: dict[str, dict[tuple[str, str], None]] = {}
     for arm in arms:
         if arm.kind != "codistilled":
             continue
@@ -38,8 +41,13 @@ def doubts(arms: Sequence[ArmResult], baseline: str | None, shared_files: Sequen
             if site in lone.get(arm.seed, {}):
                 found += _of_pair(history, lone[arm.seed][site])
             for doubt in found:
-                sites_of.setdefault(doubt, {})[f"{site} ({arm.name})" if has_several else site] = None
-    return told + [f"Warning for {sites_in_words([*sites])}: {doubt}." for doubt, sites in sites_of.items()]
+                places.setdefault(doubt, {})[site, arm.name] = None
+    for doubt, where in places.items():
+        sites = (
+            site if all((site, way) in where for way in ways) else f"{site} ({name})" for site, name in where
+        )
+        told.append(f"Warning for {sites_in_words([*dict.fromkeys(sites)])}: {doubt}.")
+    return told
 
 
 def _of_site(history: SiteHistory) -> Iterator[str]:
@@ -47,9 +55,7 @@ def _of_site(history: SiteHistory) -> Iterator[str]:
     yield from history.state.warnings
     if not (history.finished and history.evaluations):
         return
-    if history.state.has_global_model and not history.has_evaluated_global_model:
-        yield "the loss is not that of the final global model: log val_loss after codistiller.finish()"
-    elif history.evaluations[-1][0] < _MIN_STEPS_RATIO * history.num_steps:
+    if history.evaluations[-1][0] < MIN_STEPS_RATIO * history.num_steps:
         yield "the last validation was long before the end: log val_loss after the last step, too"
 
 
@@ -57,13 +63,11 @@ def _of_repetitions(
     arm: ArmResult, site: str, arms: Sequence[ArmResult], lone: dict[str, SiteHistory]
 ) -> Iterator[str]:
     if any(_reads_like_another(site, sites) for sites in (arm.sites, lone) if site in sites):
-        yield (
-            "they read the same batches, so none knows more than the others: choose each site's data by "
-            "p2pcodistill.site().number, or put {number} into the script's arguments"
-        )
+        yield SAME_BATCHES
     starts = [other.sites[site].start for other in arms if other.name == arm.name]
     if any(
-        one == other and one and one.weights and one.batch for one, other in itertools.combinations(starts, 2)
+        one == other and one and (one.weights or one.joined_weights) and (one.batch or one.inputs)
+        for one, other in itertools.combinations(starts, 2)
     ):
         yield "different seeds began with the same weights and batch: seed the script with p2pcodistill.site().seed"
 
@@ -73,7 +77,7 @@ def _reads_like_another(site: str, sites: dict[str, SiteHistory]) -> bool:
     for other in sites.values():
         if other is own or own.start is None or other.start is None:
             continue
-        if own.start.batch is not None and own.start.batch == other.start.batch:
+        if own.start.reads_like(other.start):
             return True
         # A script that never calls `loss` does not show its batches.
         if own.start.batch is None and own.losses and own.losses == other.losses:
@@ -82,15 +86,12 @@ def _reads_like_another(site: str, sites: dict[str, SiteHistory]) -> bool:
 
 
 def _of_pair(together: SiteHistory, alone: SiteHistory) -> Iterator[str]:
-    if together.start and alone.start and together.start.weights != alone.start.weights:
-        yield (
-            "training alone began with other weights, which may explain the difference: call "
-            "torch.manual_seed(p2pcodistill.site().seed) first, and load no checkpoint of another run"
-        )
+    if together.start and alone.start:
+        yield from unlike_starts(together.start, alone.start)
     if not all(history.finished and history.evaluations for history in (together, alone)):
         return
     fewer, more = sorted((together.num_steps, alone.num_steps))
-    if fewer < _MIN_STEPS_RATIO * more:
+    if fewer < MIN_STEPS_RATIO * more:
         yield f"it made {together.num_steps} steps, but {alone.num_steps} alone"
     loss = together.evaluations[-1][1]
     best = min(each for _, each in alone.evaluations)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 from p2pcodistill.assembly.state import SiteState
@@ -18,9 +18,12 @@ from p2pcodistill.assembly.this_site import (
 )
 from p2pcodistill.core.node.workers.group_process import log_tail
 from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import Record
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import GroupError
+from p2pcodistill.federated.own_model.events import OTHER_MODEL_TESTED, StartFingerprinted
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.simulation.faults import joiners
 from p2pcodistill.simulation.files import NodeFiles, node_files
@@ -33,6 +36,7 @@ from p2pcodistill.simulation.scripts.originals import Originals
 
 _CONNECT_S = 10.0
 """How long sites wait for their links. Some never come about, as between two sites behind NAT."""
+_OLD_FILES = "move its old checkpoints away, and let it save in p2pcodistill.site().folder"
 _TRACEBACK = "Traceback (most recent call last)"
 
 
@@ -58,6 +62,7 @@ class ScriptJob:
         self._start_file = node_files(job, folder.absolute())[0].run_folder.parent / "started"
         late = joiners(scenario.of_arm(job.arm).faults)
         self._awaited = {site.name: SiteState() for site in job.sites if site.name not in late}
+        self._first_steps: dict[str, int] = {}
         self._begun_s = time.monotonic()
 
     def working_folder(self, place: NodeFiles) -> Path:
@@ -70,7 +75,7 @@ class ScriptJob:
     def environment(self, site: str, others: Mapping[str, str]) -> dict[str, str]:
         """The variables for the node of `site`, on top of `others`. A lone site keeps its number, and so its data."""
         python_path = {**os.environ, **others}.get("PYTHONPATH")
-        simulation = Simulation(start_file=self._start_file, num_tokens=self._lone_budget_tokens())
+        simulation = self._simulation()
         variables = {
             **self._originals.environment(self._start_file.parent / site, python_path),
             NUMBER_VARIABLE: str(self._scenario.site_names.index(site)),
@@ -82,23 +87,33 @@ class ScriptJob:
             variables |= only_gpus(self._gpus.get(site, ""))
         return variables
 
-    def _lone_budget_tokens(self) -> int | None:
-        if self._job.arm.kind != "alone":
-            return None
-        for arm in self._scenario.arms:
-            table = self._scenario.of_arm(arm).global_model
-            if table is not None and table.num_tokens:
-                return max(1, table.num_tokens // len(self._scenario.sites_of(arm)))
-        return None
+    def _simulation(self) -> Simulation:
+        """Beside an arm with a global model, each site of the other arms gets an equal share of its budget."""
+        scenario = self._scenario
+        if scenario.of_arm(self._job.arm).global_model is None:
+            for arm in scenario.arms:
+                if (table := scenario.of_arm(arm).global_model) is not None:
+                    num_shares = len(scenario.sites_of(arm))
+                    return Simulation(
+                        start_file=self._start_file, num_tokens=table.num_tokens, num_shares=num_shares
+                    )
+        return Simulation(start_file=self._start_file)
 
     def note(self, site: str, record: Record) -> None:
         """`site` has logged `record`."""
+        if record.get("event") == StartFingerprinted.name:
+            self._first_steps.setdefault(site, record["step"])
         if site in self._awaited:
             self._awaited[site].update(record)
 
     def check(self) -> None:
         """Raise GroupError if the scripts have to be stopped."""
         self._originals.require_no_writer()
+        for site, step in self._first_steps.items():
+            if step and not self._scenario.of_arm(self._job.arm).faults:
+                raise GroupError(
+                    f"the script at site {site} has resumed another run at step {step}: {_OLD_FILES}"
+                )
 
     def start_if_ready(self) -> None:
         """Let the scripts train, once all have joined and their nodes have connected."""
@@ -132,7 +147,6 @@ def require_result(job: Job, place: NodeFiles) -> None:
     """Raise GroupError unless the script, which has ended by itself, has left something to compare."""
     history = SiteHistory.read(place.events)
     script = f"the script at {_where(job, place)}"
-    old_files = "move its old checkpoints away, and let it save in p2pcodistill.site().folder"
     if not history.state.has_joined:
         raise GroupError(
             f"{script} never joined the other sites: add codistiller = p2pcodistill.join(model), as in "
@@ -140,15 +154,20 @@ def require_result(job: Job, place: NodeFiles) -> None:
         )
     if history.start is None:
         raise GroupError(
-            f"{script} made no step: call codistiller.step() after each update. If it resumed a finished run, {old_files}"
+            f"{script} made no step: call codistiller.step() after each update. If it resumed a finished run, {_OLD_FILES}"
         )
-    if history.start.step and job.arm.kind == "alone":
-        raise GroupError(f"{script} has resumed another run at step {history.start.step}: {old_files}")
     if not history.evaluations:
         raise GroupError(
-            f"{script} logged no validation loss, so there is nothing to compare: add codistiller.log(val_loss=...) before "
-            'close(). A Trainer needs an eval_dataset, and Lightning self.log("val_loss", ...) in validation_step'
+            f"{script} logged no validation loss, so there is nothing to compare: pass join validate= and call finish(), or "
+            'add codistiller.log(val_loss=...). Lightning needs self.log("val_loss", ...) in validation_step'
         )
+
+
+def pass_on_late_warning(place: NodeFiles) -> None:
+    """Add to the site's events what its script was warned of after it had left the node."""
+    if OTHER_MODEL_TESTED.encode() in RunPaths(place.run_folder).group_log.read_bytes():
+        with closing(EventLog(place.events)) as log:
+            log.write(WorkerWarned(OTHER_MODEL_TESTED))
 
 
 def _where(job: Job, place: NodeFiles) -> str:

@@ -170,7 +170,7 @@ def _of_exchange(state: CoreState) -> Ending:
     if taught_nothing:
         why = f": the last attempt failed at {state.unpublished}" if state.unpublished else ""
         has_reason = state.unpublished or state.only_evaluates
-        advice = "" if has_reason else ": call step() after every update, and publish() at the end"
+        advice = "" if has_reason else ": call step() after every update, and finish() at the end"
         told.append(f"it published nothing for {', '.join(state.students)}{why}{advice}")
     is_fault = learnt_nothing or taught_nothing or any(shortfall.is_fault for shortfall in unlearnt)
     return Ending(tuple(map(_whole, told)), is_fault)

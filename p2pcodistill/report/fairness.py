@@ -1,0 +1,83 @@
+"""Whether a site's loss together can be set against its loss alone: the sites have worked together, and the two runs
+differ in nothing else. Each reason against that is a sentence that says what to do."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.federated.own_model.events import OTHER_MODEL_LOGGED, StartFingerprinted
+from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.history import SiteHistory
+
+MIN_STEPS_RATIO = 0.9
+"""Two numbers of steps are alike if the smaller is this share of the larger."""
+_SEED = "p2pcodistill.site().seed"
+
+
+def obstacles(site: str, together: ArmResult, alone: ArmResult, outcome: str) -> Iterator[str]:
+    """Why the runs of `site`, which have finished, do not bear out the `outcome` that their losses suggest."""
+    ours, lone = together.sites[site], alone.sites[site]
+    if ours.start and lone.start:
+        yield from unlike_starts(ours.start, lone.start)
+    yield from _of_global_model(site, ours) if together.has_global_model else _of_teachers(ours, outcome)
+    # Members of a global model may deal a budget among them, by their speed.
+    counted = together.sites.keys() & alone.sites.keys() if together.has_global_model else {site}
+    num_ours, num_lone = (sum(arm.sites[name].num_steps for name in counted) for arm in (together, alone))
+    despite = "better" if num_ours < num_lone else "worse"
+    if min(num_ours, num_lone) < MIN_STEPS_RATIO * max(num_ours, num_lone) and not outcome.endswith(despite):
+        yield (
+            f"training took {num_ours} steps together, and {num_lone} alone: end it by steps or tokens, and not by "
+            "time or early stopping"
+        )
+    if any(run.evaluations[-1][0] < run.num_steps / 2 for run in (ours, lone)):
+        yield "the last validation was in the first half of the training: log val_loss after the last step, too"
+
+
+def unlike_starts(one: StartFingerprinted, other: StartFingerprinted) -> Iterator[str]:
+    """How two runs of one site, under one seed, began differently."""
+
+    def differ(*names: str) -> bool:
+        return any(len({getattr(one, name), getattr(other, name)} - {None}) > 1 for name in names)
+
+    if differ("weights" if one.weights and other.weights else "joined_weights"):
+        yield (
+            f"the runs of a site began with other weights: call torch.manual_seed({_SEED}) first, and load no checkpoint "
+            "of another run"
+        )
+    if differ("batch", "inputs"):
+        yield (
+            f"the runs of a site began with other batches: seed each split, shuffle and augmentation with {_SEED}, also "
+            "those of NumPy and random"
+        )
+    elif differ("held_out"):
+        yield f"the runs of a site were validated on other rows: seed their choice with {_SEED}"
+
+
+def _of_global_model(site: str, history: SiteHistory) -> Iterator[str]:
+    end = history.state.global_model and history.state.global_model.finished
+    if not end:
+        yield "the script never took the global model: call codistiller.finish() after the last step"
+    elif not any(name != site and num_steps for name, num_steps in end.steps.items()):
+        yield "the global model holds no training of another site: see the warnings"
+    elif not history.has_evaluated_global_model:
+        yield "the loss is not that of the final global model: log val_loss after codistiller.finish()"
+    elif OTHER_MODEL_LOGGED in history.state.warnings:
+        yield OTHER_MODEL_LOGGED
+
+
+def _of_teachers(history: SiteHistory, outcome: str) -> Iterator[str]:
+    """A site whose validation has turned all teachers down may tie, but any other outcome then has another cause."""
+    state = history.state
+    teachers = [state.learning.of(name) for name in state.teachers]
+    has_learnt = (state.final_mean is not None and state.final_mean.is_kept) or any(
+        state.learning.num_taught_steps(each) or each.num_averaged or each.has_written for each in teachers
+    )
+    if not teachers or (has_learnt and outcome != "tie"):
+        return
+    if not has_learnt and ending_of(state).shortfalls:
+        yield "nothing was learnt from a neighbour: see the warnings"
+    elif any(each.doubt and each.resting for each in teachers):
+        yield "a neighbour was turned down without a fair trial: train for longer, or pass join a short validate="
+    elif outcome != "tie":
+        yield f"nothing was learnt from a neighbour, so the losses differ by chance: seed all generators with {_SEED}"

@@ -1,0 +1,57 @@
+"""What came of the ways in which a script's sites have worked together: who taught whom, and which way to take."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+
+from p2pcodistill.core.telemetry.state.ending import tell_teaching
+from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.summary import Summary
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
+
+
+def teaching(arms: Sequence[ArmResult]) -> list[str]:
+    """What the nodes say of their teachers in the end, under the first seed: a line for each site."""
+    lines = []
+    for arm in arms:
+        if arm.seed != arms[0].seed or arm.has_global_model:
+            continue
+        for site, history in arm.sites.items():
+            learning = history.state.learning
+            told = tell_teaching(site, history.state) or [
+                f"{name} taught {site} in {num_steps} steps"
+                for name, teacher in learning.teachers.items()
+                if (num_steps := learning.num_taught_steps(teacher))
+            ]
+            if told:
+                lines.append(f"{arm.name}, seed {arm.seed}: site {'; site '.join(told)}.")
+    return lines
+
+
+def advice(scenario: ScenarioConfig, summary: Summary) -> list[str]:
+    """Which of several ways was best, and what the sites' files need for it."""
+    ways = summary.get("ways", ())
+    if len({entry["arm"] for entry in ways}) < 2:
+        return []
+    is_open = any(entry["verdict"] == "unknown" for entry in ways)
+    if summary["best_way"] is None:
+        return [] if is_open else ["No way was better than training alone."]
+    arm = next(arm for arm in scenario.arms if arm.name == summary["best_way"])
+    needs = []
+    for name in ("codistillation", "frames", "global_model"):
+        if (table := getattr(scenario.of_arm(arm), name)) is not None:
+            keys = table.model_dump(mode="json", exclude_defaults=True)
+            if lines := ", ".join(f"{key} = {json.dumps(value)}" for key, value in keys.items()):
+                needs.append(f"under [{name}]: {lines}")
+            elif name == "global_model":
+                needs.append("the table [global_model]")
+    best = f"The best way{' with a verdict' if is_open else ''} was {arm.name}"
+    if any(of["arm"] == arm.name and of["verdict"].endswith(("worse", "diverged")) for of in ways):
+        best += ", though not every site should take part"
+    return [
+        f"{best}.",
+        f"In each site's file, write {'; and '.join(needs)}"
+        if needs
+        else "The sites' files need no line for it.",
+    ]
