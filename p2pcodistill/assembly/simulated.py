@@ -152,10 +152,14 @@ def _fingerprint(nested: Any) -> str | None:
     hashes: list[bytes] = []
 
     def add(tensor: Tensor) -> Tensor:
-        is_ordinary = type(tensor) in (Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+        if torch.nn.parameter.is_lazy(tensor):
+            return tensor
+        is_ordinary = (
+            type(tensor).__torch_dispatch__ is Tensor.__torch_dispatch__ and tensor.layout == torch.strided
+        )
         if is_ordinary and tensor.ndim and not (tensor.is_nested or tensor.is_meta):
             # An odd stride does not always hit the same column.
-            sample = tensor.detach().flatten()[:: tensor.numel() // _NUM_SAMPLED | 1]
+            sample = tensor.detach().as_subclass(Tensor).flatten()[:: tensor.numel() // _NUM_SAMPLED | 1]
             hashes.append(hashlib.sha256(repr(sample.tolist()).encode()).digest())
         return tensor
 

@@ -105,6 +105,7 @@ class CoreCodistiller:
     ) -> None:
         check_validate(validate)
         self._has_validate = validate is not None and shared is None
+        self._averages_by_validation = isinstance(config.averaging_share, str)  # "auto"
         self._logged: tuple[int, float] | None = None  # the script's last `val_loss`, and its step
         self._finished_in: int | None = None  # the process that has called `finish`
         self._validate = validate
@@ -586,9 +587,9 @@ class CoreCodistiller:
         site's final model in the model. Save it afterwards.
 
         A member of a global model waits for the others, and calls `eval` of a schedule-free optimizer. A site that averages
-        does `try_final_mean`, if it can validate. Nothing waits if training was stopped early.
+        does `try_final_mean`, given `evaluate` or the share `"auto"`. Nothing waits if training was stopped early.
 
-        What the `validate` of `join` returns for the final model is logged, unless the script logs another `val_loss`.
+        What the `validate` of `join` returns for the final model is logged, unless the script logs another final `val_loss`.
         If the script does not call `close`, that happens when it exits.
 
         Args:
@@ -600,7 +601,7 @@ class CoreCodistiller:
             self.poll()
         validates = self._has_validate and self.is_connected and not self.stop_requested
         logs = validates and self._lacks_final_loss()
-        if validates and evaluate is unmeasured and not self._collaboration.endings:
+        if logs and evaluate is unmeasured and self._averages_by_validation:
             evaluate = self._validation_loss
         self._collaboration.before_finish()
         self.publish()
@@ -618,12 +619,12 @@ class CoreCodistiller:
             return self.context.judge.loss()
 
     def _lacks_final_loss(self) -> bool:
-        """A script that logs losses of its own only lacks it if they are those of `validate`, and the weights may change."""
-        if (logged := self._ranks.broadcast_object(self._logged)) is None:
+        """A loss that the script has logged after its last update stands, unless it is that of `validate`, and the
+        weights may still change."""
+        logged = self._ranks.broadcast_object(self._logged)
+        if logged is None or logged[0] != self._num_steps:
             return True
-        step, loss = logged
-        may_change = step == self._num_steps and bool(self._endings)
-        return may_change and math.isclose(loss, self._validation_loss(), rel_tol=1e-4)
+        return bool(self._endings) and math.isclose(logged[1], self._validation_loss(), rel_tol=1e-4)
 
     def close_at_exit(self) -> None:
         """For `atexit`: `close`, if the script has called `finish`, and has not failed since."""

@@ -344,8 +344,10 @@ class CoreState:
             case StartAwaited():
                 self.state = "joining"
             case TrainingStarted():
-                self.state = "training"
-                self.step, self.num_steps = event.start_step, event.num_steps or None
+                # A script only tells this with its first `log`, which may come long after its first checkpoint.
+                if event.num_steps or self.state not in ("training", "averaging"):
+                    self.step = event.start_step
+                self.state, self.num_steps = "training", event.num_steps or None
                 self._smooth_step_s = None
             case TrainingEnded():
                 self.state = ("serving" if self.neighbours else "finished") if event.finished else "stopping"

@@ -100,7 +100,7 @@ class Guard:
             return True
         if path.suffix == ".lock" or _CACHES.intersection(path.parts):
             return False
-        roots = (self._mirror, *self._roots)
+        roots = (str(self._mirror), *self._roots)
         return any(each.is_relative_to(root) for each in (path, path.resolve()) for root in roots)
 
 
