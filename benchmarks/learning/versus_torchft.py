@@ -12,11 +12,12 @@ more with 2 Mbit/s at the rate that was best on loopback. Run them on an idle ma
 steps late a frame comes.
 
 The arms with sparse steps search nothing. `sparse` and `sparse-often` take the rate that was best for `nodes`. So do
-`sixteen` and `sixteen-often`, whose sixteen sites have a quarter of the batch. `sparse-muon` takes that of `muon`.
+`sixteen-rarely`, `sixteen` and `sixteen-often`, whose sites have a quarter of the batch. `sparse-muon` takes that of `muon`.
 
 Bytes are TCP payload. For the nodes, relays between them count all of it, with encryption and control messages. For torchft,
 the kernel counts what the sites receive from other processes, which leaves out what they send to the lighthouse.
-Sixteen nodes have no relays. `published_bytes` are all frames of one site with their headers, as the mean over the sites.
+Sixteen nodes have no relays and count for themselves, which leaves out the handshakes.
+`published_bytes` are all frames of one site with their headers, as the mean over the sites.
 
 All arms take several hours of one core. With `--store`, arms and seeds that are run one by one add up in the summary.
 """
@@ -80,6 +81,7 @@ _FIXED = {
     "sparse": _SPARSE,
     "sparse-often": _SPARSE,
     "sparse-muon": {"learning_rate": MUON_RATE},
+    "sixteen-rarely": _SIXTEEN,
     "sixteen": _SIXTEEN,
     "sixteen-often": _SIXTEEN,
 }
@@ -274,20 +276,24 @@ def run_nesterov(job: Job) -> Outcome:
     return run_nodes(job, settings={"global_model": table})
 
 
-def run_sparse(job: Job, *, interval_steps: int, upload_mbit: float) -> Outcome:
+def run_sparse(job: Job, *, interval_steps: int, upload_mbit: float | None = None) -> Outcome:
     """Nodes with sparse steps, and the outer optimizer that the manual advises for their inner one."""
     outer_optimizer = "nesterov" if job.uses_muon else "orthogonal"
     settings = {
         "global_model": {"outer_optimizer": outer_optimizer, "density": DENSITY},
         "codistillation": {"exchange_interval_steps": interval_steps},
-        "max_upload_mbit": upload_mbit,
+        **({"max_upload_mbit": upload_mbit} if upload_mbit else {}),
     }
     return run_nodes(job, settings=settings)
 
 
 def _run_directly(folder: Path) -> Outcome:
-    with running_nodes(folder, Job.read(folder).sites) as nodes:
-        return _outcomes(nodes, folder)[0] | _frame_sizes(folder)
+    sites = Job.read(folder).sites
+    with running_nodes(folder, sites) as nodes:
+        outcome = _outcomes(nodes, folder)[0]
+    logs = (EventTail(folder / site / "events.jsonl").read() for site in sites)
+    num_bytes = sum(max(event.get("num_bytes_sent", 0) for event in log) for log in logs)
+    return outcome | {"bytes": num_bytes} | _frame_sizes(folder)
 
 
 async def _run_through_relays(folder: Path) -> Outcome:
@@ -343,6 +349,7 @@ ARMS: dict[str, Arm] = {
     "sparse": partial(run_sparse, interval_steps=SPARSE_INTERVAL_STEPS, upload_mbit=0.5),
     "sparse-often": partial(run_sparse, interval_steps=6, upload_mbit=WEAK_LINK_MBIT),
     "sparse-muon": partial(run_sparse, interval_steps=6, upload_mbit=WEAK_LINK_MBIT),
+    "sixteen-rarely": partial(run_sparse, interval_steps=SPARSE_INTERVAL_STEPS),
     "sixteen": partial(run_sparse, interval_steps=10, upload_mbit=WEAK_LINK_MBIT),
     "sixteen-often": partial(run_sparse, interval_steps=5, upload_mbit=WEAK_LINK_MBIT),
     "sparseloco": run_sparseloco,

@@ -6,7 +6,12 @@ from typing import Any
 import pytest
 
 from p2pcodistill.core.gossip.codec import encode_message
+from p2pcodistill.core.gossip.fetching.detour import Detour
+from p2pcodistill.core.gossip.fetching.pace import Pace
+from p2pcodistill.core.gossip.fetching.plan import Download, PlannedFrame
+from p2pcodistill.core.gossip.fetching.window import Window
 from p2pcodistill.core.gossip.messages import Announce, Chunk, Lane, Route, Terms, Want
+from p2pcodistill.core.transport.bandwidth import LinkEstimate
 
 STUDENTS_OF = {"tokyo": ("berlin", "lima")}
 SLOW_S = 5
@@ -138,6 +143,33 @@ def test_only_a_fellow_student_is_told_of_frames_for_calling_their_origin_slow(s
         assert three.berlin.receive("oslo", Route(origin, True, True)) == []
     three.publish()
     assert three.count("berlin", "oslo", Announce) == 0
+
+
+@pytest.mark.parametrize(
+    ("num_chunks", "delays_s", "num_until_detour"),
+    [(1, [2, 0, 0, 0, 0, 0, 0] * 3, None), (1, [2] * 12, 9), (1, [40], 1), (9, [2], 1)],
+    ids=["pauses", "a slow link", "a nearly dead link", "large frames"],
+)
+def test_many_fellows_only_hear_of_a_detour_that_is_worth_their_announcements(
+    sites: Any, num_chunks: int, delays_s: list[int], num_until_detour: int | None
+) -> None:
+    fellows = [f"fellow{index}" for index in range(14)]
+    paces = {
+        name: Pace(Window(window_bytes=1 << 20, stall_timeout_s=10, link=LinkEstimate()))
+        for name in ("tokyo", *fellows)
+    }
+    detour = Detour("lima", "tokyo", paces)
+    signed = sites.frame("tokyo", 1, num_chunks=num_chunks).signed
+    told_at = []
+    for number, delay_s in enumerate(delays_s, start=1):
+        now_s = 10.0 * number
+        detour.begin(download := Download(PlannedFrame(signed, {}), now_s))
+        paces["tokyo"].ask(signed.num_bytes, now_s)
+        paces["tokyo"].receive(signed.num_bytes, now_s + delay_s)
+        detour.review(download, fellows, now_s + delay_s)
+        if detour.tell(fellows, passes_on=True):
+            told_at.append(number)
+    assert told_at == ([num_until_detour] if num_until_detour else [])
 
 
 def test_a_route_has_the_bytes_of_version_10() -> None:

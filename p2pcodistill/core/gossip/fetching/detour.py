@@ -7,6 +7,9 @@ frames on, and deliver fast to this site, are its *helpers*.
 - If all helpers find the origin slow, its uplink is thin. They draw lots for each chunk, so that it is sent once. Every site
   computes the same lots, and only waits for one with a lower lot. So none wait in a circle, even if their helpers differ.
 
+Every fellow announces every frame to a site on a detour. With many fellows, that can cost as much as the frames,
+and a busy host's pause looks like a slow link. So the dearer a detour is, the more frames in a row have to be slow first.
+
 Nobody has to be believed: a site that falls behind what the origin would have delivered asks the origin after all.
 """
 
@@ -32,6 +35,10 @@ MAX_PATIENCE_S = 30.0
 MAX_REST_FRAMES = 64
 """After each further detour in a row that fell behind, about twice as many frames take none, up to this many."""
 _SIZE_DECAY = 0.75
+_ANNOUNCEMENT_BYTES = 350
+"""Of a frame of one chunk, with its signature and encryption."""
+_MAX_TRIAL_FRAMES = 8
+"""So many have to be slow in a row if the needless announcements of a frame would be as large as the frame."""
 
 
 class Detour:
@@ -52,6 +59,8 @@ class Detour:
         self._frame_bytes = 0.0  # of the larger recent frames: a series ends with a tiny one
         self._reached_s = 0.0  # when the download should have been where it is
         self._is_overdue = False
+        self._seems_slow = False
+        self._num_slow_frames = 0  # in a row
         self._num_unprobed_frames = 0
         self._num_resting_frames = 0
         self._next_rest_frames = 1
@@ -76,6 +85,7 @@ class Detour:
 
     def begin(self, download: Download) -> None:
         """The next frame is about to be fetched."""
+        self._num_slow_frames = self._num_slow_frames + 1 if self._seems_slow else 0
         self._num_resting_frames = max(0, self._num_resting_frames - 1)
         if self._is_overdue:
             self._num_resting_frames = self._next_rest_frames - 1
@@ -95,7 +105,11 @@ class Detour:
     def review(self, download: Download | None, fellows: Collection[str], now_s: float) -> None:
         """Decide anew who is `slow`, and on the `share` of the download."""
         paces = {peer: self._paces[peer] for peer in (self._origin, *fellows) if peer in self._paces}
+        was_slow = self._origin in self.slow
         self.slow = find_slow(paces, self._frame_bytes, self.slow, now_s)
+        self._seems_slow = self._origin in self.slow
+        if self._seems_slow and not was_slow and self._is_on_trial(len(fellows), now_s):
+            self.slow.remove(self._origin)
         if download is None or not download.wanted:
             return
         helpers = self._find_helpers()
@@ -121,6 +135,12 @@ class Detour:
                     self._told[peer] = route
                     actions.append(send(peer, route))
         return actions
+
+    def _is_on_trial(self, num_fellows: int, now_s: float) -> bool:
+        """Whether it is too early to act on an origin that seems slow."""
+        cost_ratio = min(1.0, (num_fellows - 1) * _ANNOUNCEMENT_BYTES / self._frame_bytes)
+        frame_s = self._paces[self._origin].duration_s(self._frame_bytes, now_s) or 0.0
+        return self._num_slow_frames < int(cost_ratio * _MAX_TRIAL_FRAMES) and frame_s < MAX_PATIENCE_S
 
     def _find_helpers(self) -> dict[str, Route]:
         if not self._is_wanted:
