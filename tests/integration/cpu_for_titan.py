@@ -43,11 +43,12 @@ def prepare_0_4_0():
     varlen.varlen_attn = attend
     for name in ("renderers", "renderers.configs"):  # for chats
         sys.modules[name] = MagicMock()
-    pipelining.analyze_pipeline_activation_liveness = pipelining.PipelineStageInfo = Mock
-    torch._C._set_storage_data_ptr_access_error_msg = lambda *_: None
-    torch.distributed.set_timeout = torch.distributed.distributed_c10d._set_pg_timeout
-    policy = fsdp.MixedPrecisionPolicy
-    fsdp.MixedPrecisionPolicy = lambda param_dtype_override_fn=None, **options: policy(**options)
+    if torch.__version__ < "2.15":
+        pipelining.analyze_pipeline_activation_liveness = pipelining.PipelineStageInfo = Mock
+        torch._C._set_storage_data_ptr_access_error_msg = lambda *_: None
+        torch.distributed.set_timeout = torch.distributed.distributed_c10d._set_pg_timeout
+        policy = fsdp.MixedPrecisionPolicy
+        fsdp.MixedPrecisionPolicy = lambda param_dtype_override_fn=None, **options: policy(**options)
     shard = fsdp.fully_shard
     fsdp.fully_shard = lambda module, dp_mesh_dims=None, **options: shard(module, **options)
     divide = fsdp.FSDPModule.set_gradient_divide_factor

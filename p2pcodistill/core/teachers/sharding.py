@@ -115,7 +115,7 @@ def copy_sharded(model: nn.Module, *, shared: Collection[Tensor], dtype: torch.d
             mesh=unit.parameters[0].device_mesh if unit.parameters else sharded[0].device_mesh,
             reshard_after_forward=True,  # otherwise, the outermost stays gathered until a backward pass
             shard_placement_fn=lambda blank: placements[id(blank)],
-            mp_policy=unit.policy if dtype is None else unit.policy_for_matrices,
+            mp_policy=unit.policy_of_copy(blanks, casts_matrices=dtype is not None),
             offload_policy=unit.offload_policy,
             ignored_params=ignored,
         )
@@ -163,6 +163,8 @@ class _Unit:
     parameters: list[Any]
     policy: Any
     offload_policy: Any
+    uncast_ids: set[int]
+    """Of the parameters that `param_dtype_override_fn` keeps in their own dtype. FSDP2 does not keep that function."""
 
     @property
     def compute_dtype(self) -> torch.dtype | None:
@@ -176,12 +178,13 @@ class _Unit:
         wide = [
             own for own in self.parameters if own.ndim > 1 and own.is_floating_point() and own.itemsize > 2
         ]
-        return wide if self.compute_dtype is not None else []
+        return [own for own in wide if self.compute_dtype is not None and id(own) not in self.uncast_ids]
 
-    @property
-    def policy_for_matrices(self) -> Any:
-        """The policy that casts them."""
-        if self.policy.param_dtype is not None:
+    def policy_of_copy(self, blanks: dict[int, nn.Parameter], *, casts_matrices: bool) -> Any:
+        """The policy with which a copy computes alike. `blanks` are its parameters, by the ids of the originals."""
+        if uncast := {id(blanks[each]): blanks[each].dtype for each in self.uncast_ids}:
+            return dataclasses.replace(self.policy, param_dtype_override_fn=lambda own: uncast.get(id(own)))
+        if self.policy.param_dtype is not None or not casts_matrices:
             return self.policy
         return dataclasses.replace(self.policy, param_dtype=self.compute_dtype, cast_forward_inputs=False)
 
@@ -198,7 +201,15 @@ def _units(model: nn.Module) -> list[_Unit]:
             raise _needs_maker()
         parameters = [own.sharded_param for group in groups for own in group.fsdp_params]
         offload_policy = groups[0].offload_policy if groups else OffloadPolicy()
-        units[id(state)] = _Unit(list(state._modules), parameters, state._mp_policy, offload_policy)
+        uncast_ids = {
+            id(own.sharded_param)
+            for group in groups
+            for own in group.fsdp_params
+            if state._mp_policy.param_dtype not in (None, own.mp_policy.param_dtype)
+        }
+        units[id(state)] = _Unit(
+            list(state._modules), parameters, state._mp_policy, offload_policy, uncast_ids
+        )
     return sorted(
         units.values(), key=lambda unit: len({part for own in unit.modules for part in own.modules()})
     )

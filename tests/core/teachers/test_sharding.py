@@ -292,6 +292,22 @@ def teachers_compute_in_the_students_mixed_precision() -> None:
         assert teacher(tokens).dtype == torch.bfloat16 and torch.equal(teacher(tokens), model(tokens))
 
 
+def teachers_keep_in_float32_what_the_student_does() -> None:
+    from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, 2))
+    model[1].register_forward_pre_hook(lambda _, inputs: inputs[0].float())  # as the router of experts does
+    kept = dict.fromkeys(model[1].parameters(), torch.float32)
+    policy = MixedPrecisionPolicy(torch.bfloat16, torch.float32, param_dtype_override_fn=kept.get)
+    fully_shard(model, mp_policy=policy)
+    inputs = torch.randn(3, WIDTH)
+    for dtype in (None, torch.bfloat16):
+        teacher = ModelPart.of(model).copy(dtype).module
+        with torch.no_grad():
+            assert torch.equal(teacher(inputs), model(inputs))
+
+
 def teachers_share_a_frozen_base() -> None:
     run = Run(shard, mostly_frozen, published="trained")
     run.assert_like(Run(make=mostly_frozen, published="trained"))
@@ -463,6 +479,7 @@ CASES = {
         sharded_logits_are_only_gathered_for_a_teacher,
         all_ranks_forget_a_teacher_that_one_refuses,
         what_cannot_work_is_refused_at_once,
+        *([teachers_keep_in_float32_what_the_student_does] if torch.__version__ >= "2.16" else []),
     )
 }
 
