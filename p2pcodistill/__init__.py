@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from p2pcodistill.assembly.joining import join as join
     from p2pcodistill.assembly.this_site import site as site
     from p2pcodistill.core.strategies.base import Strategy as Strategy
+    from p2pcodistill.core.strategies.base import TeacherLoss as TeacherLoss
     from p2pcodistill.core.strategies.shared_examples.predictions import Shared as Shared
     from p2pcodistill.core.teachers.head_logits import HeadLogits as HeadLogits
     from p2pcodistill.federated.codistiller import Codistiller as Codistiller
@@ -47,6 +48,7 @@ _HOMES = {
     "OwnModel": "p2pcodistill.federated.own_model.own_model",
     "PrivateTraining": "p2pcodistill.federated.privacy.training",
     "Shared": "p2pcodistill.core.strategies.shared_examples.predictions",
+    "TeacherLoss": "p2pcodistill.core.strategies.base",
     "Strategy": "p2pcodistill.core.strategies.base",
     "compare": "p2pcodistill.notebook.comparison",
     "evaluate_teachers": "p2pcodistill.assembly.evaluating",
@@ -65,6 +67,7 @@ __all__ = [
     "PrivateTraining",
     "Shared",
     "Strategy",
+    "TeacherLoss",
     "__version__",
     "compare",
     "evaluate_teachers",

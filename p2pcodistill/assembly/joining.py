@@ -35,8 +35,8 @@ from p2pcodistill.core.strategies.optimizers import GivenOptimizers
 from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.core.teachers.bank import Forward
 from p2pcodistill.core.teachers.criterion import Criterion
+from p2pcodistill.core.teachers.judge import Validate, check_validate
 from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
-from p2pcodistill.core.teachers.own_validation import Validate, check_validate
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.training_events import RowsCounted, WorkerWarned

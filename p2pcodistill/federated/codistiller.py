@@ -21,8 +21,8 @@ from p2pcodistill.core.strategies.base import Strategy
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers
 from p2pcodistill.core.teachers.bank import Forward
 from p2pcodistill.core.teachers.criterion import Criterion
+from p2pcodistill.core.teachers.judge import Validate
 from p2pcodistill.core.teachers.outputs import OutputKind
-from p2pcodistill.core.teachers.own_validation import Validate
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.errors import ConfigError

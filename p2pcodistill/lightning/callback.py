@@ -153,13 +153,9 @@ class Codistillation(Callback):  # type: ignore[misc]
             return  # gradients are still being accumulated
         self._step = trainer.global_step
         codistiller = pl_module.codistiller
-        if (fit := codistiller.context.fit) is not None:
-            fit.advice = "give the trainer a validation loader, and log val_loss in validation_step"
-            if math.isfinite(trainer.num_training_batches):
-                fit.repeats.told_passes = trainer.current_epoch
+        if (fit := codistiller.context.fit) is not None and math.isfinite(trainer.num_training_batches):
+            fit.repeats.told_passes = trainer.current_epoch
         self._updates.step(is_last=self._budget is None and _is_last_step(trainer))
-        if fit is not None and self._validation is not None and not codistiller.stop_requested:
-            fit.ask(self._validation, codistiller.num_steps, may_fail=True)
         if self._budget is not None:
             self._budget.follow()
         if self._step % max(1, trainer.log_every_n_steps) == 0:

@@ -34,6 +34,7 @@ from p2pcodistill.transformers.logits import (
     LogitsRecorder,
     TeacherInputs,
     depends_on,
+    fit_to_copy,
     head_of,
     inner_model,
     select,
@@ -93,10 +94,11 @@ def answer(model: nn.Module, asked: Any, state: State) -> tuple[Tensor, State]:
         return asked.of(model), None
     if isinstance(asked, Mapping):
         return model(**asked)["logits"], None
-    if asked.is_fused and has_plain_head(inner := inner_model(model)):
-        logits = cast("Tensor", teach(model, inner, asked.arguments, asked.keywords))
-        return select(logits, asked.positions_P), None
-    return select(model(*asked.arguments, **asked.keywords)["logits"], asked.positions_P), None
+    with fit_to_copy(model):  # the student is asked, too
+        if asked.is_fused and has_plain_head(inner := inner_model(model)):
+            logits = cast("Tensor", teach(model, inner, asked.arguments, asked.keywords))
+            return select(logits, asked.positions_P), None
+        return select(model(*asked.arguments, **asked.keywords)["logits"], asked.positions_P), None
 
 
 class Comparison:

@@ -291,8 +291,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         """Whether the batches of an evaluation are needed to fit the teachers' weights."""
         if not (self.is_in_train and self._comparison.is_settled) or self.is_trying_weights:
             return False
-        fit = self.codistiller.context.fit
-        return fit is not None and fit.wants_validation(self.codistiller.num_steps)
+        return self.codistiller.context.judge.wants_batches
 
     def _validate(self, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """`compute_loss` for a batch of the evaluation set, which the codistiller gets to see."""
@@ -394,10 +393,6 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             validate=None if self.eval_dataset is None else self._validation_loss,
             advice="give the trainer an eval_dataset with labels",
         )
-        if (fit := self.codistiller.context.fit) is not None:
-            fit.classes.has_label_per_row = is_classifier(self)
-            fit.validation.trusts_logits = True
-            fit.advice = "give the trainer an eval_dataset with labels"
         with fit_to_copy(self.model):
             self.codistilled_updates = Updates(self.codistiller, self.state.global_step, self.state.max_steps)
         self._tokens = TokenCount(self.get_tp_size() * self.get_cp_size())
@@ -415,9 +410,6 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         may_validate = self.codistiller.has_teachers and self._join_options.get("shared") is None
         with contextlib.nullcontext() if may_validate else fit_to_copy(self.model):
             self.codistilled_updates.step(is_last=is_last, num_tokens=num_tokens)
-        is_served = self._join_options.get("validate") is None and self.eval_dataset is not None
-        if fit is not None and is_served and not (is_last or self.codistiller.stop_requested):
-            fit.ask(self._validation_loss, self.codistiller.num_steps, may_fail=True)
         if self._budget is not None:
             self._budget.follow()
 

@@ -11,6 +11,7 @@ from helpers import tiny_models
 
 from p2pcodistill.assembly.config.tasks import TASKS
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.teachers import fit
 from p2pcodistill.federated.global_model.events import ModelsCompared
 from p2pcodistill.federated.privacy.ledger import write_ledger
 from p2pcodistill.training.tasks.device import choose_device
@@ -129,8 +130,8 @@ def test_no_task_is_left_out():
     "case", [*TABLES, *(pytest.param(name, marks=pytest.mark.soak) for name in VARIANTS)]
 )
 def test_two_sites_codistil(case, sites, tmp_path, monkeypatch):
-    for threshold in ("weighing.MIN_SHARE", "class_balance._MIN_SKILL"):  # so that no teacher rests
-        monkeypatch.setattr(f"p2pcodistill.core.teachers.{threshold}", 0.0)
+    weigh = fit.weigh  # no teacher is to rest
+    monkeypatch.setattr(fit, "weigh", lambda *args, **kwargs: dict.fromkeys(weigh(*args, **kwargs), 1.0))
     for last in train(sites, tmp_path, case, codistillation={"gate_margin": 100.0}):
         assert last["StepMeasured"].distillation_loss > 0
     if case not in ("custom", "shared pictures"):

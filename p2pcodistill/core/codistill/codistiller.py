@@ -419,8 +419,6 @@ class CoreCodistiller:
         elif self._needs_judge and logits is not None:
             inputs = (inputs, targets) if self._passes_targets else inputs
             self.context.judge.show(Batch(logits, inputs, targets, mask), self._num_steps)
-            if self.context.fit is not None and not self.context.judge.is_asking:
-                self.context.fit.validate(Batch(logits, inputs, targets, mask), self._num_steps)
         if found := [term for term in terms if term is not None]:
             return sum(found[1:], found[0])
         return torch.zeros(
@@ -462,12 +460,8 @@ class CoreCodistiller:
             start_s = time.perf_counter()
             self.wait()
             self.exchange_s += time.perf_counter() - start_s
-        if (
-            self._validate is not None
-            and self.context.fit is not None
-            and not (is_last or self.stop_requested)
-        ):
-            self.context.fit.ask(self._validate, self._num_steps)
+        if self.context.fit is not None and not (is_last or self.stop_requested):
+            self.context.fit.after_step(self._num_steps)
         self._stop_vote.before_script()
         if self._setup_checks is not None:
             self._setup_checks.before_update()
@@ -677,13 +671,8 @@ class CoreCodistiller:
         Args:
             loss: A number or a scalar tensor. The gate passes over one that is not finite.
         """
-        if self.is_connected and not self._is_validating_mixtures:
+        if self.is_connected and not self.context.judge.is_asking:
             self._collaboration.note_held_out_loss(to_float(loss))
-
-    @property
-    def _is_validating_mixtures(self) -> bool:
-        """What `validate` logs meanwhile is not the student's loss."""
-        return self.context.judge.is_asking or (self.context.fit is not None and self.context.fit.is_asking)
 
     def reset_state(self) -> None:
         """Let every teacher start its next batch without a carried state, as the student does after a document or an
@@ -778,7 +767,7 @@ class CoreCodistiller:
             raise ValueError(
                 f"{', '.join(metrics)} can only be logged together with the val_loss measured on the same data"
             )
-        if self._is_validating_mixtures:
+        if self.context.judge.is_asking:
             return
         if val_loss is not None and self.context.gate.criterion is None:
             self.note_held_out_loss(val_loss)

@@ -8,7 +8,7 @@ from typing import TypeAlias
 from p2pcodistill.core.codistill.saved_state import RESERVED_KEYS
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.strategies.averaging.strategy import Averaging
-from p2pcodistill.core.strategies.base import Strategy
+from p2pcodistill.core.strategies.base import Strategy, TeacherLoss
 from p2pcodistill.core.strategies.distillation import Distillation
 from p2pcodistill.core.strategies.shared_examples import SharedPredictions
 from p2pcodistill.core.strategies.shared_examples.strategy import SharedDistillation
@@ -47,4 +47,10 @@ def with_added(built_in: Sequence[Strategy], added: Sequence[Strategy]) -> list[
                 f"the name {strategy.name!r} is taken, and states are saved by name: give that strategy another `name`"
             )
         strategies.append(strategy)
+    losses = [each for each in added if isinstance(each, TeacherLoss)]
+    if len(losses) > 1:
+        raise ConfigError("strategies= takes one TeacherLoss: let it add up the terms")
+    for strategy in built_in:
+        if losses and isinstance(strategy, Distillation):
+            strategy.own_loss = losses[0]
     return strategies

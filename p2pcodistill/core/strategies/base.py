@@ -264,6 +264,25 @@ class Strategy:
         """
 
 
+class TeacherLoss(Strategy):
+    """A distillation loss of your own, in place of the built-in one. Burn-in, fitted weights and the gate stay."""
+
+    def distil(
+        self, batch: Batch, predictions: Sequence[Tensor], weights: Sequence[float | Tensor]
+    ) -> Tensor:
+        """How far the student is from its teachers. It is called whenever somebody teaches.
+
+        Args:
+            batch: The rows on which the teachers have run. Its `mask`, if any, has the axes of its `logits`.
+            predictions: Each teacher's logits.
+            weights: Their shares, which add up to 1.
+
+        Returns:
+            A scalar, which is then multiplied by the distillation weight.
+        """
+        raise NotImplementedError
+
+
 class Teaching(Strategy):
     """A strategy that runs teachers in the updates. The codistiller shows what the first of these does."""
 

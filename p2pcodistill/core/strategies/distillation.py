@@ -15,14 +15,15 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.core.strategies.base import Batch, Context, Teaching
+from p2pcodistill.core.strategies.base import Batch, Context, TeacherLoss, Teaching
 from p2pcodistill.core.strategies.checks.dry_run import dry_run
 from p2pcodistill.core.strategies.checks.inference import Inference
+from p2pcodistill.core.strategies.checks.same_batch import SameBatch
 from p2pcodistill.core.strategies.offers import TakesShare
 from p2pcodistill.core.teachers.bank import State, map_tensors
 from p2pcodistill.core.teachers.batch_checks import keep_sound
 from p2pcodistill.core.teachers.fit import TeacherFit
-from p2pcodistill.core.teachers.head_logits import gather_like
+from p2pcodistill.core.teachers.head_logits import computed, gather_like
 from p2pcodistill.core.teachers.outputs import Outputs
 from p2pcodistill.core.teachers.schedule import distillation_weight, teachers_due
 from p2pcodistill.core.teachers.staleness import weigh_by_age
@@ -106,6 +107,8 @@ class Distillation(Teaching):
 
     name = "distillation"
     gathers_logits = True
+    own_loss: TeacherLoss | None = None
+    """The script's, in place of that which the site's file names."""
 
     def __init__(self, *, fits_weights: bool = False) -> None:
         self._fits_weights = fits_weights
@@ -116,7 +119,9 @@ class Distillation(Teaching):
         self._report = context.report
         self._has_dry_run = not context.teachers.teachers
         self._inference = Inference(context, distils=context.config.fixed_weight > 0)
-        self.fit = TeacherFit(context) if self._fits_weights and self._bank.teachers else None
+        self._same_batch = SameBatch(context)
+        if self._fits_weights and self._bank.teachers:
+            self.fit = TeacherFit(context.judge, context.config, context.schedule, context.limits)
         self._unmeasured: list[str] = []
 
     def teacher_weights(self, step: int) -> dict[str, float]:
@@ -154,7 +159,7 @@ class Distillation(Teaching):
 
     def _fitted(self, eligible: Mapping[str, float]) -> Mapping[str, float]:
         """The fitted weights of those that do not rest; without a fit, the weights of all in the schedule."""
-        if self.fit is None or not (self.fit.weights or self.fit.awaits_validation):
+        if self.fit is None or not self.fit.weights:
             return eligible
         return {name: weight for name in eligible if (weight := self.fit.weights.get(name))}
 
@@ -199,21 +204,22 @@ class Distillation(Teaching):
                 self._has_dry_run = self._gate.has_batches = True
             if is_due:
                 psi = self._distil(rows, running, shares, step)
+        self._same_batch.check(batch)
         self.last_loss = None if psi is None else psi.detach()
         return None if psi is None else weight * factor * psi
 
     def after_update(self, step: int) -> None:
         self._inference.after_update(step)
-        if self.fit is not None:
-            self.fit.after_update()
+        self._same_batch.after_update()
 
     def after_sync(self, step: int) -> None:
         if self.fit is not None:
             self.fit.after_sync(step)
             if self.fit.is_reliable:  # it sees for itself whether a teacher that lags holds the student back
                 self._gate.outdated = frozenset()
-            is_waiting = self.fit.weights or self.fit.awaits_validation
-            unmeasured = sorted(self._bank.versions.keys() - self.fit.weights.keys()) if is_waiting else []
+            unmeasured = (
+                sorted(self._bank.versions.keys() - self.fit.weights.keys()) if self.fit.weights else []
+            )
             if unmeasured != self._unmeasured:
                 self._unmeasured = unmeasured
                 self._report(TeachersUnmeasured(step, unmeasured))
@@ -236,10 +242,7 @@ class Distillation(Teaching):
         if batch.mask is not None:
             predicted = {name: _blank_out(theirs, batch.mask) for name, theirs in predicted.items()}
         if self.fit is not None and predicted:
-            seen = Batch(*batch[:4])
-            self.fit.probe(seen, predicted, step)
-            if self.fit.weights and self.fit.classes.applies_to(seen):
-                batch = batch._replace(logits=self.fit.classes.weighted(seen), uncut=None)
+            self.fit.probe(Batch(*batch[:4]), predicted, step)
         watched = self._gate.watch(batch.logits, predicted, batch.targets, batch.mask)
         if not weights:
             return None
@@ -247,6 +250,12 @@ class Distillation(Teaching):
         sound_weights, is_any_sound = keep_sound(
             list(weights.values()), [teacher.is_sound for teacher in teachers]
         )
+        if self.own_loss is not None:
+            whole = Batch(computed(batch.logits), *batch[1:4])
+            return (
+                self.own_loss.distil(whole, [computed(each.logits) for each in teachers], sound_weights)
+                * is_any_sound
+            )
         psi = self._gate.outputs.distillation_loss(
             batch.logits if batch.uncut is None else batch.uncut,
             [teacher.logits for teacher in teachers],

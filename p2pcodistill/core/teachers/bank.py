@@ -106,7 +106,6 @@ class Teacher:
     version: Version | None = None
     start: Tensor | None = field(default=None, repr=False)
     state: State = field(default=None, repr=False)
-    validation_state: State = field(default=None, repr=False)
 
     @property
     def module(self) -> nn.Module:
@@ -313,24 +312,6 @@ class TeacherBank:
                 teacher.state = None
         return logits
 
-    def validate(self, inputs: Any, names: Collection[str]) -> dict[str, Tensor]:
-        """Like `predict` for a validation batch. States are carried apart from those of training, until `end_validation`."""
-        logits = {}
-        # A teacher may cache tensors, and those from inference mode could not be overwritten by its next version.
-        with torch.inference_mode(False), torch.no_grad():
-            for name in names:
-                teacher = self.teachers[name]
-                predicted, teacher.validation_state = self._forward(
-                    teacher.module, own_containers(inputs), teacher.validation_state
-                )
-                logits[name] = full_tensor(predicted)
-        return logits
-
-    def end_validation(self) -> None:
-        """The next validation batch does not continue the last one."""
-        for teacher in self.teachers.values():
-            teacher.validation_state = None
-
     def event_of(self, verdict: Verdict, step: int) -> TeacherGated | TeacherReadmitted:
         """What reports a verdict on the version of a teacher that is in use after `step` updates."""
         name, losses = verdict.teacher, (verdict.loss, verdict.student_loss)
@@ -342,7 +323,6 @@ class TeacherBank:
     def forget_state(self, name: str) -> None:
         """Drop a teacher's carried state, which may be as ruined as its weights were."""
         self.teachers[name].state = None
-        self.teachers[name].validation_state = None
 
     def state_dict(self) -> dict[str, Any]:
         """The teachers' versions and carried states. The weights themselves are in the node's store."""

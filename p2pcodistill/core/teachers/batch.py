@@ -36,6 +36,11 @@ class KeptBatch:
         kind = device.type
         self._autocast = kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind)
 
+    @property
+    def targets(self) -> Any:
+        """As they are on the host."""
+        return pytree.tree_unflatten([leaf for leaf, _ in self._leaves], self._structure)[1]
+
     @contextlib.contextmanager
     def opened(self) -> Iterator[tuple[Any, Any, Tensor | None]]:
         """Inputs, targets and mask, on their devices and under that autocast."""

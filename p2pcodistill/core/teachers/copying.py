@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.dropout import _DropoutNd
 
 from p2pcodistill.core.checkpoint.codec.rate import NUM_SAMPLES, sample_places
 from p2pcodistill.errors import ConfigError
@@ -174,6 +175,16 @@ def same_random_numbers(device: torch.device) -> Iterator[None]:
     finally:
         random.setstate(of_python)
         np.random.set_state(of_numpy)
+
+
+def has_dropout(model: nn.Module) -> bool:
+    """Whether a layer drops something in its present mode. Attention and recurrent layers only keep the rate."""
+    return any(
+        ("dropout" in name or isinstance(module, _DropoutNd)) and type(rate) is float and rate > 0
+        for module in model.modules()
+        if module.training
+        for name, rate in vars(module).items()
+    )
 
 
 def restore_modes(modes: Mapping[nn.Module, bool]) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -17,17 +18,23 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.teachers.bank import TeacherBank, own_containers
 from p2pcodistill.core.teachers.mixture import MAX_KEPT_BYTES, mix
 from p2pcodistill.core.teachers.outputs import Outputs
+from p2pcodistill.core.teachers.writing import CACHE_KEYS
 
 _LOSS_FUNCTIONS: dict[str, tuple[Callable[..., Tensor], ...]] = {
     "classes": (functional.cross_entropy, functional.nll_loss),
     "multi-label": (functional.binary_cross_entropy_with_logits,),
     "numbers": (functional.mse_loss, functional.l1_loss, functional.smooth_l1_loss, functional.huber_loss),
 }
-_MAX_REVERSED_LOGIT = 50.0
-"""A masked class must not make a validation's perplexity overflow."""
+_SAME_DATA = 0.02
+"""Two passes over the same rows may differ by this share of the loss, if the rows come in other batches."""
+
+
+class UnusableError(Exception):
+    """The validation cannot compare candidates. All ranks raise this together, and say why."""
 
 
 class _Prediction(NamedTuple):
@@ -44,7 +51,7 @@ class _BeforeLoss(TorchFunctionMode):
         self, functions: tuple[Callable[..., Tensor], ...], change: Callable[[Tensor], Tensor]
     ) -> None:
         self._functions = functions
-        self._change = change
+        self._change = torch.compiler.disable(change)
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if function in self._functions:
@@ -53,52 +60,94 @@ class _BeforeLoss(TorchFunctionMode):
 
 
 class Ensemble:
-    """The models of `bank` while none of them changes. The first pass over the data has to be that of the student alone.
+    """The models of `bank` while none of them changes. All ranks ask for the same losses, first for `student_loss`.
 
     Predictions are kept up to `MAX_KEPT_BYTES`, so that a model only runs once on inputs that come again.
     """
 
-    def __init__(self, bank: TeacherBank, outputs: Outputs, num_classes: int | None) -> None:
+    def __init__(
+        self,
+        bank: TeacherBank,
+        outputs: Outputs,
+        num_classes: int | None,
+        validate: Callable[[], float | None],
+        ranks: Ranks,
+    ) -> None:
+        self._validate, self._ranks = validate, ranks
         self._bank = bank
         self._outputs = outputs
         self._num_classes = num_classes
         self._functions = _LOSS_FUNCTIONS[outputs.kind or "classes"]
         self._odds: Mapping[str, float] = {}
-        self._is_reversed = False
+        self._is_opposite = False
         self._kept: dict[Hashable, Any] = {}
         self._num_kept_bytes = 0
         self._num_calls = 0
-        self._is_inside = False
+        self._patches = contextlib.ExitStack()
         self._computes_loss = False
-        self.has_predictions = False
-        """Whether the student has been called, and has returned or scored something that can be mixed."""
-        self.has_other_outputs = False
-        """Whether it returns more than logits, so that a validation may have read what was not mixed."""
-        self.has_mismatch = False
-        """Whether a teacher's predictions had another shape than the student's."""
-        self.is_broken: Tensor | bool = False
-        """Whether a teacher's predictions were not finite in the last pass."""
+        self._has_predictions = self._has_other_outputs = self._has_mismatch = False
+        self._is_broken: Tensor | bool = False
 
-    @contextlib.contextmanager
-    def mixing(self, odds: Mapping[str, float], *, is_reversed: bool = False) -> Iterator[None]:
-        """One pass, in which the student answers as the mixture with these `odds`, or says the opposite."""
-        self._is_reversed = is_reversed
+    def student_loss(self, expected: float | None) -> float:
+        """That of the student alone. Raises UnusableError, also if it is not as `expected`."""
+        if self._bank.carries_state:
+            raise UnusableError("the model carries a state from batch to batch")
+        loss = self.loss({})
+        if not self._on_any_rank(self._has_predictions):
+            raise UnusableError("it gets no logits from a call of the model that it is given")
+        if not math.isfinite(loss):
+            raise UnusableError("it gives no finite loss")
+        if expected is not None and not math.isclose(loss, expected, rel_tol=_SAME_DATA):
+            raise UnusableError(
+                f"it reads other data in each call: one model had {expected:.3g} and {loss:.3g}"
+            )
+        return loss
+
+    def opposite_loss(self, student_loss: float) -> float:
+        """That of the opposite predictions. Raises UnusableError if the validation reads outputs that are not mixed."""
+        loss = self.loss({}, is_opposite=True)
+        if loss == student_loss and self._on_any_rank(self._has_other_outputs):
+            raise UnusableError("it does not depend on the logits that the model returns")
+        return loss
+
+    def loss(self, odds: Mapping[str, float], *, is_opposite: bool = False) -> float:
+        """A `MixtureLoss`. Raises UnusableError."""
+        self._is_opposite = is_opposite
         self._odds = odds
         self._num_calls = 0
-        self.is_broken = False
-        with contextlib.ExitStack() as undo:
-            for path, module in _entrances(self._bank.student.module):
-                if "forward" in vars(module):
-                    undo.callback(setattr, module, "forward", module.forward)
-                else:
-                    undo.callback(delattr, module, "forward")
-                answer = functools.partial(self._answer, path, module.forward)
-                module.forward = functools.update_wrapper(answer, module.forward)
-            yield
+        self._is_broken = False
+        # Compiled code around the student would not notice a mixture, or would keep it.
+        with torch.compiler.set_stance("force_eager"), self._patches:
+            self._patch()
+            loss = self._validate()
+        if self._on_any_rank(self._has_mismatch):
+            raise UnusableError("a teacher's outputs have another shape than the student's")
+        return math.nan if loss is None or self._on_any_rank(self._is_broken) else loss
 
-    def _answer(self, path: str, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def _on_any_rank(self, holds: Tensor | bool) -> bool:
+        return self._ranks.min_max(int(holds))[1] > 0
+
+    def _patch(self) -> None:
+        for path, module in _entrances(self._bank.student.module):
+            if "forward" in vars(module):
+                self._patches.callback(setattr, module, "forward", module.forward)
+            else:
+                self._patches.callback(delattr, module, "forward")
+            answer = functools.partial(self._enter, path, module.forward)
+            module.forward = functools.update_wrapper(answer, module.forward)
+
+    def _enter(self, path: str, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Within a call, the student is as ever: what it compiles stays fused, and what it replicates is its own."""
+        self._patches.close()
+        try:
+            with torch.compiler.set_stance("default"):
+                return self._answer(path, forward, args, kwargs)
+        finally:
+            self._patch()
+
+    def _answer(self, path: str, forward: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
         # Teachers cannot go on from the student's cache of keys and values.
-        if self._is_inside or kwargs.get("past_key_values") is not None:
+        if any(not isinstance(kwargs.get(key), Tensor | bool | None) for key in CACHE_KEYS):
             return forward(*args, **kwargs)
 
         def call(function: Callable[..., Any]) -> Any:
@@ -108,11 +157,7 @@ class Ensemble:
         # All ranks of a sharded model have to make the same passes, whatever each could keep.
         key = None if self._bank.student.is_sharded else _fingerprint((self._num_calls, args, kwargs))
         theirs = [(self._of_teacher(name, path, call, key), odds) for name, odds in self._odds.items()]
-        self._is_inside = True
-        try:
-            output = self._of_student(lambda: call(forward), theirs, key)
-        finally:
-            self._is_inside = False
+        output = self._of_student(lambda: call(forward), theirs, key)
         logits = self._logits_in(output)
         if logits is None:
             return output
@@ -132,7 +177,9 @@ class Ensemble:
         # A teacher may cache tensors, and those from inference mode could not be overwritten by its next version.
         with torch.inference_mode(False), torch.no_grad(), self._before_loss(note):
             output = call(self._bank.teachers[name].module.get_submodule(path))
-        prediction = _Prediction(self._logits_in(output), scored)
+        logits = self._logits_in(output)
+        scored[:] = (_without_copy(each, logits) for each in scored)
+        prediction = _Prediction(logits, scored)
         self._keep(name, key, prediction)
         return prediction
 
@@ -154,24 +201,22 @@ class Ensemble:
         if all(leaf is None or leaf is logits for leaf in pytree.tree_leaves(output)):
             self._keep(None, key, output)
         else:
-            self.has_other_outputs = True
+            self._has_other_outputs = True
         return output
 
     def _before_loss(self, change: Callable[[Tensor], Tensor]) -> contextlib.AbstractContextManager[Any]:
         """To watch all operations takes time, so the first call shows whether that is needed."""
-        if self._computes_loss or not self.has_predictions:
+        if self._computes_loss or not self._has_predictions:
             return _BeforeLoss(self._functions, change)
         return contextlib.nullcontext()
 
     def _mix(self, outputs: Outputs, own: Tensor, theirs: list[tuple[Any, float]]) -> Tensor:
         if any(logits is None or logits.shape != own.shape for logits, _ in theirs):
-            self.has_mismatch = True  # to raise here would leave sharded ranks in the middle of a pass
+            self._has_mismatch = True  # to raise here would leave sharded ranks in the middle of a pass
             return own
-        mixed, is_broken = mix(outputs, own, theirs)
-        self.has_predictions = True
-        self.is_broken = is_broken | self.is_broken
-        if self._is_reversed:
-            return _reversed(outputs, mixed)
+        mixed, is_broken = mix(outputs, own, theirs, is_opposite=self._is_opposite)
+        self._has_predictions = True
+        self._is_broken = is_broken | self._is_broken
         return mixed
 
     def _logits_in(self, output: Any) -> Tensor | None:
@@ -193,12 +238,12 @@ class Ensemble:
             self._kept[name, key] = value
 
 
-def _reversed(outputs: Outputs, logits: Tensor) -> Tensor:
-    """The likeliest answer becomes the least likely. Log-probabilities stay such."""
-    logits = -logits.clamp(-_MAX_REVERSED_LOGIT, _MAX_REVERSED_LOGIT)
-    if outputs.are_classes:
-        return logits.log_softmax(outputs.class_axis)
-    return logits
+def _without_copy(scored: Tensor, logits: Tensor | None) -> Tensor:
+    """Models compute their loss from a copy of their logits in float32, which need not be kept."""
+    if type(logits) is Tensor and type(scored) is Tensor and logits.numel() == scored.numel():
+        same = logits.reshape(scored.shape)
+        return same if torch.equal(scored.to(same.dtype), same) else scored
+    return scored
 
 
 def _entrances(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:

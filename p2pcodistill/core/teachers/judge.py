@@ -13,8 +13,10 @@ between two updates, and get the same answers.
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import math
+import statistics
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, TypeAlias
 
@@ -26,8 +28,12 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.teachers.bank import Forward, TeacherBank
 from p2pcodistill.core.teachers.batch import Batch, KeptBatch
 from p2pcodistill.core.teachers.copying import in_eval_mode, same_random_numbers
+from p2pcodistill.core.teachers.ensemble import Ensemble
+from p2pcodistill.core.teachers.ensemble import UnusableError as UnusableError
 from p2pcodistill.core.teachers.gate import Gate
-from p2pcodistill.core.teachers.predictions import Predictions, mean_of_ranks
+from p2pcodistill.core.teachers.label_shift import LabelShift
+from p2pcodistill.core.teachers.mixture import MixtureLoss
+from p2pcodistill.core.teachers.predictions import ROUNDING, Predictions, mean_of_ranks
 from p2pcodistill.core.teachers.sharding import reshard
 from p2pcodistill.core.teachers.shown_batches import ShownBatches
 from p2pcodistill.core.teachers.time_budget import TimeBudget
@@ -44,11 +50,9 @@ TIME_SHARE = 0.09
 """Of the time spent on training. It leaves room under a tenth for a validation that takes longer than the last."""
 _RETRY_STEPS = 100
 """What has failed is tried again after twice the steps so far, and so many more."""
+_OTHER_LOSS = 0.1
+"""A logged validation loss that differs from the default loss by this share is another kind of loss."""
 _ADVICE = "pass join validate=, a function from a model to your validation loss"
-
-
-class UnusableError(Exception):
-    """The validation cannot compare candidates. All ranks raise this together, and say why."""
 
 
 def check_validate(validate: Validate | None) -> None:
@@ -76,24 +80,28 @@ class Judge:
         clock: Callable[[], float],
         report: Callable[[Event], None],
     ) -> None:
-        self._bank, self._gate, self._ranks = bank, gate, ranks
-        self._model, self._forward, self._report = bank.student.module, forward, report
+        self.bank, self.gate, self.ranks = bank, gate, ranks
+        self._model, self.forward, self.report = bank.student.module, forward, report
         self._validate = validate
         self._is_scripts = validate is not None
         self._draw: Draw | None = None
         self.advice = _ADVICE
         """How the user of this training loop can provide validation data."""
+        self.classes = LabelShift()
         self.time = TimeBudget(clock, ranks)
         self.is_asking = False
         """Whether the student may be a candidate, whose losses must not be logged."""
-        self.takes_batches = True
-        """Whether `show` would keep a batch."""
+        self.wants_batches = False
+        """Whether a function that is running now should `show` its batches."""
+        self.has_been_served = validate is not None
+        """Whether there has ever been a validation."""
         self.shown = ShownBatches(bank, gate, ranks, -1)
         self.shown_step = -1
         """When any rank has last been shown batches, as far as the ranks have agreed."""
         self._step = 0
         self._retry_steps = {"function": 0, "batches": 0, "mixing": 0}
         self._trusts_criterion = True
+        self._has_mixed = False
         self._told: set[str] = set()
 
     # --- what a training loop supplies -----------------------------------------------------------------------------------
@@ -101,26 +109,42 @@ class Judge:
     def serve(self, *, advice: str, validate: Validate | None = None, draw: Draw | None = None) -> None:
         """Take a trainer's validation, unless the script has given its own. If it fails, that is only warned of."""
         self.advice, self._draw = advice, draw
+        self.has_been_served |= validate is not None or draw is not None
         if not self._is_scripts:
             self._validate = validate
 
     def show(self, batch: Batch, step: int) -> None:
         """On any rank: take a validation batch. Those of one step are one validation, which replaces the last."""
-        has_loss = self._gate.criterion is not None or self._gate.outputs.kind != "none"
-        if self.takes_batches and batch.targets is not None and has_loss:
+        has_loss = self.gate.criterion is not None or self.gate.outputs.kind != "none"
+        if (self.wants_batches or not self.is_asking) and batch.targets is not None and has_loss:
             if step != self.shown.step:
-                self.shown = ShownBatches(self._bank, self._gate, self._ranks, step)
+                self.shown = ShownBatches(self.bank, self.gate, self.ranks, step)
             self.shown.add(batch)
 
     def after_update(self, step: int, *, may_agree: bool) -> None:
         """On every rank, before the strategies. Now and then, the ranks `may_agree` on whether there are batches."""
         self._step = step
         self.time.note_update(step)
-        if may_agree and self._draw is None:
+        if self._draw is not None:
+            self.shown_step = step
+        elif may_agree:
             self._agree_on_batches()
 
     def _agree_on_batches(self) -> None:
-        self.shown_step = self._ranks.min_max(self.shown.step)[1]
+        self.shown_step = self.ranks.min_max(self.shown.step)[1]
+        self.has_been_served |= self.shown_step >= 0
+
+    def check_logged_loss(self, loss: float, step: int) -> None:
+        """Warn if the script logs another kind of validation loss than that by which its batches are judged."""
+        losses = self.shown.losses() if step == self.shown.step else []
+        if losses and self._validate is None and self.gate.criterion is None:
+            plain, noise = statistics.fmean(losses), 2 * statistics.pstdev(losses) / math.sqrt(len(losses))
+            if not math.isclose(loss, plain, rel_tol=_OTHER_LOSS, abs_tol=noise):
+                self.warn(
+                    "other loss",
+                    f"the logged val_loss is {loss:.3g}, but the teachers' weights are fitted by the unweighted loss "
+                    f"on the labels, which is {plain:.3g}, so teachers may make yours worse: {self.advice}",
+                )
 
     # --- what strategies ask ---------------------------------------------------------------------------------------------
 
@@ -136,7 +160,7 @@ class Judge:
 
     @property
     def _has_batches(self) -> bool:
-        return (self._draw is not None or self.shown_step >= 0) and self._works("batches")
+        return self.shown_step >= 0 and self._works("batches")
 
     def has_time(self, step: int, purpose: str = "weights", share: float = TIME_SHARE) -> bool:
         """Whether `purpose` would stay within this `share` of the training time with one more `asking`."""
@@ -149,10 +173,10 @@ class Judge:
         try:
             with self.time.spending(purpose), torch.no_grad():
                 if self._draw is not None and self.shown.step != self._step:
-                    self.shown = ShownBatches(self._bank, self._gate, self._ranks, self._step)
-                    with same_random_numbers(self._bank.device):
+                    self.shown = ShownBatches(self.bank, self.gate, self.ranks, self._step)
+                    with same_random_numbers(self.bank.device):
                         drawn = self._draw(self._step)
-                        self.shown.kept = [KeptBatch(*each, None, self._bank.device) for each in drawn]
+                        self.shown.kept = [KeptBatch(*each, None, self.bank.device) for each in drawn]
                 yield
         finally:  # a loop may catch the error, and go on
             self.is_asking = False
@@ -165,22 +189,49 @@ class Judge:
         predictions = self._predict(())
         return math.nan if predictions is None else predictions.loss({})
 
+    @property
+    def can_mix(self) -> bool:
+        """Whether `mixtures` is worth a try."""
+        return (self.has_function and self._works("mixing")) or self._has_batches
+
+    def mixtures(
+        self, teachers: Collection[str], num_classes: int | None, *, is_trial: bool = False
+    ) -> tuple[MixtureLoss, str]:
+        """Within `asking`: the loss of the student's mixtures with these teachers, and what `TeachersWeighed` calls its
+        source. This and the result raise UnusableError, of which the node has then been warned."""
+        if self._has_mixed:
+            return self._mixtures_by_function(num_classes, None, is_trial=False), "own validation"
+        loss = self._call_plainly() if self.has_function else None
+        if is_trial and loss is not None and not math.isfinite(loss):
+            raise UnusableError("a score may be undefined for an untrained model")
+        if loss is not None and self._works("mixing") and not self._do_batches_explain(loss):
+            with contextlib.suppress(UnusableError):
+                return self._mixtures_by_function(num_classes, loss, is_trial=is_trial), "own validation"
+        predictions = self._predict(teachers)
+        if predictions is None:
+            raise UnusableError("there are no batches")
+        if math.isnan(predictions.loss({})):
+            error = UnusableError("it gives no finite loss")
+            self._give_up("batches", "a validation batch", error, self.advice)
+            raise error
+        return predictions.loss, "validation"
+
     # --- a function ------------------------------------------------------------------------------------------------------
 
     def _call_plainly(self) -> float | None:
         """None if the function fails, or only shows batches."""
-        self.takes_batches = self.shown.step != self._step
+        self.wants_batches = self.shown.step != self._step
         try:
             loss = self._call(may_fail=not self._is_scripts)
             self._agree_on_batches()
-            if loss is None and self.shown_step != self._step:
+            if loss is None and not (self._has_batches and self.shown_step == self._step):
                 raise UnusableError("it gives no loss")
             return loss
         except UnusableError as error:
             self._give_up("function", "the validation", error, self.advice)
             return None
         finally:
-            self.takes_batches = True
+            self.wants_batches = False
 
     def _call(self, *, may_fail: bool) -> float | None:
         """The mean of what the ranks' functions return, if any does."""
@@ -199,15 +250,52 @@ class Judge:
                 f"validate returns a {result.dtype}, which is too coarse to show what a neighbour adds: compute the "
                 "loss from logits.float()",
             )
-        share = mean_of_ranks(self._ranks, result is not None)
-        return mean_of_ranks(self._ranks, total) / share if share else None
+        share = mean_of_ranks(self.ranks, result is not None)
+        return mean_of_ranks(self.ranks, total) / share if share else None
+
+    def _do_batches_explain(self, loss: float) -> bool:
+        """Whether the function has shown batches, and its `loss` is not known to differ from theirs."""
+        if self.shown_step != self._step or not self._has_batches:
+            return False
+        losses = self.shown.losses()
+        of_batches = mean_of_ranks(self.ranks, sum(losses), len(losses))
+        return math.isnan(loss - of_batches) or math.isclose(loss, of_batches, rel_tol=ROUNDING)
+
+    def _mixtures_by_function(
+        self, num_classes: int | None, expected: float | None, *, is_trial: bool
+    ) -> MixtureLoss:
+        """If the student's loss is `expected`, because it has just been measured, the function is checked."""
+        call = functools.partial(self._call, may_fail=True)  # it has worked without a mixture
+        ensemble = Ensemble(self.bank, self.gate.outputs, num_classes, call, self.ranks)
+        with self._falling_back():
+            own = ensemble.student_loss(expected)
+            if not (self._has_mixed or is_trial):  # an untrained student is no better than its opposite
+                opposite = ensemble.opposite_loss(own)
+                self._has_mixed = True
+                if 0 <= opposite < own / 2 and self._is_scripts and self.gate.outputs.kind != "numbers":
+                    self.warn(
+                        "score",
+                        f"validate gives the model {own:.3g}, and the opposite predictions {opposite:.3g}. If higher is "
+                        "better, as for an accuracy, the worst teachers are chosen: return 1 minus the score",
+                    )
+        return self._falling_back()(lambda odds: ensemble.loss(odds) if odds else own)
+
+    @contextlib.contextmanager
+    def _falling_back(self) -> Iterator[None]:
+        try:
+            yield
+        except UnusableError as error:
+            advice = "correct that, or let it pass its batches to codistiller.loss"
+            advice = "they go by the batches that are passed to loss" if self._has_batches else advice
+            self._give_up("mixing", "the validation's own loss", error, advice)
+            raise
 
     # --- batches ---------------------------------------------------------------------------------------------------------
 
     def new_predictions(self) -> Predictions:
         """An empty collection, which goes by the site's loss."""
-        criterion = self._gate.criterion if self._trusts_criterion else None
-        return Predictions(self._gate.outputs, criterion, self._ranks)
+        criterion = self.gate.criterion if self._trusts_criterion else None
+        return Predictions(self.gate.outputs, criterion, self.ranks)
 
     def check_criterion(self, predictions: Predictions) -> bool:
         """Whether the criterion can be called later on these. If not, the default loss stands for it from now on."""
@@ -224,13 +312,14 @@ class Judge:
             return None
         self.check_criterion(self.shown.first)
         predictions = self.new_predictions()
+        if teachers:
+            predictions.shift_C = self.classes.correction(each.targets for each in self.shown.kept)
         try:
-            with self._running(
-                may_fail=True
-            ):  # `forward` and the criterion need only work on training batches
-                self.shown.predict(self._forward, teachers, predictions)
-            if not mean_of_ranks(self._ranks, predictions.num_positions):
-                raise UnusableError("the model is sharded, and only some ranks have called loss on one")
+            # `forward` and the criterion need only work on training batches.
+            with self._running(may_fail=True):
+                self.shown.predict(self.forward, teachers, predictions)
+            if not mean_of_ranks(self.ranks, predictions.num_positions):
+                raise UnusableError(self.shown.failure)
         except UnusableError as error:
             self._give_up(
                 "batches", "a validation batch", error, f"{_ADVICE}, which may use windows or patches"
@@ -244,18 +333,18 @@ class Judge:
     def _running(self, *, may_fail: bool) -> Iterator[None]:
         """If the code `may_fail`, any rank's error becomes an UnusableError on all. That cannot be if the model is
         sharded: the others are gathering weights, and this rank's next collectives would meet theirs."""
-        may_fail = may_fail and not self._bank.student.is_sharded
+        may_fail = may_fail and not self.bank.student.is_sharded
         try:
-            with same_random_numbers(self._bank.device):
+            with same_random_numbers(self.bank.device):
                 yield
         except Exception as error:
             if not may_fail:
                 raise
-            has_any_failed(self._ranks, error)
+            has_any_failed(self.ranks, error)
             raise UnusableError(f"{type(error).__name__}: {error}") from error
         finally:
             torch.clear_autocast_cache()  # it holds casts of these weights, without a gradient
-        if may_fail and has_any_failed(self._ranks, None):
+        if may_fail and has_any_failed(self.ranks, None):
             raise UnusableError("it has failed on another rank")
         reshard(self._model)
 
@@ -264,11 +353,12 @@ class Judge:
 
     def _give_up(self, way: str, data: str, error: Exception, advice: str) -> None:
         self._retry_steps[way] = 2 * self._step + _RETRY_STEPS
+        self._has_mixed = False
         why = " ".join(str(error).split())[:120]
-        self.warn(way, f"the neighbours cannot be judged on {data} ({why}): {advice}")
+        self.warn(way, f"the teachers cannot be judged on {data} ({why}): {advice}")
 
     def warn(self, topic: str, why: str) -> None:
         """Tell the node, once for each `topic`."""
         if topic not in self._told:
             self._told.add(topic)
-            self._report(WorkerWarned(why))
+            self.report(WorkerWarned(why))

@@ -187,6 +187,11 @@ class ModelPart:
         for tensor in self.read().tensors.values():
             full_tensor(tensor)
 
+    @property
+    def can_run_before_backward(self) -> bool:
+        """Whether another pass leaves the weights as a backward pass expects them. `max_norm` writes to them."""
+        return not (self.is_sharded or any(getattr(part, "max_norm", None) for part in self.module.modules()))
+
     def schema(self) -> Schema:
         """What another site's part must have in common with this one."""
         return self.read().schema

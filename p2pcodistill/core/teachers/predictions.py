@@ -16,7 +16,7 @@ from torch import Tensor
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.teachers.bank import map_tensors
 from p2pcodistill.core.teachers.batch import Batch
-from p2pcodistill.core.teachers.criterion import Criterion, are_classes, label_losses
+from p2pcodistill.core.teachers.criterion import Criterion, have_labels, label_losses
 from p2pcodistill.core.teachers.head_logits import computed, gather_like
 from p2pcodistill.core.teachers.mixture import MAX_KEPT_BYTES, mix
 from p2pcodistill.core.teachers.outputs import Outputs
@@ -48,7 +48,11 @@ class Predictions:
     def __init__(self, outputs: Outputs, criterion: Criterion | None, ranks: Ranks) -> None:
         self._outputs, self._criterion, self._ranks = outputs, criterion, ranks
         self._batches: list[_Predicted] = []
+        self._entropies: list[Tensor] = []
+        self._uses_criterion = False
         self.num_positions = 0
+        self.shift_C: Tensor | None = None
+        """What the log loss adds to the logits: see `label_shift`."""
 
     @torch.no_grad()
     def add(self, batch: Batch, predicted: Mapping[str, Tensor]) -> None:
@@ -63,22 +67,32 @@ class Predictions:
         if sum(each.own.nbytes * (1 + len(each.theirs)) for each in self._batches) > MAX_KEPT_BYTES:
             return
         labels = self._default_labels(batch)
-        are_hard = labels is not None and outputs.are_classes and not labels.is_floating_point()
+        is_log_loss = labels is not None and outputs.are_classes
 
         def keep(logits: Tensor) -> Tensor:
-            if are_hard:  # a large vocabulary would leave no room for whole logits
+            if is_log_loss and self.shift_C is not None and logits.shape[1:] == self.shift_C.shape:
+                logits = computed(logits) + self.shift_C.to(logits.device)
+            if is_log_loss:  # a large vocabulary would leave no room for whole logits
                 return label_losses(outputs.classes_last(logits), labels)
             logits = computed(logits)
             logits = logits if batch.mask is None else logits.where(batch.mask, computed(own))
             return logits.to("cpu" if labels is None else own.device, copy=True)
 
         if labels is None:
+            self._uses_criterion = True
             targets = map_tensors(torch.clone, batch.targets)
             loss_of = functools.partial(_loss, outputs, self._criterion, targets, own.device)
-        elif are_hard:
-            loss_of = functools.partial(_log_loss, are_classes(labels, outputs.classes_last(own)).flatten())
+        elif is_log_loss:
+            loss_of = functools.partial(_log_loss, have_labels(labels, outputs.classes_last(own)).flatten())
         else:
             loss_of = functools.partial(_loss, outputs, outputs.label_loss, labels.clone(), own.device)
+        if labels is not None and labels.is_floating_point() and outputs.kind != "numbers":
+            best = (
+                labels.clamp_min(1e-30).log().movedim(-1, outputs.class_axis)
+                if is_log_loss
+                else labels.logit(1e-6)
+            )
+            self._entropies.append(outputs.label_loss(best, labels).nan_to_num())
         count = outputs.count(own, labels) if self._criterion is None else num_positions
         kept, theirs = keep(own), {name: keep(each) for name, each in theirs.items()}
         self._batches.append(_Predicted(kept, theirs, loss_of, loss_of(kept, []), count))
@@ -116,6 +130,14 @@ class Predictions:
             is_same = False
         return mean_of_ranks(self._ranks, is_same) == 1
 
+    def has_default_loss(self) -> bool:
+        """Whether the criterion, if any, has given the same values."""
+        return mean_of_ranks(self._ranks, self._uses_criterion) == 0
+
+    def entropy(self) -> float:
+        """What mixed or smoothed targets add to the loss of any model."""
+        return mean_of_ranks(self._ranks, float(sum(self._entropies)), len(self._batches))
+
     def loss(self, odds: Mapping[str, float]) -> float:
         """A `MixtureLoss`. It is NaN without any labels."""
         total = count = 0.0
@@ -127,7 +149,7 @@ class Predictions:
 
 
 def _log_loss(is_given_P: Tensor, own_P: Tensor, theirs: list[tuple[Tensor, float]]) -> Tensor:
-    """That of a mixture follows from each model's own on each label."""
+    """That of a mixture follows from each model's own on each label. A soft label counts as one observation."""
     total = 1 + sum(odds for _, odds in theirs)
     terms = (math.log(odds / total) - losses_P for losses_P, odds in ((own_P, 1.0), *theirs))
     return -functools.reduce(torch.logaddexp, terms).where(is_given_P, 0.0).sum() / is_given_P.sum()

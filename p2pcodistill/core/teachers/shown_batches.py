@@ -33,6 +33,8 @@ class ShownBatches:
         self.kept: list[KeptBatch] = []
         self.first = Predictions(gate.outputs, gate.criterion, ranks)
         """The logits that came with the first batch, if there is a criterion."""
+        self.failure = "only some ranks have one"
+        """Why `predict` may have added nothing."""
         self._losses: list[Tensor] = []
         self._num_batches = 0
         self._stride = 1
@@ -87,4 +89,7 @@ class ShownBatches:
                         logits, states[name] = forward(model, own_containers(inputs), states.get(name))
                         predicted[name] = full_tensor(logits)
                     own = self._gate.comparable(predicted.pop(""))
-                    into.add(self._spread(Batch(own, inputs, targets, mask)), predicted)
+                    try:
+                        into.add(self._spread(Batch(own, inputs, targets, mask)), predicted)
+                    except ValueError as error:  # sharded ranks have to go on together
+                        self.failure = str(error)

@@ -22,8 +22,8 @@ Write: TypeAlias = Callable[[nn.Module, int, int], Tensor]
 TEMPERATURE = 0.8
 """Below 1, text stays closer to what the model has read."""
 _PRIME = (1 << 24) - 3
-_CACHE_KEYS = ("past_key_values", "cache_params", "state")
-"""What models of transformers call their cache."""
+CACHE_KEYS = ("cache", "past_key_values", "cache_params", "state")
+"""What models of transformers call their cache. An output may also answer to the older names, with a warning."""
 
 
 def tokens_in(inputs: Any, targets: Any) -> Tensor:
@@ -96,7 +96,7 @@ class TextRunner:
         """The logits of tokens that follow those in `cache`, and the next cache; None if the model keeps none."""
         if _is_of_transformers(model):
             output = model(input_ids=tokens_BT, use_cache=True, **cache or {})
-            return output.logits, {key: output[key] for key in _CACHE_KEYS if key in output} or None
+            return output.logits, next(({key: output[key]} for key in CACHE_KEYS if key in output), None)
         if cache is None and hasattr(model, "empty_writing_state"):
             cache = model.empty_writing_state()
         return self.run(model, tokens_BT, cache)

@@ -60,7 +60,7 @@ from p2pcodistill.training.trainer.optimizer import make_optimizer, set_step
 from p2pcodistill.training.trainer.phases import AwaitingMembers, AwaitingTeacher, FinalMean, Phase
 from p2pcodistill.training.trainer.private import make_private
 from p2pcodistill.training.trainer.rng import random_states, restore_random_states, seed_random_states
-from p2pcodistill.training.trainer.teacher_validation import serve_validation, show_validation_batches
+from p2pcodistill.training.trainer.teacher_validation import serve_validation
 
 MAX_SAVING_RATIO = 0.05
 """The time that training a large model may spend on writing checkpoints, divided by that for training."""
@@ -303,8 +303,6 @@ class Training:
         if is_last:
             self._refuse_divergence()
             self._codistiller.publish()
-        else:
-            show_validation_batches(self.learner, self._codistiller)
         if is_last or self._step % config.report_interval_steps == 0:
             self._report_progress()
         if is_last or self._step % config.evaluation_interval_steps == 0:

@@ -1,4 +1,4 @@
-"""The validation batches on which the reference loop lets the teachers' weights be fitted."""
+"""The validation batches on which the reference loop has its neighbours judged."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ from typing import Any
 
 import torch
 
-from p2pcodistill.assembly.config.tasks import CustomTaskConfig
-from p2pcodistill.core.teachers.measurements import MIN_LABELS
-from p2pcodistill.core.teachers.validation_batches import NUM_BATCHES
+from p2pcodistill.core.teachers.fit import MIN_LABELS
+from p2pcodistill.core.teachers.shown_batches import NUM_BATCHES
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.training.trainer.learner import Learner
 
@@ -42,36 +41,3 @@ def serve_validation(learner: Learner, codistiller: Codistiller) -> None:
         draw=draw if learner.offers.read_held_out is not None and learner.offers.num_held_out else None,
         advice="give the task num_held_out and a method read_held_out",
     )
-
-
-@torch.no_grad()
-def show_validation_batches(learner: Learner, codistiller: Codistiller) -> None:
-    """After an update, on every rank: if a fit is due, give it this rank's part of a new sample of the validation data."""
-    fit = codistiller.context.fit
-    if fit is None:
-        return
-    read = learner.fit_offers.read_held_out
-    if read is None or not learner.fit_offers.num_held_out:
-        fit.advice = "give the task num_held_out and a method read_held_out"
-        return
-    fit.is_served = True
-    fit.validation.trusts_logits = True
-    if not isinstance(learner.spec.task, CustomTaskConfig):  # the others are judged by the default loss
-        fit.validation.measured.is_criterion_plain = True
-    if not fit.wants_validation(codistiller.num_steps):
-        return
-    ranks = codistiller.context.ranks
-    generator = torch.Generator().manual_seed(codistiller.num_steps)
-    chosen_N = torch.randperm(learner.fit_offers.num_held_out, generator=generator, device="cpu")
-    own_N = chosen_N[ranks.rank :: ranks.world_size][: max(MIN_LABELS, 4 * learner.spec.training.batch_size)]
-    num_labels = 0
-    with learner.evaluating(learner.model):
-        for indices_B in torch.split(own_N, learner.spec.training.batch_size)[:NUM_BATCHES]:
-            if num_labels >= _MAX_LABELS or not len(indices_B):
-                break
-            inputs, targets = read(indices_B)
-            logits, _ = learner.task.forward(learner.model, inputs, None)
-            codistiller.loss(logits, inputs, targets)
-            codistiller.context.teachers.end_validation()  # the next batch does not continue this one
-            num_labels += targets.numel() if isinstance(targets, torch.Tensor) else len(indices_B)
-    fit.after_sync(codistiller.num_steps)  # at once, so that no teacher teaches before it has been measured

@@ -15,7 +15,7 @@ from p2pcodistill.assembly.joining import check_options
 from p2pcodistill.assembly.validation_sample import ValidationSample
 from p2pcodistill.core.distributed import meeting
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.teachers.own_validation import OwnValidation, UnusableError
+from p2pcodistill.core.teachers.judge import Judge
 from p2pcodistill.core.telemetry.training_events import Evaluated
 from p2pcodistill.errors import ConfigError
 
@@ -40,15 +40,25 @@ def pair(monkeypatch):
 
 
 def trainers_loss(ranks, divisor):
-    teachers = SimpleNamespace(student=SimpleNamespace(is_sharded=False), device=torch.device("cpu"))
-    context = SimpleNamespace(ranks=ranks, teachers=teachers, model=model(1))
-    return OwnValidation(context, lambda _: 1 / divisor, may_fail=True).loss()
+    alone = Site(model(1), {}).codistiller.context
+    judge = Judge(
+        alone.teachers,
+        alone.gate,
+        ranks,
+        forward=alone.forward,
+        validate=None,
+        clock=alone.clock,
+        report=alone.report,
+    )
+    judge.serve(validate=lambda _: 1 / divisor, advice="")
+    loss = judge.loss()
+    return loss if judge.is_available else None
 
 
 def test_all_ranks_give_up_together_and_can_try_again(pair):
     for _ in range(2):
         failed = on_each(lambda ranks: trainers_loss(ranks, ranks.rank), pair)
-        assert [type(each.exception()) for each in failed] == [UnusableError] * 2
+        assert [each.result() for each in failed] == [None] * 2
         sound = on_each(lambda ranks: trainers_loss(ranks, ranks.rank + 1), pair)
         assert [each.result() for each in sound] == [0.75] * 2
 

@@ -12,16 +12,18 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from p2pcodistill import TeacherLoss
 from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.teachers.batch import Batch
 from p2pcodistill.core.teachers.head_logits import HeadLogits
-from p2pcodistill.core.teachers.mixture import MAX_BATCH_LABELS, LabelSample, best_shares
 from p2pcodistill.core.teachers.outputs import Outputs
 from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.teachers.predictions import Predictions
 from p2pcodistill.core.teachers.repeats import Repeats
 from p2pcodistill.core.teachers.weighing import MAX_WEIGHT
 from p2pcodistill.core.telemetry.training_events import (
     TeacherGated,
-    TeachersUnmeasured,
     TeachersWeighed,
     WorkerWarned,
 )
@@ -99,22 +101,14 @@ class Site:
         return self.all(TeachersWeighed)[-1].weights
 
 
-@pytest.mark.parametrize("seed", range(5))
-def test_the_shares_are_a_fixed_point_of_em(seed: int) -> None:
-    torch.manual_seed(seed)
-    losses_PM = (torch.rand(500, 2 + seed).double() + 0.2 * torch.rand(2 + seed)) * 10.0 ** (seed - 1)
-    shares_M = best_shares(losses_PM, torch.ones(500).double())
-    prior_M = torch.tensor([0.5] + [0.5 / (1 + seed)] * (1 + seed))
-    again_M = ((shares_M.log() - losses_PM).softmax(1).sum(0) + prior_M) / 501
-    torch.testing.assert_close(again_M, shares_M, rtol=1e-3, atol=0)
-
-
 @pytest.mark.parametrize("validates", [True, False])
 @pytest.mark.parametrize("kind", ["classes", "multi-label", "numbers"])
 def test_an_equal_teacher_gets_one_a_better_one_more_and_a_wrong_one_nothing(
     kind: str, validates: bool
 ) -> None:
-    site = Site(model(5), {"equal": model(5)}, kind).train(validates=validates)
+    equal = model(3)
+    equal.bias.data[1] = 3
+    site = Site(model(3, bias=3), {"equal": equal}, kind).train(validates=validates)
     assert site.weights == {"equal": 1.0}
     site = Site(model(1), {"better": model(3), "wrong": model(-3)}, kind).train(50, validates=validates)
     assert site.weights == {"better": pytest.approx(MAX_WEIGHT, abs=0.05), "wrong": 0.0}
@@ -124,10 +118,9 @@ def test_an_equal_teacher_gets_one_a_better_one_more_and_a_wrong_one_nothing(
 
 
 def test_nobody_teaches_unmeasured_in_a_loop_that_validates() -> None:
-    site = Site(model(2), {"a": model(3)}).train(9)
-    assert site.codistiller.teacher_versions and not site.codistiller.teacher_weights
-    assert site.train(40, validates=False).codistiller.teacher_weights, "it does not wait for ever"
-    assert [event.teachers for event in site.all(TeachersUnmeasured)] == [["a"], []]
+    site = Site(model(3), {"weak": model(0)})
+    assert not any(site.train(1).codistiller.teacher_weights for _ in range(9))
+    assert site.weights == {"weak": 0.0}
 
 
 @pytest.mark.parametrize("interval_steps", [50, 125, 250, 313])
@@ -143,7 +136,7 @@ def test_a_rare_validation_counts_whenever_it_comes(interval_steps: int) -> None
 
 
 def test_a_validation_that_fails_is_told_after_the_advice_to_validate() -> None:
-    site = Site(model(3), {"a": model(3)}).train(30, validates=False)
+    site = Site(model(1), {"a": model(3)}).train(30, validates=False)
     with torch.no_grad():
         site.codistiller.loss(torch.zeros(8, 4), torch.zeros(8, 5), torch.zeros(8).long())
     advice, failure = site.train(60, validates=False).all(WorkerWarned)
@@ -155,7 +148,7 @@ def test_a_validation_that_fails_is_told_after_the_advice_to_validate() -> None:
 def test_dropout_does_not_make_a_teacher_look_better_on_training_batches() -> None:
     student = nn.Sequential(nn.Dropout(0.3), model(5))
     site = Site(student, {"equal": copy.deepcopy(student)}).train(60, validates=False)
-    assert {event.weights["equal"] for event in site.all(TeachersWeighed)} == {1.0}
+    assert {event.weights["equal"] for event in site.all(TeachersWeighed)} == {0.0}, "a twin adds nothing"
     assert all(module.training for module in student.modules())
 
 
@@ -196,17 +189,7 @@ def test_a_weaker_teacher_counts_less_while_the_data_are_new() -> None:
         site = Site(model(3, bias=0.5), {"a": model(3, bias=-1)}, "numbers")
         site.codistiller.context.fit.repeats.told_passes = passes
         weights.append(site.train().weights["a"])
-    assert 0.3 < weights[1] < 0.8 and weights[0] == pytest.approx(weights[1] ** 2, abs=0.01)
-
-
-def test_a_teacher_that_is_behind_both_the_student_and_another_teacher_rests() -> None:
-    site = Site(model(3, bias=0.5), {"equal": model(3, bias=0.5), "behind": model(3, bias=-2)}, "numbers")
-    site.codistiller.context.fit.repeats.told_passes = 3
-    assert site.train().weights["behind"] == 0 < site.weights["equal"]
-
-
-def test_an_underconfident_classifier_is_not_held_back_by_its_equal() -> None:
-    assert Site(model(1), {"a": model(1)}).train().weights == {"a": 0.0}
+    assert 0.2 < weights[1] < 0.8 and weights[0] == pytest.approx(weights[1] ** 2, abs=0.01)
 
 
 def test_a_teacher_that_is_far_ahead_teaches_although_both_are_underconfident() -> None:
@@ -269,28 +252,40 @@ def test_rows_are_recognised_in_a_reused_buffer_and_before_a_restart(
     assert again.are_fresh() == repeats.are_fresh() == (num_rows > 64)
 
 
-def test_a_teacher_of_the_rare_classes_passes_the_gate_and_teaches_less_on_frequent_ones() -> None:
-    site = Site(model(0, bias=4), {"a": model(3)})
+def test_the_gradient_is_that_of_the_loss_however_rare_a_class_is() -> None:
+    site = Site(model(0, bias=4), {"a": model(3, bias=8)})
     site.truth = model(3, bias=8)
-    site.train(70)
-    assert site.weights["a"] > 1 and site.codistiller.teacher_weights
-    inputs, targets = site.draw(256)
+    inputs, targets = site.train().draw(256)
     logits = site.student(inputs)
-    (gradient,) = torch.autograd.grad(site.codistiller.loss(logits, inputs, targets), logits)
-    factors = gradient.norm(dim=1) / (logits.softmax(1) - model(3)(inputs).softmax(1)).norm(dim=1)
-    assert factors[targets > 0].median() > 3 * factors[targets == 0].median()
-    assert factors[targets > 0].median().item() == pytest.approx(site.weights["a"] / len(targets), rel=0.01)
+    expected = MAX_WEIGHT * functional.cross_entropy(logits, site.truth(inputs).softmax(1))
+    given = site.codistiller.loss(logits, inputs, targets)
+    torch.testing.assert_close(*(torch.autograd.grad(each, logits) for each in (given, expected)))
+
+
+def test_a_loss_of_ones_own_keeps_fit_and_gate() -> None:
+    class Distance(TeacherLoss):
+        def distil(self, batch: Any, predictions: Any, weights: Any) -> Any:
+            return sum(
+                share * batch.logits.dist(each) for each, share in zip(predictions, weights, strict=True)
+            )
+
+    site = Site(model(1), {"better": model(3), "wrong": model(-3)}, strategies=[Distance()]).train(25)
+    inputs, targets = site.draw(64)
+    torch.testing.assert_close(site.loss(inputs, targets), MAX_WEIGHT * inputs.dist(3 * inputs))
+    site.publish("better", model(-3), 1100)
+    assert site.train(12).loss(inputs, targets) == 0 and site.all(TeacherGated)
 
 
 def test_a_teacher_that_only_knows_which_classes_are_frequent_at_its_site_rests() -> None:
-    site = Site(model(0, bias=6), {"a": model(0, bias=-3)})
-    site.truth = model(3, bias=6)
-    assert site.train().weights == {"a": 0.0}
+    """The validation has all classes equally often."""
+    site = Site(model(1, bias=3), {"a": model(0, bias=-3)})
+    inputs, targets = site.draw(64)
+    assert site.train(batch=(inputs, targets * (torch.arange(64) < 8))).weights == {"a": 0.0}
 
 
 def test_the_gate_catches_a_version_that_goes_bad_between_two_fits() -> None:
-    site = Site(model(2), {"a": model(3)}).train()
-    site.publish("a", model(-3), 2000)
+    site = Site(model(2), {"a": model(3)}).train(25)
+    site.publish("a", model(-3), 1100)
     site.train(15, validates=False)
     assert site.weights["a"] > 1 and site.all(TeacherGated) and not site.codistiller.teacher_weights
 
@@ -302,25 +297,25 @@ def test_a_resting_teacher_whose_predictions_are_no_longer_finite_is_reported() 
     assert "not finite" in site.train(50).all(TeacherGated)[0].why
 
 
-def test_many_equal_teachers_share_the_papers_weight() -> None:
-    site = Site(model(5), {str(index): model(5) for index in range(25)}).train()
-    assert sum(site.weights.values()) == pytest.approx(1)
+def test_many_teachers_stay_within_the_highest_weight() -> None:
+    site = Site(model(1), {str(index): model(3, bias=index / 10 - 1) for index in range(25)}).train()
+    assert sum(site.weights.values()) == pytest.approx(MAX_WEIGHT, abs=0.01)
 
 
 def test_teachers_that_take_turns_do_not_share_their_weight() -> None:
-    site = Site(model(5), {"a": model(5), "b": model(5)}, schedule=[{"a": 1.0}, {"b": 1.0}]).train()
-    assert site.weights == {"a": 1.0, "b": 1.0}
+    site = Site(model(1), {"a": model(3), "b": model(3)}, schedule=[{"a": 1.0}, {"b": 1.0}]).train()
+    assert site.weights == {"a": MAX_WEIGHT, "b": MAX_WEIGHT}
 
 
 def test_a_long_validation_is_sampled_and_leaves_the_carried_state_alone() -> None:
-    site = Site(model(2), {"a": model(2)}).train(9)
+    site = Site(model(2), {"a": model(0)}).train(9)
     site.num_passes = 0
     with torch.no_grad():
         for _ in range(400):
             site.loss(*site.draw(2))
-    assert 16 <= site.num_passes < 100
+    assert 8 <= site.train(validates=False).num_passes <= 16
     site = Site(
-        model(5), {"a": model(5)}, forward=lambda teacher, inputs, _: (teacher(inputs), inputs)
+        model(1), {"a": model(3)}, forward=lambda teacher, inputs, _: (teacher(inputs), inputs)
     ).train(40)
     with torch.no_grad():
         site.loss(*site.draw(3))
@@ -416,16 +411,15 @@ def test_an_early_fit_does_not_silence_a_teacher_that_has_trained_on(
     assert site.train(num_steps, validates=False, batch=batch).weights["a"] > 0.5
 
 
-def test_a_large_batch_is_sampled_where_it_has_labels_also_beside_a_fused_loss() -> None:
-    head = HeadLogits(torch.randn(3, MAX_BATCH_LABELS, 2), torch.randn(5, 2))
-    labels = torch.full((3, MAX_BATCH_LABELS), -100)
-    labels[:, -9:] = torch.randint(5, (3, 9))
-    maps = head.project().transpose(1, 2)
-    for outputs, logits in ((Outputs(), head), (Outputs("classes", 1), maps)):
-        sample = LabelSample(outputs, logits, labels)
-        torch.testing.assert_close(
-            sample.losses(logits)[sample.is_given_P].mean(), functional.cross_entropy(maps, labels)
-        )
+def test_the_loss_of_a_mixture_needs_no_whole_logits() -> None:
+    own, theirs = (HeadLogits(torch.randn(3, 20, 2), torch.randn(5, 2)) for _ in range(2))
+    labels = torch.randint(5, (3, 20)).masked_fill(torch.rand(3, 20) < 0.5, -100)
+    maps = [each.project().transpose(1, 2) for each in (own, theirs)]
+    expected = functional.cross_entropy((maps[0].softmax(1) + 2 * maps[1].softmax(1)).log(), labels)
+    for outputs, first, second in ((Outputs(), own, theirs), (Outputs("classes", 1), *maps)):
+        predictions = Predictions(outputs, None, Ranks())
+        predictions.add(Batch(first, None, labels, None), {"a": second})
+        assert predictions.loss({"a": 2.0}) == pytest.approx(expected.item())
 
 
 def test_the_weights_survive_a_restart() -> None:
@@ -443,4 +437,6 @@ def test_a_stored_fit_opens() -> None:
         json.loads(Path(__file__).with_name("stored-fit.json").read_text())
     )
     assert site.codistiller.teacher_weights == {"better": 1.0}
-    assert [event.step for event in site.train(40).all(TeachersWeighed)] == [41], "the next fit was due at 31"
+    assert [event.step for event in site.train(40).all(TeachersWeighed)][1:] == [31], (
+        "the next fit was due at 31"
+    )

@@ -64,3 +64,9 @@ def test_no_purpose_takes_the_time_of_another():
         with judge.asking(purpose):
             now_s += seconds
     assert judge.has_time(100, "quick") and not judge.has_time(100, "slow")
+
+
+@pytest.mark.parametrize(("bias", "teaches"), [(-1, True), (-2, True), (-4, True), (3, False)])
+def test_the_same_rows_give_the_same_weight_in_every_way(bias, teaches):
+    (weight,) = {served(way, model(3, bias=2), {"a": model(3, bias)})[0].weights["a"] for way in WAYS}
+    assert (weight > 0) == teaches

@@ -12,7 +12,7 @@ from core.teachers.test_fit import Site, model
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.core.teachers.weighing import Conditions, search
+from p2pcodistill.core.teachers.weighing import weigh
 from p2pcodistill.core.telemetry.training_events import Evaluated, TeacherGated, TeachersWeighed, WorkerWarned
 from p2pcodistill.errors import ConfigError
 
@@ -97,7 +97,9 @@ def test_a_teacher_runs_once_on_inputs_that_come_again(shuffles: bool, num_passe
         return functional.cross_entropy(net(HELD[rows]), LABELS[rows])
 
     site = taught(validate, WithLoss(1), {"a": WithLoss(3)})
-    assert site.weights == {"a": 2.0} and site.codistiller.teacher_models["a"].num_passes == num_passes
+    assert site.weights == {"a": 2.0} and site.codistiller.teacher_models["a"].num_passes == 1 + num_passes, (
+        "one for the trial"
+    )
 
 
 def test_all_mixtures_draw_the_same_numbers_and_training_keeps_its_own() -> None:
@@ -110,7 +112,7 @@ def test_all_mixtures_draw_the_same_numbers_and_training_keeps_its_own() -> None
         return loss
 
     after = taught(validate).draw(1)[0]
-    assert len(drawn) > 4 and len(set(drawn)) == 1 and torch.equal(after, taught(None).draw(1)[0])
+    assert len(drawn) > 4 and len(set(drawn[3:])) == 1 and torch.equal(after, taught(None).draw(1)[0])
 
 
 @pytest.mark.parametrize(("call_s", "num_fits"), [(0.01, 10), (1.0, 3), (30.0, 1)])
@@ -204,7 +206,69 @@ def test_the_gate_accepts_the_version_that_has_earned_a_weight_but_no_worse_one(
 
 @pytest.mark.parametrize(("is_fresh", "weight"), [(False, 0.25), (True, 0.062)])
 def test_a_weaker_teacher_is_discounted_while_the_data_are_new(is_fresh: bool, weight: float) -> None:
-    conditions = Conditions([["a"]], 2.0, is_fresh, False, None)
-    assert search(lambda odds: abs(odds.get("a", 0) - 0.25), ["a"], conditions) == {
-        "a": pytest.approx(weight, abs=2e-3)
-    }
+    assert weigh(
+        lambda odds: abs(odds.get("a", 0) - 0.25), [["a"]], max_weight=2, is_data_fresh=is_fresh
+    ) == {"a": pytest.approx(weight, abs=2e-3)}
+
+
+def test_a_validation_that_cannot_be_mixed_is_told_in_the_first_step() -> None:
+    site = Site(model(1), {"a": model(3)}, validate=lambda _: 0.5).train(1, validates=False)
+    assert not site.codistiller.teacher_versions and "no logits" in site.all(WorkerWarned)[0].why
+
+
+def test_an_error_that_only_a_mixture_causes_does_not_end_the_training() -> None:
+    def validate(net: nn.Module) -> Tensor:
+        if not torch.equal(net(HELD), HELD):
+            raise torch.OutOfMemoryError
+        return LOSSES["classes"](net)
+
+    site = taught(validate)
+    assert "OutOfMemoryError" in site.all(WorkerWarned)[0].why and site.weights["better"] > 1
+
+
+def test_one_early_fit_does_not_decide_a_short_run() -> None:
+    calls = []
+
+    def validate(net: nn.Module) -> Tensor:
+        calls.append(2.0)  # as long as two steps
+        return LOSSES["classes"](net)
+
+    site = Site(model(1), {"a": model(0)}, validate=validate, clock=lambda: sum(calls))
+    for step in range(80):
+        if step == 40:
+            assert site.weights == {"a": 0.0}
+            site.publish("a", model(3), 2000)
+        calls.append(1.0)
+        site.train(1, validates=False)
+    assert site.weights == {"a": 2.0}
+
+
+def test_a_loss_of_sixteen_bits_is_warned_of() -> None:
+    (warning,) = taught(lambda net: LOSSES["classes"](net).bfloat16()).all(WorkerWarned)
+    assert "logits.float()" in warning.why
+
+
+@pytest.mark.parametrize("key", ["cache", "past_key_values"])
+def test_no_teacher_writes_to_the_students_cache(key: str) -> None:
+    class Caching(WithLoss):
+        def forward(self, inputs: Tensor, **caches: list[nn.Module]) -> Any:
+            caches.get(key, []).append(self)
+            return super().forward(inputs)
+
+    cache: list[nn.Module] = []
+    site = taught(lambda net: net(HELD, **{key: cache}).std(), Caching(1), {"a": Caching(3)})
+    assert set(cache) == {site.student} and site.all(WorkerWarned)
+
+
+def test_what_a_model_compiles_stays_compiled_and_what_it_replicates_is_its_own() -> None:
+    mark = torch.compile(lambda rows: rows + torch.compiler.is_compiling(), backend="eager")
+    seen = set()
+
+    class Wrapper(nn.Sequential):
+        def forward(self, inputs: Tensor) -> Tensor:
+            replica = self[0]._replicate_for_data_parallel()
+            seen.add((bool(mark(torch.zeros(()))), getattr(replica.forward, "__self__", None) is replica))
+            return self[0](inputs)
+
+    assert taught(LOSSES["classes"], Wrapper(model(1)), {"a": Wrapper(model(3))}).weights == {"a": 2.0}
+    assert seen == {(True, True)}

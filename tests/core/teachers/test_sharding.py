@@ -29,7 +29,6 @@ from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.initial_weights import Start
-from p2pcodistill.core.distributed import meeting
 from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.core.teachers.head_logits import HeadLogits
 from p2pcodistill.core.teachers.part import ModelPart, Published
@@ -222,11 +221,8 @@ def a_script_may_call_loss_on_more_validation_batches_at_one_rank() -> None:
         with torch.no_grad():
             for index in range(3):
                 logits = run.model(tokens)
-                if index < num_common:
+                if index < num_common or dist.get_rank() == 0:
                     run.codistiller.loss(logits, tokens, tokens)
-                elif dist.get_rank() == 0:
-                    with mock.patch.object(meeting, "PATIENCE_S", 0.05):
-                        run.codistiller.loss(logits, tokens, tokens)
         for _ in range(2):
             run.codistiller.step()
         fit = run.codistiller.context.fit
@@ -245,7 +241,8 @@ def the_ranks_own_losses_give_one_weight() -> None:
                 return functional.cross_entropy(model(tokens), targets)
             return None
 
-        run.codistiller.context.fit.ask(validate, NUM_STEPS)
+        run.codistiller.context.judge.serve(validate=validate, advice="")
+        run.codistiller.step()
         assert run.codistiller.context.fit.weights == {"tokyo": 1.0}
         run._advance(tokens)
 
@@ -254,8 +251,10 @@ def an_error_in_a_sharded_teacher_is_raised_in_a_validation() -> None:
     run = Run(shard)
     run.teacher.forward = mock.Mock(side_effect=torch.OutOfMemoryError)
     tokens = torch.arange(NUM_TOKENS)
-    with torch.no_grad(), pytest.raises(torch.OutOfMemoryError):
+    with torch.no_grad():
         run.codistiller.loss(run.model(tokens), tokens, tokens)
+    with pytest.raises(torch.OutOfMemoryError):
+        run.codistiller.step()
 
 
 def snapshots_are_exact() -> None:

@@ -69,7 +69,7 @@ def test_what_cannot_be_halved_is_refused():
 
 
 def test_a_site_whose_teacher_rests_ends_with_the_bits_of_a_lone_site(tmp_path, monkeypatch):
-    monkeypatch.setattr("p2pcodistill.core.teachers.weighing.MIN_SHARE", 2.0)
+    monkeypatch.setattr("p2pcodistill.core.teachers.weighing.ODDS", (1e-9,))
     monkeypatch.setattr(torch, "set_num_threads", lambda _: None)
     task = {
         "name": "text-classification",

@@ -1,0 +1,112 @@
+"""Whether the logits that `loss` gets belong to its inputs. A loop may have fetched its next batch in between.
+
+The student runs twice more on the inputs, as a teacher is called but in its own mode. These two passes show how far
+dropout lets the logits of one batch differ.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.strategies.base import Batch, Context
+from p2pcodistill.core.strategies.checks.dry_run import may_pass
+from p2pcodistill.core.strategies.offers import TakesShare
+from p2pcodistill.core.teachers.bank import own_containers
+from p2pcodistill.core.teachers.batch import KeptBatch
+from p2pcodistill.core.teachers.copying import leaving_no_trace, same_random_numbers
+from p2pcodistill.core.teachers.sharding import reshard
+
+_NUM_MISMATCHES = 8
+"""So many updates have to show a mismatch before any shows a match, among the first `_MAX_UPDATES`."""
+_MAX_UPDATES = 20
+_MARGIN = 0.25
+"""By so much, the given logits may correlate less with a pass than the two passes do with each other."""
+_MAX_COLUMNS = 4096
+_MATCH, _UNKNOWN, _MISMATCH = range(3)
+_WARNING = (
+    "the logits given to loss are not what the model makes of the inputs given with them, so the student imitates answers "
+    "to other inputs: call loss before the next batch is fetched, and pass the inputs exactly as the model got them"
+)
+
+
+class SameBatch:
+    """Looks at one batch of each of the first updates. All ranks do so equally often, since a pass may need them all."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        bank = context.teachers
+        self._num_left = _MAX_UPDATES if bank.teachers and bank.student.module is context.model else 0
+        self._num_mismatches = 0
+        self._finding: int | None = None
+        self._put_off: tuple[Tensor, KeptBatch] | None = None
+
+    def check(self, batch: Batch) -> None:
+        """Call this after the dry run, which shows whether the logits also depend on a carried state."""
+        bank = self._context.teachers
+        if not self._num_left or self._finding is not None:
+            return
+        is_trainers = isinstance(batch.inputs, TakesShare)  # the very call that gave the logits
+        if is_trainers or bank.carries_state or self._context.gate.outputs.kind == "none":
+            self._finding = _MATCH
+        elif bank.student.can_run_before_backward:
+            self._finding = self._compare(_pattern(batch.logits), batch.inputs)
+        else:  # one update changes the logits far less than another batch would
+            self._finding = _UNKNOWN
+            self._put_off = _pattern(batch.logits), KeptBatch(batch.inputs, None, None, bank.device)
+
+    def after_update(self) -> None:
+        """On every rank: draw the conclusion."""
+        if not self._num_left:
+            return
+        if self._put_off is not None:
+            given, kept = self._put_off
+            with kept.opened() as (inputs, _, _):
+                self._finding = self._compare(given, inputs)
+            reshard(self._context.model)
+        finding, _ = self._context.ranks.min_max(_MATCH if self._finding is None else self._finding)
+        self._finding = self._put_off = None
+        self._num_left = 0 if finding == _MATCH else self._num_left - 1
+        self._num_mismatches += finding == _MISMATCH
+        if self._num_mismatches == _NUM_MISMATCHES:
+            self._num_left = 0
+            logging.getLogger("p2pcodistill").warning("%s", _WARNING)
+            self._context.judge.warn("other batch", _WARNING)
+
+    def _compare(self, given: Tensor, inputs: Any) -> int:
+        model, forward, bank = self._context.model, self._context.forward, self._context.teachers
+        is_sharded = bank.student.is_sharded
+        try:
+            with (
+                same_random_numbers(bank.device),
+                leaving_no_trace(model, keeps_hooks=is_sharded, keeps_mode=True),
+            ):
+                first, second = (_pattern(forward(model, own_containers(inputs), None)[0]) for _ in range(2))
+        except Exception as error:  # the script's `forward` need only work on teachers
+            if is_sharded and may_pass(error):
+                raise
+            return _MATCH
+        # Constant logits, as from a last layer of zeros, and sheer noise tell nothing.
+        if (
+            first.shape != given.shape
+            or given.isnan().any()
+            or not (usual := float((first * second).sum())) > 2 * _MARGIN
+        ):
+            return _UNKNOWN
+        return _MISMATCH if float((first * given).sum()) < usual - _MARGIN else _MATCH
+
+
+def _pattern(logits: Any) -> Tensor:
+    """How some of the logits differ from row to row, with a norm of 1. A script may shift or scale them."""
+    rows = torch.atleast_1d(to_local(getattr(logits, "hidden", logits).detach()).squeeze())
+    rows = rows[:_MAX_COLUMNS].unsqueeze(-1).flatten(1)
+    rows = rows[:, :: 1 + rows.shape[1] // _MAX_COLUMNS].float().nan_to_num(0, 0, 0)
+    rows = rows - rows.mean(0)
+    if rows.shape[1] > 1:
+        rows = rows - rows.mean(1, keepdim=True)
+    pattern: Tensor = rows / torch.linalg.vector_norm(rows)
+    return pattern
