@@ -41,7 +41,7 @@ def collate(rows):
 def validate(model):  # the teachers get the weights that make this loss the lowest
     batch = send_to_device(collate(held_out), accelerator.device)
     labels = batch.pop("labels")
-    return torch.nn.functional.cross_entropy(model(**batch).logits, labels)
+    return torch.nn.functional.cross_entropy(model(**batch).logits.float(), labels)
 
 
 def forward(model, batch, state):

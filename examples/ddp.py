@@ -18,7 +18,7 @@ held_out = torch.randn(256, 20)  # this rank's part of the validation data
 
 
 def validate(model):  # the teachers get the weights that make this loss the lowest
-    return F.cross_entropy(model(held_out), held_out[:, :4].argmax(dim=1))
+    return F.cross_entropy(model(held_out).float(), held_out[:, :4].argmax(dim=1))
 
 
 def train():

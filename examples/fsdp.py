@@ -28,7 +28,7 @@ held_out = torch.randn(256, 20, device=device)  # all ranks need equally many va
 
 
 def validate(model):  # the teachers get the weights that make this loss the lowest
-    return F.cross_entropy(model(held_out), held_out[:, :4].argmax(dim=1))
+    return F.cross_entropy(model(held_out).float(), held_out[:, :4].argmax(dim=1))
 
 
 model = torch.nn.Sequential(torch.nn.Linear(20, 64), torch.nn.ReLU(), torch.nn.Linear(64, 4))

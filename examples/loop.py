@@ -37,7 +37,7 @@ def collate(rows):
 
 def validate(model):  # the teachers get the weights that make this loss the lowest
     batch, labels = collate(held_out)
-    return torch.nn.functional.cross_entropy(model(**batch).logits, labels)
+    return torch.nn.functional.cross_entropy(model(**batch).logits.float(), labels)
 
 
 def forward(model, batch, state):

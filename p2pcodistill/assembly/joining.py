@@ -115,7 +115,7 @@ def join(
             if you pass targets to `Codistiller.loss`. Without `validate`, the teachers' weights minimise it, too. The
             default is the usual one for the `outputs`.
         validate: `validate(model)` returns the site's own validation loss, which the teachers' weights then minimise.
-            `Codistiller.step` calls it on every rank, in eval mode and without gradients, for under a tenth of the training
+            `Codistiller.step` calls it on every rank, in eval mode and without gradients, for about a tenth of the training
             time. It gets the model without wrappers, which then answers like a mixture with its teachers.
         published: What travels; the same at all sites. With `"trained"`, that is only the parameters that need a gradient,
             and the buffers that belong to them: for fine-tuning with adapters or frozen layers. Teachers then share the

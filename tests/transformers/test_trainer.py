@@ -881,4 +881,4 @@ def test_dropout_does_not_raise_a_teachers_weight_on_training_batches(site: Site
     integration.codistil(trainer)
     trainer.train()
     (fit,) = site.all(TeachersWeighed)
-    assert (fit.batches, fit.weights) == ("training", {"tokyo": pytest.approx(1, abs=0.02)})
+    assert (fit.batches, fit.weights) == ("training", {"tokyo": 0.0}), "a twin adds nothing"

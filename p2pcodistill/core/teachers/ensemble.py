@@ -51,7 +51,7 @@ class _BeforeLoss(TorchFunctionMode):
         self, functions: tuple[Callable[..., Tensor], ...], change: Callable[[Tensor], Tensor]
     ) -> None:
         self._functions = functions
-        self._change = torch.compiler.disable(change)
+        self._change = torch.compiler.disable(change)  # type: ignore[no-untyped-call]
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if function in self._functions:

@@ -116,7 +116,8 @@ class TeacherFit:
         """Whatever the teachers' weights are: what fails, or needs too much memory, should not do so after burn-in."""
         with self._judge.asking("trial"), contextlib.suppress(UnusableError):
             loss_of, _ = self._judge.mixtures(self._bank.teachers, self._num_classes, is_trial=True)
-            loss_of(dict.fromkeys(max(self._tables, key=len), 1.0))
+            most = max(self._tables, key=len)
+            loss_of(dict.fromkeys(most, 1.0))
 
     def _has_time(self, step: int, *, is_outdated: bool) -> bool:
         """What batches cost is known, so their fits do not depend on the clock."""

@@ -37,9 +37,7 @@ def mix(
     whole = [outputs.classes_last(full_tensor(each)) for each in (own, *(each for each, _ in theirs))]
     mixed = whole[0].new_empty(whole[0].shape)
     is_broken: Tensor | bool = False
-    for into, own_part, *parts in in_parts(
-        *(torch.atleast_2d(each).flatten(0, -2) for each in (mixed, *whole))
-    ):
+    for into, own_part, *parts in in_parts(*(each[None].flatten(0, -2) for each in (mixed, *whole))):
         pairs = [(part, odds) for part, (_, odds) in zip(parts, theirs, strict=True)]
         part = (_opposite(outputs, own_part) if is_opposite else _mean(outputs, own_part, pairs)).to(
             own.dtype

@@ -14,6 +14,8 @@ MAX_AVERAGING_WEIGHT = 0.3
 """Of teachers whose weights are averaged in, too. They resemble the student, so that the labels hardly tell them apart."""
 ODDS = (0.25, 1.0, 2.0)
 """What is tried for each teacher, besides 0."""
+_TIE = 1e-5
+"""Losses that only differ by rounding go to the lower weight."""
 _UNKNOWN_GAP = 1e3
 
 
@@ -27,7 +29,8 @@ def weigh(
     measured = functools.cache(lambda pairs: loss_of(dict(pairs)))
 
     def score(odds: Mapping[str, float]) -> float:
-        return measured(tuple(odds.items()))
+        loss = measured(tuple(odds.items()))
+        return loss + _TIE * abs(loss) * sum(odds.values())
 
     weights: dict[str, float] = {}
     for names in groups:

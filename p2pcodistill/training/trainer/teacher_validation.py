@@ -23,7 +23,7 @@ def serve_validation(learner: Learner, codistiller: Codistiller) -> None:
     def draw(step: int) -> Iterator[tuple[Any, Any]]:
         offers = learner.fit_offers
         read = offers.read_held_out
-        assert read is not None, "it is only served then"
+        assert read is not None and offers.num_held_out is not None, "it is only served then"
         chosen_N = torch.randperm(
             offers.num_held_out, generator=torch.Generator().manual_seed(step), device="cpu"
         )

@@ -108,7 +108,9 @@ def test_an_equal_teacher_gets_one_a_better_one_more_and_a_wrong_one_nothing(
 ) -> None:
     equal = model(3)
     equal.bias.data[1] = 3
-    site = Site(model(3, bias=3), {"equal": equal}, kind).train(validates=validates)
+    site = Site(model(3, bias=3), {"equal": equal}, kind)
+    site.draw = lambda _: Site.draw(site, 2048)
+    site.train(validates=validates)
     assert site.weights == {"equal": 1.0}
     site = Site(model(1), {"better": model(3), "wrong": model(-3)}, kind).train(50, validates=validates)
     assert site.weights == {"better": pytest.approx(MAX_WEIGHT, abs=0.05), "wrong": 0.0}
@@ -431,11 +433,10 @@ def test_the_weights_survive_a_restart() -> None:
     assert again.codistiller.teacher_weights == {"better": 1.0} and again.loss(*batch) == site.loss(*batch)
 
 
-def test_a_stored_fit_opens() -> None:
+@pytest.mark.parametrize("name", ["stored-fit.json", "stored-fit-0.5.0.json"])
+def test_a_stored_fit_opens(name: str) -> None:
     site = Site(model(1), {"better": model(3), "weak": model(0)}).train(3)
-    site.codistiller.context.fit.load_state_dict(
-        json.loads(Path(__file__).with_name("stored-fit.json").read_text())
-    )
+    site.codistiller.context.fit.load_state_dict(json.loads(Path(__file__).with_name(name).read_text()))
     assert site.codistiller.teacher_weights == {"better": 1.0}
     assert [event.step for event in site.train(40).all(TeachersWeighed)][1:] == [31], (
         "the next fit was due at 31"

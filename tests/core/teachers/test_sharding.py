@@ -201,7 +201,8 @@ def fitted_weights(prepare: Callable[[Model], Model], tokens: Tensor | None) -> 
     run = Run(prepare)
     if tokens is not None:
         with torch.no_grad():
-            run.codistiller.loss(run.model(tokens), tokens, (tokens + 1) % NUM_TOKENS)
+            logits = run.model(tokens)
+            run.codistiller.loss(logits, tokens, (run.teacher(tokens) - logits).argmax(1))
     for _ in range(2):
         run.codistiller.step()
     return run.codistiller.context.fit.weights

@@ -102,7 +102,7 @@ class SameBatch:
 
 def _pattern(logits: Any) -> Tensor:
     """How some of the logits differ from row to row, with a norm of 1. A script may shift or scale them."""
-    rows = torch.atleast_1d(to_local(getattr(logits, "hidden", logits).detach()).squeeze())
+    rows = to_local(getattr(logits, "hidden", logits).detach()).squeeze().unsqueeze(-1)
     rows = rows[:_MAX_COLUMNS].unsqueeze(-1).flatten(1)
     rows = rows[:, :: 1 + rows.shape[1] // _MAX_COLUMNS].float().nan_to_num(0, 0, 0)
     rows = rows - rows.mean(0)
