@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.cli.output import drop_output
-from p2pcodistill.cli.parsing import Commands, add_set, require_file_first
+from p2pcodistill.cli.parsing import AVERAGE, Commands, add_set, require_file_first
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
@@ -25,7 +25,12 @@ _KEYS_OF_FLAGS: dict[str, tuple[str, ...]] = {
     **{name: (name,) for name in ("name", "listen", "peers", "identity", "topology", "run", "run_folder")},
     "task": ("task", "name"),
     "data": ("task", "data"),
+    "average": ("codistillation", "averaging_share"),
 }
+_COULD_AVERAGE = (
+    "This site learns from its neighbours' predictions alone. Sites with the same architecture often gain more if all "
+    "pass --average; codistillation.averaging_share = 0 hides this line."
+)
 _EPILOG = """\
 examples:
   p2pcodistill node nodes/two-sites/berlin.toml
@@ -84,6 +89,12 @@ def add_node(commands: Commands) -> None:
         metavar="FOLDER",
         help="folder for checkpoints, logs and the model (default: runs/RUN-NAME)",
     )
+    node.add_argument(
+        "--average",
+        action="store_true",
+        default=None,
+        help="also average with the neighbours' weights, as far as that lowers this site's validation loss",
+    )
     add_set(node)
     node.add_argument(
         "--check",
@@ -132,7 +143,7 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.cli.models.evaluate_together import evaluating, print_evaluation, require_evaluable
         from p2pcodistill.core.node import Node
         from p2pcodistill.core.node.process import RESTARTING
-        from p2pcodistill.core.telemetry.state.ending import tell_endings, tell_teaching
+        from p2pcodistill.core.telemetry.state.ending import tell_averaging, tell_endings, tell_teaching
         from p2pcodistill.report.convergence import convergence_in_words
         from p2pcodistill.report.terminal.view import make_view
         from p2pcodistill.services.features import FEATURES
@@ -164,6 +175,8 @@ def _node(options: argparse.Namespace) -> int:
             )
             if node.warning is not None:
                 print(f"p2pcodistill: {node.warning}", file=sys.stderr)
+            if config.could_average and not (options.evaluate or options.describe):
+                print(_COULD_AVERAGE)
             if config.peers and not options.evaluate and batch_sizes.hides_unlike_batches(config):
                 print(f"p2pcodistill: {batch_sizes.ADVICE}", file=sys.stderr)
             while (outcome := await node.run()) is RESTARTING:
@@ -175,7 +188,7 @@ def _node(options: argparse.Namespace) -> int:
             print(f"p2pcodistill: {escaped(lacking.in_words)}", file=sys.stderr)
             return ConfigError.exit_status
         if outcome.reason == "finished":
-            for told in tell_teaching(config.name, node.state):
+            for told in (*tell_teaching(config.name, node.state), *tell_averaging(config.name, node.state)):
                 print(told)
             for told in tell_endings(config.name, node.state):
                 print(f"p2pcodistill: {told}", file=sys.stderr)
@@ -307,7 +320,7 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
             task["name"] = options.task
         if options.data is not None:
             task["data"] = [str(entry_in(Path(), Path(entry))) for entry in options.data]
-    table = override(table, options.set)
+    table = override(table, [AVERAGE, *options.set] if options.average else options.set)
     if not any(key.lower() == "name" for key in table):  # `Name` is named as a misspelling below
         if "membership" in table:
             raise ConfigError(

@@ -10,6 +10,9 @@ from p2pcodistill.errors import ConfigError
 Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 """What `add_subparsers` returns. Its type has no public name."""
 
+AVERAGE = "codistillation.averaging_share=auto"
+"""What `--average` stands for."""
+
 
 def add_set(
     parser: argparse._ActionsContainer,

@@ -8,13 +8,13 @@ from typing import Any
 
 from rich.filesize import decimal
 
-from p2pcodistill.core.telemetry.state.ending import tell_endings, tell_teaching
+from p2pcodistill.core.telemetry.state.ending import averaging_in_words, tell_endings, tell_teaching
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.report.arms import KINDS, ArmResult
 from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.figure_words import reasons_in_words
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mean_in_words
+from p2pcodistill.report.terminal.averaging import final_mean_in_words
 
 
 def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:

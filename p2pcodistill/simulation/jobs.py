@@ -131,14 +131,14 @@ def _cost(scenario: ScenarioConfig, arm: ArmConfig) -> float:
 
 
 def seeded_training(
-    training: TrainingConfig, arm: ArmConfig, seed: int, averaging_share: float = 0.0
+    training: TrainingConfig, arm: ArmConfig, seed: int, averaging_share: float | str = 0.0
 ) -> TrainingConfig:
     """The arm's `training` under one of the scenario's seeds. Each site derives its own from it (`TrainingConfig.of_site`).
 
-    If a site has several workers but one model, its batch size is that of all workers together. Codistilled sites with an
-    `averaging_share` start alike, as those of other arms that average weights do.
+    If a site has several workers but one model, its batch size is that of all workers together. Codistilled sites with a
+    fixed `averaging_share` start alike, as those of other arms that average weights do.
     """
-    averages = arm.of_kind.starts_alike or (arm.kind == "codistilled" and averaging_share > 0)
+    averages = arm.of_kind.starts_alike or (arm.kind == "codistilled" and averaging_share not in (0, "auto"))
     initialisation = arm.initialisation or ("same" if averages else None)
     initialisation_seed = training.initialisation_seed
     if initialisation == "same" and initialisation_seed is None:

@@ -89,6 +89,7 @@ class NodeConfig(CoreConfig):
             "task.shared": self.uses_task and self.task.exchanges_predictions,
             "training.average_decay": self.uses_task and self.training.average_decay > 0,
             "codistillation.published_average_decay": self.codistillation.published_average_decay > 0,
+            'averaging_share = "auto" (--average)': self.codistillation.averaging_share == "auto",
             "the task of a peer": any(peer.task is not None for peer in self.peers),
         }
         for key, is_set in unfit.items():
@@ -138,6 +139,15 @@ class NodeConfig(CoreConfig):
     def starts_alike(self) -> bool:
         """Whether all sites derive the same initial weights from `training.seed`."""
         return self.task.starts_alike or self.global_model is not None
+
+    @property
+    def could_average(self) -> bool:
+        """Whether the site receives weights that it might average, and its file says nothing of that."""
+        table = self.codistillation
+        is_settled = "averaging_share" in table.model_fields_set or table.averaging_share or self.consortium
+        has_no_weights = self.only_relays or (self.uses_task and self.task.exchanges_predictions)
+        is_unfit = has_no_weights or self.global_model is not None or table.teacher_precision != "float32"
+        return any(peer.task is None for peer in self.peers) and not (is_settled or is_unfit)
 
     @property
     def uses_task(self) -> bool:

@@ -175,6 +175,12 @@ def _add_new(commands: Commands) -> None:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     new.add_argument("folder", metavar="FOLDER", type=Path, help="folder for the files, such as trial")
+    new.add_argument(
+        "--average",
+        action="store_true",
+        help="in place of a global model: each site codistils a model of its own, and also averages weights as far as that "
+        "lowers its validation loss",
+    )
     run = new.add_argument_group("the run, with --lead")
     run.add_argument("--lead", dest="name", metavar="NAME", help="this site's name; it admits the others")
     run.add_argument(

@@ -26,6 +26,7 @@ from p2pcodistill.cli.consortium.accept import (
 )
 from p2pcodistill.cli.consortium.signed_commit import commit_to_sign
 from p2pcodistill.cli.output import tell
+from p2pcodistill.cli.parsing import AVERAGE
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.members import MemberList, fingerprint, short_digest
 from p2pcodistill.consortium.run_file import SUFFIX, RunFile
@@ -109,6 +110,10 @@ script = "train.py"                 # yours, with p2pcodistill.join: docs/how-to
 num_ranks = 1                       # for GPUs: their number, and device = "cuda"
 """,
 }
+_AVERAGING = """
+[codistillation]
+averaging_share = "auto"            # also take the neighbours' weights, as far as that lowers the validation loss
+"""
 _MIN_MEMBERS = 3
 _MEMBERS_OF_A_SUM = """\
 min_members = {count}                     # in a sum of only two, each learns the other's part by subtracting its own
@@ -132,9 +137,9 @@ def new(options: argparse.Namespace) -> None:
     if given := [flag_of(key) for key in _WITH_A_LEAD if getattr(options, key)]:
         raise ConfigError(f"{given[0]} is for a run with a lead: add --lead NAME, with the name of this site")
     names, kind = options.sites or ["north", "south"], options.kind or "classifier"
-    for file in write_sites(options.folder, names, kind):
+    for file in write_sites(options.folder, names, kind, averages=options.average):
         print(file)
-    if "[sums]" in _KINDS[kind]:
+    if "[sums]" in _KINDS[kind] and not options.average:
         tell(f"Sums are made {among_whom(SumsConfig(min_members=min(len(names), _MIN_MEMBERS)))}.")
     tell("Give each site its file. It says what to fill in, and what to type next.")
 
@@ -149,7 +154,8 @@ def _write_run(options: argparse.Namespace) -> None:
     if existing := [file for file in (run_path, path) if file.exists()]:
         raise ConfigError(f"{existing[0]} exists already: give another folder, or remove the file")
     told = table.pop("consortium", {})
-    if _is_pretraining(table) and not options.no_global_model:
+    keeps_own_models = options.no_global_model or options.average
+    if _is_pretraining(table) and not keeps_own_models:
         table["global_model"] = _OF_PRETRAINING | table.get("global_model", {})
     # Keys of a table, such as `penalty`, may need the sums that are only added below.
     is_table = isinstance(table.get("task"), dict) and table["task"].get("name") == "table"
@@ -158,7 +164,7 @@ def _write_run(options: argparse.Namespace) -> None:
     if isinstance(config.task, TableConfig) and config.task.penalty == 0:
         table["task"].setdefault("complete_cases", True)  # a fit for a paper is compared with that of R
     is_suited = "task" in table and config.task.starts_alike and not config.task.exchanges_predictions
-    if is_suited and not options.no_global_model:
+    if is_suited and not keeps_own_models:
         table.setdefault("global_model", {})
         if is_of_use(config.task):
             table.setdefault("sums", {})
@@ -220,7 +226,7 @@ def _whole_table(options: argparse.Namespace, run: str) -> dict[str, Any]:
         table |= {} if options.steps else {"sums": {}}
     if options.last_day is not None:
         table["last_day"] = options.last_day
-    table = override(table, options.set)
+    table = override(table, [AVERAGE, *options.set] if options.average else options.set)
     has_code = any(
         isinstance(table.get(name), dict) and key in table[name]
         for name, key in (("group", "script"), ("group", "module"), ("job", "listen"))
@@ -264,7 +270,7 @@ def _run_of(folder: Path) -> str:
     return run
 
 
-def write_sites(folder: Path, names: Sequence[str], kind: str) -> list[Path]:
+def write_sites(folder: Path, names: Sequence[str], kind: str, *, averages: bool = False) -> list[Path]:
     """Write a file for each site into `folder`, and return their paths. Raises ConfigError instead of replacing a file."""
     if len(names) < 2 or len(set(names)) < len(names):
         raise ConfigError("--sites needs two or more different names, such as --sites north south west")
@@ -278,8 +284,8 @@ def write_sites(folder: Path, names: Sequence[str], kind: str) -> list[Path]:
         if len(names) > 2:
             text += _TOPOLOGY.format(topology="ring")
         text += "".join(_PEER.format(name=peer) for peer in names if peer != name)
-        text += _KINDS[kind]
-        if "[sums]" in _KINDS[kind]:
+        text += _KINDS[kind].partition("\n[global_model]")[0] + _AVERAGING if averages else _KINDS[kind]
+        if "[sums]" in text:
             text += _MEMBERS_OF_A_SUM.format(count=min(len(names), _MIN_MEMBERS))
         file.write_text(text, encoding="utf-8")
     return list(files)

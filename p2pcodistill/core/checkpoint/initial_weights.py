@@ -49,9 +49,11 @@ class Start:
             parts = torch.split(together, [len(samples) for samples in self._samples.values()])
             self._samples = {name: part.clone() for name, part in zip(self._samples, parts, strict=True)}
 
-    def adopt(self, told: Tensor | None) -> None:
-        """The model now has the weights of a site that tells this of its start."""
+    def adopt(self, told: Tensor | None, state: Snapshot | None = None) -> None:
+        """The model now has the weights of a site that tells this of its start. Changes count from `state`, if given."""
         self._adopted = told
+        if state is not None:
+            self._samples, self._joined = _sample(state), None
 
     def move_to(self, state: Snapshot) -> None:
         """A script has loaded these weights after `join`. They may be its own training checkpoint, so the site still tells

@@ -105,7 +105,7 @@ class CoreCodistiller:
     ) -> None:
         check_validate(validate)
         self._has_validate = validate is not None and shared is None
-        self._averages_by_validation = isinstance(config.averaging_share, str)  # "auto"
+        self._averages_by_validation = config.averaging_share == "auto"
         self._logged: tuple[int, float] | None = None  # the script's last `val_loss`, and its step
         self._finished_in: int | None = None  # the process that has called `finish`
         self._validate = validate

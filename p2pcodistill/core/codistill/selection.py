@@ -29,7 +29,7 @@ def teacher_strategies(config: CodistillationConfig, shared: Predictions | None)
     strategies: list[Strategy] = [distillation]
     if config.written_text_weight > 0:
         strategies.append(WrittenText())
-    if config.averaging_share > 0:
+    if config.averaging_share:
         strategies.append(Averaging())
     return strategies
 

@@ -84,6 +84,7 @@ class WithTeachers(Collaboration):
             criterion=context.gate.criterion,
             loss=config.loss,
             tries_means=tries_means,
+            is_strict=tries_means and config.averaging_share != "auto",
         )
         self._ages = AgeClock(context.clock)
         self.start = Start(bank.student.read())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -23,7 +23,8 @@ class CodistillationConfig(StrictModel):
     """How a site with nothing to resume starts. `fresh`: with a new model; `teacher`: wait for a teacher's checkpoint, then
     start from its weights and step."""
     burn_in_steps: NonNegativeInt = 200
-    """Steps before distillation starts, as in the paper: early teachers know little, and models should stay diverse."""
+    """Steps before distillation starts, as in the paper: early teachers know little, and models should stay diverse. With
+    `averaging_share = "auto"`, the default is 0."""
     ramp_steps: NonNegativeInt = 0
     """Steps after burn-in over which the distillation weight grows from 0; 0: full weight at once, as in the paper."""
     exchange_interval_steps: PositiveInt = 50
@@ -33,9 +34,9 @@ class CodistillationConfig(StrictModel):
     earns on this site's validation data. With 0 and an `averaging_share`, sites only average."""
     written_text_weight: NonNegativeFloat = 0.0
     """For language models: also distil, with this weight, on text that the teachers write at this site."""
-    averaging_share: Annotated[float, Field(ge=0, le=1)] = 0.0
-    """Also learn from weights: move by this share of the way towards the mean of the teachers' when newer ones arrive. Only
-    for sites that start from the same weights, as in fine-tuning; 0: learn from predictions alone."""
+    averaging_share: Annotated[float, Field(ge=0, le=1)] | Literal["auto"] = 0.0
+    """Also learn from the neighbours' weights. `auto`: take as much of them as lowers this site's validation loss. A number:
+    move by this share of the way towards their mean, if they started from the same weights. 0: never."""
     final_average_wait_s: NonNegativeFloat = 60.0
     """With `averaging_share`: after the last step, wait at most this long for the teachers' last weights, and end with the
     mean of all if it is better on held-out data; 0: end with the site's own."""
@@ -71,6 +72,13 @@ class CodistillationConfig(StrictModel):
     """Whether evaluations also measure how far predictions are from each teacher's (`teacher_distance`). This costs a
     forward pass per teacher."""
 
+    @model_validator(mode="before")
+    @classmethod
+    def _suit_averaging(cls, table: Any) -> Any:
+        """Models that have trained apart for long have no useful mean."""
+        is_auto = isinstance(table, dict) and table.get("averaging_share") == "auto"
+        return {"burn_in_steps": 0} | table if is_auto else table
+
     @model_validator(mode="after")
     def _check(self) -> Self:
         if self.averaging_share and self.teacher_precision != "float32":
@@ -88,7 +96,7 @@ class CodistillationConfig(StrictModel):
         """Raise ConfigError for settings that do not suit an exchange of predictions on shared examples."""
         needing_weights = {
             "written_text_weight": self.written_text_weight > 0,
-            "averaging_share": self.averaging_share > 0,
+            "averaging_share": bool(self.averaging_share),
             "published_average_decay": self.published_average_decay > 0,
             'start = "teacher"': self.start == "teacher",
             "teacher_batch_share": self.teacher_batch_share < 1,

@@ -102,7 +102,7 @@ class Capacity:
         state = self._state
         # Weights that are averaged travel in float32 wherever fp16 would round their changes away.
         most_bytes = (
-            4 if self._spec.frames.keyframe == "fp32" or self._spec.codistillation.averaging_share > 0 else 2
+            4 if self._spec.frames.keyframe == "fp32" or self._spec.codistillation.averaging_share else 2
         )
         sizes_bytes = {
             name: each.nbytes if name in state.buffers else each.numel() * min(each.itemsize, most_bytes)

@@ -25,7 +25,7 @@ from p2pcodistill.core.teachers.batch_checks import keep_sound
 from p2pcodistill.core.teachers.fit import TeacherFit
 from p2pcodistill.core.teachers.head_logits import computed, gather_like
 from p2pcodistill.core.teachers.outputs import Outputs
-from p2pcodistill.core.teachers.schedule import distillation_weight, teachers_due
+from p2pcodistill.core.teachers.schedule import distillation_weight, in_turn, teachers_due
 from p2pcodistill.core.teachers.staleness import weigh_by_age
 from p2pcodistill.core.telemetry.training_events import TeachersUnmeasured, TeachersWeighed
 from p2pcodistill.errors import ConfigError
@@ -136,9 +136,18 @@ class Distillation(Teaching):
         if self._weight(step) <= 0:
             return set(self._gate.on_trial)
         eligible = self._eligible(step)
-        awake = eligible.keys() if self._gate.judges_all else self._fitted(eligible).keys()
+        awake = {*(eligible if self._gate.judges_all else self._fitted(eligible))}
+        if self._takes_turns:
+            awake &= {*in_turn(self._weigh(eligible)[0], step), *self._gate.probed}
         probed = () if self.fit is None else self.fit.probed
         return {*(awake - (self._gate.gated - self._gate.probed)), *probed, *self._gate.on_trial}
+
+    @property
+    def _takes_turns(self) -> bool:
+        """Whether one teacher a step is enough. One that carries a state has to see every batch."""
+        return self._config.averaging_share == "auto" and not (
+            self._bank.carries_state or self._gate.judges_all
+        )
 
     def _weight(self, step: int) -> float:
         return 0.0 if self._gate.outputs.kind == "none" else distillation_weight(self._config, step)
@@ -188,6 +197,7 @@ class Distillation(Teaching):
         is_due = bool(self._bank.teachers and (weight > 0 or self._gate.on_trial))
         running = self.running(step)
         shares, factor = self._weigh(self._eligible(step)) if weight > 0 and running else ({}, 1.0)
+        shares = in_turn(shares, step) if self._takes_turns else shares
         if self.fit is not None:
             self.fit.note_batch(batch)
         psi = None

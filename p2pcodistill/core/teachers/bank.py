@@ -276,7 +276,7 @@ class TeacherBank:
     def opened(self, name: str) -> Iterator[dict[str, Tensor]]:
         """The tensors of the teacher `name` that travel, as exactly as they are stored here; only valid within this
         context."""
-        teacher = self.teachers[name]
+        teacher = self._slots[name]
         with in_training_mode(teacher.module):
             unpacked = {tensor_name: packed.unpack() for tensor_name, packed in teacher.packed.items()}
             yield {**teacher.part.state(), **unpacked}

@@ -5,7 +5,7 @@ two guards. The first acts without delay; the second decides the same on all ran
 
 - *Within a step.* A teacher is left out of the target of this batch on this rank if its predictions are not finite, or if
   its loss on the batch exceeds the student's by more than twice the margin, or more than that if the batch is small (see
-  `soundness`). Where weights are averaged, one margin is enough: the teacher still teaches by its weights, and a few
+  `soundness`). With a fixed share of averaging, one margin is enough: the teacher still teaches by its weights, and a few
   batches with one that knows other classes undo much of that.
 - *In a round of agreement.* The measurements of all steps since the last round are added up over the ranks. A teacher is
   gated if its predictions were not finite in any step, or if its mean loss exceeds the student's by more than the margin,
@@ -81,7 +81,7 @@ class Gate:
     """Watches `teachers`, the same on every rank. `margin` is in the unit of `criterion`; with 0, losses are not compared.
 
     `loss` and `outputs` are how the student is compared with its teachers. With `tries_means`, means of weights can be on
-    trial, too.
+    trial, too. It `is_strict` with teachers whose weights are averaged by a fixed share.
     """
 
     def __init__(
@@ -94,7 +94,9 @@ class Gate:
         loss: DistillationLoss = "soft-cross-entropy",
         outputs: Outputs | None = None,
         tries_means: bool = False,
+        is_strict: bool = False,
     ) -> None:
+        self._is_strict = is_strict
         self.outputs = outputs or Outputs()
         """What the model's outputs mean. Like the `criterion`, it may be replaced until the first batch is watched."""
         self.criterion = criterion
@@ -146,7 +148,7 @@ class Gate:
         """The present versions of these teachers, and no others, have earned a weight by a loss that the gate cannot
         compare. Whatever they have on the next batches becomes their `accepted_losses`."""
         self.accepted_losses = {name: loss for name, loss in self.accepted_losses.items() if name in teachers}
-        if MEAN not in self._rows:
+        if not self._is_strict:
             self._accepted = set(teachers)
             for teacher in self._accepted & self.gated:
                 self._gated[teacher] = 0
@@ -253,7 +255,7 @@ class Gate:
                 theirs.is_sound,
                 num_predictions,
                 self._margin,
-                is_strict=MEAN in self._rows,
+                is_strict=self._is_strict,
             )
             self._tally.add(self._rows[teacher], counts)
             watched[teacher] = Watched(theirs.logits, is_sound)
@@ -271,7 +273,7 @@ class Gate:
             # that are worse than guessing are too bad.
             if self.held_out_loss is None and self.criterion is None:
                 least = math.inf
-        if teacher in self.accepted_losses and MEAN not in self._rows:
+        if teacher in self.accepted_losses and not self._is_strict:
             student_loss = student_loss.clamp_min(self.accepted_losses[teacher])
         if unit is None:
             return student_loss.clamp_min(min(least, most))

@@ -28,6 +28,16 @@ def teachers_due(
     return teachers[num_steps // config.exchange_interval_steps % len(teachers)] if teachers else {}
 
 
+def in_turn(shares: Mapping[str, float], num_steps: int) -> dict[str, float]:
+    """The one teacher that stands for all in the update after `num_steps`. Each does so in its share of the updates, which
+    the golden ratio spreads evenly."""
+    position = num_steps * (5**0.5 - 1) / 2 % 1
+    for name, share in shares.items():
+        if (position := position - share) < 0:
+            return {name: 1.0}
+    return {}
+
+
 def exchange_is_due(config: CodistillationConfig, num_steps: int) -> bool:
     """Whether to publish the student after `num_steps`: at the end of its burn-in, and then at every multiple of the
     interval. So a long interval does not delay the first teachers.

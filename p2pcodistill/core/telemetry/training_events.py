@@ -210,10 +210,28 @@ class TeacherExpired(Event):
 
 @dataclass(frozen=True, slots=True)
 class WeightsAveraged(Event):
-    """After `step` updates, the student's weights moved towards this version of `teacher`. The losses on local batches are
-    those of the mean and of the student before; None without labels."""
+    """After `step` updates, the student's weights moved by `share` of the way towards this version of `teacher`. The losses
+    on local data are those of the mean and of the student before; None without labels."""
 
     name: ClassVar[str] = "weights-averaged"
+    step: int
+    teacher: str
+    incarnation: int
+    teacher_step: int
+    loss: float | None
+    student_loss: float | None
+    share: float | None = None
+    keeps_last_layer: bool = False
+    chosen_by: str = ""
+    """`validation` or `gate`; empty if the site's file fixes the share."""
+
+
+@dataclass(frozen=True, slots=True)
+class WeightsAdopted(Event):
+    """After `step` updates, this version of `teacher` replaced the student's weights, because it was ahead, or for a common
+    start. The losses are as in `WeightsAveraged`."""
+
+    name: ClassVar[str] = "weights-adopted"
     step: int
     teacher: str
     incarnation: int

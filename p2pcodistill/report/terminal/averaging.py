@@ -3,17 +3,7 @@
 from __future__ import annotations
 
 from p2pcodistill.core.telemetry.state.site import printable
-from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.core.telemetry.training_events import FinalMeanAwaited, FinalMeanTried
-
-
-def averaging_in_words(teacher: str, about: TeacherState) -> str | None:
-    """How often a site averaged its weights with a teacher's; None if it was never to."""
-    num_times = about.num_averaged + about.num_unmoved
-    if not num_times:
-        return None
-    why = f"; the last time not, as {printable(about.unmoved)}" if about.unmoved else ""
-    return f"averaged its weights with {teacher}, {about.num_averaged} of {num_times} time(s){why}"
 
 
 def wait_in_words(awaited: FinalMeanAwaited) -> str:

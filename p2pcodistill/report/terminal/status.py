@@ -15,7 +15,7 @@ from typing import Any, TextIO
 
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.core.runfolder import EVENTS_FILE, is_locked
-from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.core.telemetry.state.ending import averaging_in_words, ending_of
 from p2pcodistill.core.telemetry.state.site import ENDED, printable
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.errors import RunFolderError
@@ -25,7 +25,7 @@ from p2pcodistill.report.figure_words import byte_count, number
 from p2pcodistill.report.link_words import bottleneck_sentence, link_sentence
 from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.terminal import troubles
-from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mean_in_words
+from p2pcodistill.report.terminal.averaging import final_mean_in_words
 from p2pcodistill.report.terminal.progress import (
     advice_in_words,
     describe,

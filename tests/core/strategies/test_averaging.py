@@ -234,15 +234,14 @@ def test_a_version_that_was_announced_long_ago_does_not_count_after_a_restart(
     run(codistiller, model, 4)
     exchange.announced = {"tokyo": Version(0, 5)}
     run(codistiller, model, 40)
-    for student in (codistiller, Codistiller(model, config, exchange=exchange, teachers=[{"tokyo": 1.0}])):
-        if student is not codistiller:
-            student.load_state_dict(codistiller.state_dict())
-        before = model.weight.detach().clone()
-        exchange.ready = marked(classifier(0), 5, started(exchange.published))
-        exchange.offer(5)
-        run(student, model, 8)
-        assert student.teacher_versions == {"tokyo": (0, 5)}
-        assert torch.equal(model.weight, before)
+    resumed = Codistiller(model, config, exchange=exchange, teachers=[{"tokyo": 1.0}])
+    resumed.load_state_dict(codistiller.state_dict())
+    before = model.weight.detach().clone()
+    exchange.ready = marked(classifier(0), 5, started(exchange.published))
+    exchange.offer(5)
+    run(resumed, model, 8)
+    assert resumed.teacher_versions == {"tokyo": (0, 5)}
+    assert torch.equal(model.weight, before)
 
 
 def test_a_loop_without_the_loss_term_is_told_why_nothing_is_averaged(exchange: ScriptedExchange) -> None:

@@ -64,7 +64,7 @@ def one_round(
 def test_where_weights_are_averaged_one_margin_keeps_a_teacher_out_of_its_first_batch(
     tries_means: bool, loss: float, is_sound: bool
 ) -> None:
-    gate = Gate(["a"], MARGIN, CPU, tries_means=tries_means)
+    gate = Gate(["a"], MARGIN, CPU, is_strict=tries_means)
     watched = gate.watch(logits_with_loss(0.5), {"a": logits_with_loss(loss)}, TARGETS)
     assert bool(watched["a"].is_sound) == is_sound
 

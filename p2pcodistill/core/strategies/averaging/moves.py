@@ -6,12 +6,13 @@ towards it would undo the steps made meanwhile. Instead, the student adds a shar
 the teacher's, and its own from about the time when that one was announced.
 
 Two things keep late copies from being counted twice. A student remembers its own snapshots only from after it last moved
-towards a teacher, and it leaves out a version for which it has none near enough: a later one will have.
+towards a teacher, and it leaves out a version that is older than these: a later one will not be. It keeps two snapshots,
+however slow the links are, and interpolates between them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,11 +24,9 @@ from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.distributed.shards import to_local
-from p2pcodistill.core.teachers.copying import in_training_mode
+from p2pcodistill.core.teachers.copying import in_training_mode, on_host
 from p2pcodistill.core.teachers.part import ModelPart
 
-MAX_SNAPSHOTS = 3
-"""A copy that is later than this many exchanges cannot be compared any more."""
 MAX_HEARD = 64
 """Versions of a teacher that may be on their way."""
 
@@ -48,12 +47,17 @@ class WeightDelta:
             moved[name] = (theirs - state[name].to(theirs)) * self.share
         return moved
 
+    def scaled(self, factor: float, *, but: Container[str]) -> WeightDelta:
+        """A part of this move, which is used up by that."""
+        differences = {name: each.mul_(factor) for name, each in self.differences.items() if name not in but}
+        return WeightDelta(differences, self.buffers, self.share * factor)
+
 
 class WeightAveraging:
     """Moves `student` by `share` of the way towards the mean of its `teachers`, a schedule of tables with their weights.
 
     The student publishes about every `interval_steps`. All ranks have to make the same calls at the same steps. Memory: up
-    to three copies of what is trained, on the host, while any teacher has the same `start`.
+    to two snapshots and one move on the host, while any teacher has the same `start`.
 
     Running statistics are left alone: they describe this site's inputs, which may come from another scanner, and follow
     the new weights within a few steps.
@@ -89,11 +93,16 @@ class WeightAveraging:
         """Call this when the student publishes, after `step` updates."""
         if self._unlike >= self._shares.keys():
             return
-        self._snapshots[step] = {
-            name: tensor.to("cpu", copy=True) for name, tensor in floats_of(self._student).items()
-        }
-        while len(self._snapshots) > MAX_SNAPSHOTS:
-            del self._snapshots[min(self._snapshots)]
+        if len(self._snapshots) > 1:
+            older, newer = sorted(self._snapshots)
+            near = self._interval_steps / 2
+            is_awaited = any(
+                self._moved.get(name, -1) <= older and older - near <= at < newer - near
+                for name, heard in self._heard.items()
+                for at in heard.values()
+            )
+            del self._snapshots[newer if is_awaited else older]
+        self._snapshots[step] = on_host(floats_of(self._student))
 
     def forget_snapshots(self) -> None:
         """Free their memory: nothing more will be compared."""
@@ -130,18 +139,40 @@ class WeightAveraging:
     ) -> WeightDelta | None:
         """What to add for this version, whose tensors are `theirs`, after `step` updates. None if it is too late."""
         own = self._find_own(name, version, step)
-        if own is None:
-            return None
-        move = WeightDelta({}, {}, self._shares[name])
-        for tensor_name, ours in own.items():
-            if tensor_name in self._statistics:
+        return None if own is None else self._move(*own, theirs, self._shares[name], self._statistics)
+
+    def move_again(self, name: str, theirs: Mapping[str, Tensor]) -> WeightDelta:
+        """The move towards the last weights of a teacher, which are never late."""
+        own = floats_of(self._student)
+        return self._move(own, own, 0.0, theirs, self._shares[name], self._statistics)
+
+    def move_onto(self, theirs: Mapping[str, Tensor]) -> WeightDelta:
+        """What replaces the student's weights and statistics with these."""
+        own = floats_of(self._student)
+        return self._move(own, own, 0.0, theirs, 1.0, ())
+
+    def _move(
+        self,
+        earlier: Mapping[str, Tensor],
+        later: Mapping[str, Tensor],
+        position: float,
+        theirs: Mapping[str, Tensor],
+        share: float,
+        left_out: Container[str],
+    ) -> WeightDelta:
+        move = WeightDelta({}, {}, share)
+        for tensor_name, ours in earlier.items():
+            if tensor_name in left_out:
                 continue
             wide = torch.promote_types(ours.dtype, torch.float32)
             target = theirs[tensor_name].to("cpu", wide, copy=True)
             if tensor_name in self._buffers:
                 move.buffers[tensor_name] = target
             else:
-                move.differences[tensor_name] = target.sub_(ours.to(target)).mul_(move.share)
+                target.sub_(ours.to(target), alpha=1 - position)
+                if position:
+                    target.sub_(later[tensor_name].to(target), alpha=position)
+                move.differences[tensor_name] = target.mul_(share)
         return move
 
     @torch.no_grad()
@@ -158,23 +189,29 @@ class WeightAveraging:
         self._snapshots = {at: own for at, own in self._snapshots.items() if at >= of_use and at != step}
         return moved
 
-    def _find_own(self, name: str, version: Version, step: int) -> Mapping[str, Tensor] | None:
-        """The student's snapshot to compare with this version, or its weights as they are now if it is about to take that
-        snapshot. None if this version is too late."""
+    def _find_own(
+        self, name: str, version: Version, step: int
+    ) -> tuple[Mapping[str, Tensor], Mapping[str, Tensor], float] | None:
+        """The student's weights to compare with this version: two snapshots, and a position from 0 to 1 between them. The
+        present weights count as a snapshot, too. None if this version is too late."""
         # If a newer version was known, this one could have been known too.
         since = [at for known, at in self._heard.get(name, {}).items() if not is_overtaken(known, version)]
         if not since:
             return None
         heard = min(since)
         last = self._moved.get(name, -1)
-        of_use = [at for at in self._snapshots if at >= last]
+        of_use = {at: own for at, own in self._snapshots.items() if at >= last}
         if version.step in of_use and abs(heard - version.step) <= self._interval_steps:
-            return self._snapshots[version.step]  # the sites are as fast as each other
-        near = self._interval_steps / 2
-        nearest = min(of_use, key=lambda at: abs(heard - at), default=None)
-        if nearest is not None and abs(heard - nearest) <= near:
-            return self._snapshots[nearest]
-        return floats_of(self._student) if step - heard <= near else None
+            heard = version.step  # the sites are as fast as each other
+        by_distance = [*sorted(of_use, key=lambda at: abs(heard - at)), step]
+        of_use.setdefault(step, floats_of(self._student))
+        for at in by_distance:
+            if abs(heard - at) <= self._interval_steps / 2:
+                return of_use[at], of_use[at], 0.0
+        if not min(of_use) < heard < step:
+            return None
+        earlier, later = max(at for at in of_use if at < heard), min(at for at in of_use if at > heard)
+        return of_use[earlier], of_use[later], (heard - earlier) / (later - earlier)
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data. Snapshots are left out: after a resume, the next ones will do."""

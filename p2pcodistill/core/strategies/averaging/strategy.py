@@ -7,6 +7,9 @@ The weights are those of the topology or, under a schedule, their means over its
 
 Here it has no rounds: each term is added when a newer checkpoint of j arrives (`moves`), and only if the gate
 admits the result (`trials`). After the last step, the student may end with the mean of all (`final_mean`).
+
+With "auto", the site counts as much as each of its teachers, its validation chooses how much of each term it takes
+(`shares`), and it may take a teacher's weights whole (`adoption`).
 """
 
 from __future__ import annotations
@@ -16,8 +19,9 @@ from typing import Any
 
 from p2pcodistill.core.strategies.averaging.final_mean import FinalMean
 from p2pcodistill.core.strategies.averaging.moves import WeightAveraging
+from p2pcodistill.core.strategies.averaging.shares import Shares
 from p2pcodistill.core.strategies.averaging.trials import MeanTrials
-from p2pcodistill.core.strategies.base import Context, Strategy
+from p2pcodistill.core.strategies.base import Batch, Context, Strategy
 
 
 class Averaging(Strategy):
@@ -26,29 +30,36 @@ class Averaging(Strategy):
     name = "averaging"
     tries_weights = True
     is_tied_to_run = True
+    gathers_logits = True  # it only reads their shape
 
     def setup(self, context: Context) -> None:
         self._context = context
         self._trials: MeanTrials | None = None
         self._final_mean: FinalMean | None = None
+        self._shares = Shares(context) if context.config.averaging_share == "auto" else None
+        self._has_updated = False
         config, link = context.config, context.link
         if link is None or not context.teachers.teachers:
             return
+        num_teachers = len(context.teachers.teachers)
         averaging = WeightAveraging(
             context.teachers.student,
             link.start,
             context.schedule,
-            share=config.averaging_share,
+            share=num_teachers / (num_teachers + 1)
+            if config.averaging_share == "auto"
+            else config.averaging_share,
             interval_steps=config.exchange_interval_steps,
         )
-        self._trials = MeanTrials(
-            averaging,
-            context.teachers,
-            context.gate,
-            max_steps=max(config.exchange_interval_steps, 4 * config.agreement_interval_steps),
-            report=context.report,
-            on_moved=link.note_move,
-        )
+        self._trials = MeanTrials(context, averaging, self._shares)
+
+    def loss(self, batch: Batch, step: int) -> None:
+        outputs = self._context.gate.outputs
+        if self._shares is not None and outputs.kind != "none":
+            self._shares.num_outputs = batch.logits.shape[outputs.class_axis] if batch.logits.ndim > 1 else 1
+
+    def after_update(self, step: int) -> None:
+        self._has_updated = True
 
     def before_publish(self, step: int) -> bool:
         if self._trials is not None:
@@ -59,7 +70,8 @@ class Averaging(Strategy):
         link = self._context.link
         if self._trials is not None and link is not None and self._final_mean is None:
             self._trials.averaging.hear(link.newest, step)
-            self._trials.advance(step, self._context.limits.expired)
+            if self._has_updated:  # until then, a script may still be loading its weights and its validation
+                self._trials.advance(step)
 
     def restart(self, step: int, *, teacher: str | None) -> None:
         if self._trials is None:

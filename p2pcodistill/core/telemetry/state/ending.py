@@ -75,6 +75,34 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
     return [*map(_whole, told)]
 
 
+def averaging_in_words(name: str, teacher: TeacherState) -> str:
+    """What a site has taken of the weights of the teacher `name`; empty if it was never to."""
+    told = []
+    if teacher.adopted_step is not None:
+        told.append(f"went on from the weights of {name} at step {teacher.adopted_step}")
+    if count := teacher.num_averaged:
+        words = f"averaged its weights with {name} in {count} of {count + teacher.num_unmoved} exchanges"
+        words += f", with a mean share of {teacher.total_share / count:.2f}" if teacher.total_share else ""
+        if teacher.num_without_last_layer:
+            words += f" ({teacher.num_without_last_layer} of them without the last layer)"
+        told.append(words + (f"; the last time not, as {teacher.unmoved}" if teacher.unmoved else ""))
+    elif teacher.unmoved:
+        told.append(f"never averaged its weights with {name}, as {teacher.unmoved}")
+    return _whole(", and ".join(told))
+
+
+def tell_averaging(site: str, state: CoreState) -> list[str]:
+    """What a site that averages has taken of each neighbour's weights."""
+    teachers = state.learning.teachers.items()
+    told = [f"{site} {words}" for name, teacher in teachers if (words := averaging_in_words(name, teacher))]
+    if any(teacher.chosen_by == "gate" for teacher in state.learning.teachers.values()):
+        told.append(
+            f"{site} had no validation that could judge these means, so it went by the gate, which only keeps out ruined "
+            "weights. Give it validation data (in a script, validate= of join)"
+        )
+    return [*map(_whole, told)]
+
+
 def _whole(sentence: str) -> str:
     """These sentences end with their advice, so they get more room than a line of the live view."""
     return printable(sentence, max_characters=2000)
@@ -138,7 +166,9 @@ def tell_idle_teachers(site: str, state: CoreState) -> list[str]:
 def _has_given_weights(state: CoreState, name: str) -> bool:
     """Whether the site has learnt from the weights of the teacher `name`, whatever came of its predictions."""
     mean, teacher = state.final_mean, state.learning.teachers.get(name, TeacherState())
-    return bool(teacher.num_averaged) or (mean is not None and mean.is_kept and name in mean.teachers)
+    return bool(teacher.num_averaged or teacher.adopted_step) or (
+        mean is not None and mean.is_kept and name in mean.teachers
+    )
 
 
 def _of_exchange(state: CoreState) -> Ending:

@@ -24,6 +24,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherWrites,
     TrainingEnded,
     TrainingStarted,
+    WeightsAdopted,
     WeightsAveraged,
     WeightsKept,
 )
@@ -68,8 +69,15 @@ class TeacherState:
     """The step from which it has taught without a break; None while it does not."""
     num_averaged: int = 0
     """How often the student's weights moved towards its own."""
+    total_share: float = 0.0
+    """The sum of the shares of these moves."""
+    num_without_last_layer: int = 0
+    chosen_by: str = ""
+    """What chose the share of the last move."""
+    adopted_step: int | None = None
+    """When its weights last replaced the student's."""
     num_unmoved: int = 0
-    """How often they were to, and did not."""
+    """How often the weights were to move, and did not."""
     unmoved: str | None = None
     """Why they did not the last time; None if they did."""
     heard_s: list[tuple[Version, float]] = field(default_factory=list)
@@ -218,8 +226,13 @@ class TeacherTracker:
                 self.of(event.teacher).num_refused += 1
                 self.of(event.teacher).last_refusal = event.why
             case WeightsAveraged():
-                self.of(event.teacher).num_averaged += 1
-                self.of(event.teacher).unmoved = None
+                teacher = self.of(event.teacher)
+                teacher.num_averaged += 1
+                teacher.total_share += event.share or 0.0
+                teacher.num_without_last_layer += event.keeps_last_layer
+                teacher.unmoved, teacher.chosen_by = None, event.chosen_by
+            case WeightsAdopted():
+                self.of(event.teacher).adopted_step = event.step
             case WeightsKept():
                 self.of(event.teacher).num_unmoved += 1
                 self.of(event.teacher).unmoved = event.why

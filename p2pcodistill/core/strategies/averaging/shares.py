@@ -1,0 +1,136 @@
+"""How much of a teacher's weights a site takes with `averaging_share = "auto"`: as much as lowers its validation loss.
+
+A backtracking line search finds that, and leaves the last layer out if it does harm (FedPer, Arivazhagan et al. 2019).
+The result stands for the teacher's next versions, until there is time for another search.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from p2pcodistill.core.strategies.averaging.moves import WeightDelta, floats_of
+from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.teachers.copying import in_training_mode
+from p2pcodistill.core.teachers.gate import MEAN
+from p2pcodistill.core.teachers.part import ModelPart
+
+FACTORS = (1.0, 0.5, 0.2)
+"""Of the share that the graph gives a teacher."""
+TIME_SHARE = 0.2
+"""Of the training time, for all teachers together. That is less than the forward passes of one of them."""
+
+
+class Share(NamedTuple):
+    """The `factor` of a move that is taken. The losses with and without it are None unless they have just been validated."""
+
+    factor: float
+    keeps_last_layer: bool = False
+    loss: float | None = None
+    own_loss: float | None = None
+
+
+UNVALIDATED = Share(1.0, keeps_last_layer=True)
+"""The gate cannot see the slow harm that the last layer of a site with other classes does."""
+
+
+def search(loss_of: Callable[[Share], float], factors: tuple[float, ...], margin: float) -> Share | None:
+    """The first of the `factors` at which the loss exceeds the student's by less than this share of it, or else 0.
+
+    None if the validation cannot tell, as when it reads a moving average in place of the student."""
+    own = loss_of(Share(0.0))
+    if not math.isfinite(own):
+        return None
+    limit = own + margin * abs(own)
+    loss = whole = loss_of(Share(factors[0]))
+    keeps_last_layer = False
+    if not whole < limit and (body := loss_of(Share(factors[0], True))) < whole:
+        loss, keeps_last_layer = body, True
+    if whole == loss == own:
+        return None
+    for factor in factors:
+        loss = loss if factor == factors[0] else loss_of(Share(factor, keeps_last_layer))
+        if loss < limit:
+            return Share(factor, keeps_last_layer, loss, own)
+    return Share(0.0, False, whole, own)
+
+
+def last_layer(part: ModelPart, num_outputs: int | None) -> frozenset[str]:
+    """The names of the last trained matrix with a row for each output, or else of the last of all, and of its bias."""
+    tensors = part.read().tensors
+    matrices = [name for name, each in part.parameters().items() if name in tensors and each.ndim > 1]
+    if len(matrices) < 2:
+        return frozenset()
+    name = ([name for name in matrices if len(tensors[name]) == num_outputs] or matrices)[-1]
+    return frozenset({name, name.removesuffix("weight") + "bias"})
+
+
+class Shares:
+    """Asks the judge of `context` about moves. All ranks have to make the same calls."""
+
+    def __init__(self, context: Context) -> None:
+        self._judge, self._bank, self._ranks = context.judge, context.teachers, context.ranks
+        self._standing: dict[str, tuple[int, Share]] = {}  # with the incarnation for which it was found
+        self.num_outputs: int | None = None
+        """The length of the logits' axis of classes, as far as this rank has seen it."""
+        self._last_layer: frozenset[str] | None = None
+
+    def left_out(self, share: Share) -> frozenset[str]:
+        """The tensors that do not move."""
+        if self._last_layer is None:
+            num_outputs = self._ranks.broadcast_object(self.num_outputs)
+            self._last_layer = last_layer(self._bank.student, num_outputs)
+        return self._last_layer if share.keeps_last_layer else frozenset()
+
+    def has_time(self, teacher: str, step: int) -> bool:
+        """Whether a search for this teacher is within its part of the time."""
+        return self._judge.has_time(step, f"weights of {teacher}", TIME_SHARE / len(self._bank.teachers))
+
+    def of_mean(self, teacher: str, move: WeightDelta, step: int) -> Share:
+        """What to take of this move towards the loaded version of `teacher`."""
+        incarnation = self._bank.versions[teacher].incarnation
+        is_due = teacher not in self._standing or self.has_time(teacher, step)
+        if is_due and self._judge.is_available:
+            if (found := self.validate(teacher, move, FACTORS, 0.0)) is not None:
+                self._standing[teacher] = incarnation, Share(found.factor, found.keeps_last_layer)
+                return found
+            self._standing[teacher] = incarnation, self._standing.get(teacher, (0, UNVALIDATED))[1]
+        known, share = self._standing.get(teacher, (incarnation, UNVALIDATED))
+        # A site that has restarted may have begun from scratch.
+        return Share(0.0) if known != incarnation and self._judge.is_available else share
+
+    def validate(
+        self, teacher: str, move: WeightDelta, factors: tuple[float, ...], margin: float
+    ) -> Share | None:
+        """See `search`. The student ends as it was, to the bit."""
+        if not self._judge.is_available:
+            return None
+        with self._judge.asking(f"weights of {teacher}"), self._trying(teacher, move) as loss_of:
+            return search(loss_of, factors, margin)
+
+    @contextlib.contextmanager
+    def _trying(self, teacher: str, move: WeightDelta) -> Iterator[Callable[[Share], float]]:
+        """The student's own weights wait in the model that the gate has for trials."""
+        student = self._bank.student
+
+        def put(share: Share) -> None:
+            left_out = self.left_out(share)
+            with in_training_mode(student.module), self._bank.opened(MEAN) as own:
+                state = floats_of(student)
+                for name, amount in move.amounts(own).items():
+                    state[name].copy_(own[name])
+                    if share.factor and name not in left_out:
+                        state[name].add_(amount.to(state[name]), alpha=share.factor)
+
+        def loss_of(share: Share) -> float:
+            put(share)
+            return self._judge.loss()
+
+        with in_training_mode(student.module):
+            self._bank.set_mean({}, like=teacher)
+        try:
+            yield loss_of
+        finally:
+            put(Share(0.0))
