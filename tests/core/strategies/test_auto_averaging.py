@@ -145,7 +145,7 @@ def test_a_slow_validation_is_asked_rarely_and_the_gate_guards_in_between() -> N
     board = MemoryBoard()
     site, other = Site(board, "a", "b", validation_steps=8), Site(board, "b", "a")
     train(200, site, other)
-    assert 8 * site.num_validations <= 0.25 * 200 < 8 * len(site.told(WeightsAveraged))
+    assert site.num_validations < 12 < len(site.told(WeightsAveraged))
     train(5, site)
     before = site.validate()
     for weight in other.model.parameters():

@@ -19,6 +19,10 @@ from p2pcodistill.core.teachers.part import ModelPart
 
 FACTORS = (1.0, 0.5, 0.2)
 """Of the share that the graph gives a teacher."""
+FIRST_MARGIN = 0.5
+"""Divided by the steps so far, this is the share by which a move may raise the loss: about what a few updates win back."""
+OUTDATED_RATIO = 4
+"""A search is repeated once the steps have grown by this factor, however long it takes."""
 TIME_SHARE = 0.2
 """Of the training time, for all teachers together. That is less than the forward passes of one of them."""
 
@@ -73,6 +77,7 @@ class Shares:
     def __init__(self, context: Context) -> None:
         self._judge, self._bank, self._ranks = context.judge, context.teachers, context.ranks
         self._standing: dict[str, tuple[int, Share]] = {}  # with the incarnation for which it was found
+        self._searched_steps: dict[str, int] = {}
         self.num_outputs: int | None = None
         """The length of the logits' axis of classes, as far as this rank has seen it."""
         self._last_layer: frozenset[str] | None = None
@@ -91,9 +96,10 @@ class Shares:
     def of_mean(self, teacher: str, move: WeightDelta, step: int) -> Share:
         """What to take of this move towards the loaded version of `teacher`."""
         incarnation = self._bank.versions[teacher].incarnation
-        is_due = teacher not in self._standing or self.has_time(teacher, step)
+        is_due = step >= OUTDATED_RATIO * self._searched_steps.get(teacher, 0) or self.has_time(teacher, step)
         if is_due and self._judge.is_available:
-            if (found := self.validate(teacher, move, FACTORS, 0.0)) is not None:
+            self._searched_steps[teacher] = step
+            if (found := self.validate(teacher, move, FACTORS, FIRST_MARGIN / step)) is not None:
                 self._standing[teacher] = incarnation, Share(found.factor, found.keeps_last_layer)
                 return found
             self._standing[teacher] = incarnation, self._standing.get(teacher, (0, UNVALIDATED))[1]
