@@ -21,7 +21,7 @@ examples:
   p2pcodistill simulate -m lab.train --global-model
   p2pcodistill simulate --resume latest
 
-A script runs at all sites together, and then at each alone. In its arguments,
+A script's sites codistil, then also average, then train alone. In its arguments,
 {name}, {number}, {num_sites}, {seed} and {folder} stand for those of the site.
 
 A simulation that was stopped, be it by Ctrl-C, kill or a reboot, can be resumed in
@@ -33,6 +33,7 @@ _FOR_SCRIPTS = {
     "site": "[[sites]]",
     "ranks": "group.num_ranks",
     "global_model": "[global_model]",
+    "average": "codistillation.averaging_share",
     "bandwidth_mbit": "[[links]]",
     "latency_ms": "[[links]]",
 }
@@ -107,7 +108,11 @@ def add_simulate(commands: Commands) -> None:
     script.add_argument(
         "--ranks", metavar="N", type=positive, help="the script's ranks at each site (default: 1)"
     )
-    script.add_argument(
+    way = script.add_mutually_exclusive_group()
+    way.add_argument(
+        "--average", action="store_true", default=None, help="only try the way that also averages weights"
+    )
+    way.add_argument(
         "--global-model", action="store_true", default=None, help="let the script's sites train one model"
     )
     script.add_argument(
@@ -185,6 +190,15 @@ def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, An
         },
         "arms": [{"name": kind, "kind": kind}, {"name": "alone", "kind": "alone"}],
     }
+    averaged = {"name": "averaged", "kind": "codistilled", "codistillation": {"averaging_share": "auto"}}
+    has_chosen = kind == "global-model" or "averaging_share" in str(assigned.get("codistillation"))
+    if options.average and (has_chosen or "arms" in assigned):
+        raise ConfigError("--set has chosen a way already: leave out --average")
+    if options.average:
+        table["arms"][0] = averaged
+    elif not (has_chosen or assigned.keys() & {"arms", "search"}):
+        table["arms"].insert(1, averaged)
+        table["report"]["extra_arms"] = ["averaged"]
     if options.sites == 1 or len(options.site or ()) == 1:
         raise ConfigError(
             "one site has nobody to learn from: give --sites 2 or more, or --site once for each site"

@@ -68,6 +68,8 @@ def logged_figures(trainer: Trainer, stage: str) -> dict[str, Any]:
     """What the module has logged for the `stage` `train` or `val`, by names without that word. Its main loss is `loss`."""
     metrics = trainer.callback_metrics
     figures = {_STAGES[stage].sub("", name): metrics[name] for name in metrics if _STAGES[stage].search(name)}
+    for name in [*figures]:
+        figures.pop(f"{name}_epoch", None)  # with `on_step`, Lightning has it under both names
     for name in sorted(figures, key=len):  # the names of its parts are longer
         if "loss" in name.lower():
             return {"loss": figures.pop(name), **figures}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import math
 import os
 import tomllib
@@ -87,7 +88,7 @@ def test_a_site_has_the_same_arguments_together_and_alone() -> None:
     scenario = prepared(
         *sites, "--seeds", "7", "--ranks", "2", "--", "--data", "{name}{number}-{seed}", "{x}${seed}{{name}}"
     )
-    together, _, alone = make_jobs(scenario)
+    together, *_, alone = make_jobs(scenario)
     for job in (together, alone):
         group = tomllib.loads(files_of(job, scenario)[-1].node_file.read_text())["group"]
         assert group["script_arguments"] == ["--data", "tokyo1-7", "{x}${seed}{{name}}", "--rows", "5 0"]
@@ -187,7 +188,7 @@ def test_scripts_start_together_and_lone_ones_get_their_share_of_the_budget(proj
 
 
 def test_sites_only_share_gpus_if_there_are_too_few() -> None:
-    together, first, second = make_jobs(prepared("--ranks", "2"))
+    together, _, first, second = make_jobs(prepared("--ranks", "2"))
     gpus = Gpus("abcdefg")
     assert gpus.take(together) == {"0": "a,b", "1": "c,d"}
     assert gpus.take(first) == {"0": "e,f"}
@@ -256,8 +257,8 @@ def test_verdicts_go_by_paired_seeds(losses: list[tuple[float, float]], expected
 
 
 def test_one_sites_gain_does_not_hide_anothers_harm() -> None:
-    scenario = prepared("--sites", "3")
-    losses = {"codistilled": (1.0, 0.5, 1.0), "alone": (4.0, 0.4, 1.0)}
+    scenario = prepared("--sites", "3", "--average")
+    losses = {"averaged": (1.0, 0.5, 1.0), "alone": (4.0, 0.4, 1.0)}
     for job in make_jobs(scenario):
         for place in node_files(job, RUN):
             write_events(place, events(losses[job.arm.name][int(place.site)], batch=place.site))
@@ -396,3 +397,19 @@ def test_the_best_way_harms_the_fewest_sites() -> None:
 
     assert best(mild=(0.9, 1), good=(0.8, 0.9), harsh=(0.1, 1.1)) == "good"
     assert best(idle=(1, 1), harmful=(1, 2)) is None
+
+
+def test_the_best_way_is_named_and_programs_get_one_verdict_for_each_site() -> None:
+    scenario = prepared()
+    losses = {"codistilled": 0.9, "averaged": 0.5, "alone": 1.0}
+    for job in make_jobs(scenario):
+        for place in node_files(job, RUN):
+            teachers = [] if job.arm.kind == "alone" else taught(1, last_version=90)
+            write_events(place, teachers + events(losses[job.arm.name], batch=place.site))
+    report(scenario, RUN, stream := io.StringIO())
+    for told in ("best way was averaged", '[codistillation]: averaging_share = "auto"', "b taught 0"):
+        assert told in stream.getvalue()
+    summary = json.loads((RUN / "summary.json").read_text())
+    assert [entry["arm"] for entry in summary["against_alone"]] == ["codistilled"] * 2
+    assert (len(summary["ways"]), summary["best_way"]) == (4, "averaged")
+    assert len(prepared("--set", "codistillation.averaging_share=0.5").arms) == 2
