@@ -23,7 +23,7 @@ model = torch.nn.Linear(2, 2, bias=False)
 torch.nn.init.zeros_(model.weight)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
 validate = lambda model: torch.nn.functional.cross_entropy(model(inputs), labels)
-codistiller = p2pcodistill.join(model, optimizer, validate=validate, weight=1, outputs="classes")
+codistiller = p2pcodistill.join(model, optimizer, validate=validate, outputs="classes")
 inputs, labels = torch.eye(2), torch.arange(2)
 own = [site.number]
 for _ in range(20):
@@ -64,7 +64,8 @@ def test_sites_that_each_know_one_class_end_better_than_alone(tmp_path: Path) ->
         (tmp_path / f"{number}.txt").write_text(f"rows {number}")
     run = simulate(tmp_path, SCRIPT, "--global-model", "--seeds=5", "--latency-ms=5", "--", "{number}.txt")
     assert run.returncode == 0, run.stderr
-    assert "sites 0 and 1 ended better than alone" in run.stdout and "Warning" not in run.stdout, run.stdout
+    assert "sites 0 and 1 ended better than alone" in run.stdout, run.stdout
+    assert run.stdout.count("Warning") == 1 and "weight=" in run.stdout
     folder = tmp_path / "runs/latest"
     first, second = json.loads((folder / "summary.json").read_text())["against_alone"]
     assert first["together"] == second["together"]

@@ -395,6 +395,21 @@ def test_lightning_starts_from_what_the_module_loads_when_fitting_begins(
     assert all((weight > 4).all() for weight in model.parameters())
 
 
+def test_lightning_warns_if_other_weights_than_the_global_model_are_tested(
+    members: Members, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    members.start("berlin", own_model_share=0)
+    each_step = lightning.pytorch.callbacks.ModelCheckpoint(
+        tmp_path, "{step}", save_top_k=-1, every_n_train_steps=1
+    )
+    callbacks = [lightning_integration.Codistillation(), each_step]
+    trainer = lightning.Trainer(max_steps=2, callbacks=callbacks, accelerator="cpu", logger=False)
+    trainer.fit(model := Adaptive(), rows := DataLoader(INPUTS, batch_size=4), rows)
+    for checkpoint in (None, tmp_path / "step=1.ckpt"):
+        trainer.validate(model, rows, ckpt_path=checkpoint)
+        assert ("best checkpoint" in caplog.text) == (checkpoint is not None)
+
+
 def fit_skewed(folder: Path, label: int, module: lightning.LightningModule, **options: Any) -> None:
     rows = DataLoader(torch.eye(3)[[label] * 8], batch_size=4)
     callbacks = [
