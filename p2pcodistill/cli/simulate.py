@@ -196,7 +196,7 @@ def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, An
         raise ConfigError("--set has chosen a way already: leave out --average")
     if options.average:
         table["arms"][0] = averaged
-    elif not (has_chosen or assigned.keys() & {"arms", "search"}):
+    elif not (has_chosen or assigned.keys() & {"arms", "search"}) and _may_average(assigned):
         table["arms"].insert(1, averaged)
         table["report"]["extra_arms"] = ["averaged"]
     if options.sites == 1 or len(options.site or ()) == 1:
@@ -211,6 +211,19 @@ def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, An
     if link := _given(options, "bandwidth_mbit", "latency_ms"):
         table["links"] = [{"between": "all", **link}]
     return table
+
+
+def _may_average(assigned: dict[str, Any]) -> bool:
+    from p2pcodistill.core.config.codistillation import CodistillationConfig
+    from p2pcodistill.core.config.strict import parse_model
+
+    try:
+        parse_model(
+            CodistillationConfig, assigned.get("codistillation", {}) | {"averaging_share": "auto"}, source=""
+        )
+    except (ConfigError, TypeError):
+        return False
+    return True
 
 
 def _site(text: str) -> dict[str, Any]:

@@ -71,7 +71,8 @@ def _of_teachers(history: SiteHistory, outcome: str) -> Iterator[str]:
     state = history.state
     teachers = [state.learning.of(name) for name in state.teachers]
     has_learnt = (state.final_mean is not None and state.final_mean.is_kept) or any(
-        state.learning.num_taught_steps(each) or each.num_averaged or each.has_written for each in teachers
+        state.learning.num_taught_steps(each) or each.num_averaged or each.adopted_step or each.has_written
+        for each in teachers
     )
     if not teachers or (has_learnt and outcome != "tie"):
         return

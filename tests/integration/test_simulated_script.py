@@ -88,3 +88,11 @@ def test_another_program_is_stopped_before_it_overwrites_a_large_file(tmp_path: 
     run = simulate(tmp_path, "import os; os.system('echo lost > weights')")
     assert run.returncode == 2 and str(tmp_path / "weights") in run.stderr
     assert (tmp_path / "weights").stat().st_size == 2 << 20
+
+
+def test_a_script_that_cannot_average_is_still_compared(tmp_path: Path) -> None:
+    (tmp_path / "seen.txt").write_text("by hand")
+    run = simulate(tmp_path, "assert 'averaged-seed' not in __file__" + SCRIPT, "--", "seen.txt")
+    assert run.returncode == 0, run.stderr
+    assert "arm averaged is left out" in run.stdout and "AssertionError" in run.stdout
+    assert "cannot tell whether sites 0 and 1" in run.stdout and "burn-in" in run.stdout

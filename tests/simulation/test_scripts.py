@@ -412,4 +412,5 @@ def test_the_best_way_is_named_and_programs_get_one_verdict_for_each_site() -> N
     summary = json.loads((RUN / "summary.json").read_text())
     assert [entry["arm"] for entry in summary["against_alone"]] == ["codistilled"] * 2
     assert (len(summary["ways"]), summary["best_way"]) == (4, "averaged")
-    assert len(prepared("--set", "codistillation.averaging_share=0.5").arms) == 2
+    for setting in ("averaging_share=0.5", "teacher_precision=bfloat16"):
+        assert len(prepared("--set", f"codistillation.{setting}").arms) == 2

@@ -128,6 +128,10 @@ def resume(run: Path, *, run_root: Path, stream: TextIO, node_command: Sequence[
         return _Simulation(folder, stream, node_command).go_on()
 
 
+class _ExtraArmError(GroupError):
+    """An arm that the user has not asked for has failed. The arguments are its name, and how."""
+
+
 class _Simulation:
     """The simulation in the run folder `folder`, which this process has locked."""
 
@@ -181,7 +185,14 @@ class _Simulation:
             rewrite_scenario(chosen, folder)
             scenario = load_scenario(folder / SCENARIO_FILE)
             print("\n".join(describe_choice(folder)), file=self._stream)
-        stopped_by = self._run_jobs(scenario, folder, scenario.title, progress, stages[""])
+        try:
+            stopped_by = self._run_jobs(scenario, folder, scenario.title, progress, stages[""])
+        except _ExtraArmError as error:
+            name, why = error.args
+            print(f"warning: the arm {name} is left out, because {why}", file=self._stream)
+            arms = tuple(arm for arm in scenario.arms if arm.name != name)
+            rewrite_scenario(scenario.model_copy(update={"arms": arms}), folder)
+            return self._run()
         if stopped_by is None:
             report(scenario, folder, self._stream)
         return stopped_by
@@ -366,7 +377,14 @@ class NodeProcesses:
             scripts=scripts,
         )
         self._runs.append(run)
-        await run.run()
+        try:
+            await run.run()
+        except ExceptionGroup as errors:
+            first = _first_leaf(errors)
+            if job.arm.name in self._scenario.report.extra_arms and isinstance(first, GroupError):
+                lines = str(first).splitlines()
+                raise _ExtraArmError(job.arm.name, ": ".join([lines[0], *lines[1:][-1:]])) from None
+            raise
         self._gpus.release(job)
         self._watch.end(job)
 

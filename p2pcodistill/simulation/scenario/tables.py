@@ -89,4 +89,4 @@ class ReportConfig(StrictModel):
     bars: tuple[Literal["final-loss", "churn", "calibration-error", "diversity"], ...] = ()
     """Measures that are shown as a bar for each arm."""
     extra_arms: tuple[str, ...] = ()
-    """Arms of a script whose verdicts `summary.json` only lists under `ways`, and not under `against_alone`."""
+    """Arms of a script that are left out if they fail. `summary.json` lists them under `ways`, but not `against_alone`."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
-from p2pcodistill.core.telemetry.state.ending import tell_teaching
+from p2pcodistill.core.telemetry.state.ending import tell_averaging, tell_teaching
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
@@ -24,7 +24,7 @@ def teaching(arms: Sequence[ArmResult]) -> list[str]:
                 for name, teacher in learning.teachers.items()
                 if (num_steps := learning.num_taught_steps(teacher))
             ]
-            if told:
+            if told := told + tell_averaging(site, history.state):
                 lines.append(f"{arm.name}, seed {arm.seed}: site {'; site '.join(told)}.")
     return lines
 
@@ -32,6 +32,9 @@ def teaching(arms: Sequence[ArmResult]) -> list[str]:
 def advice(scenario: ScenarioConfig, summary: Summary) -> list[str]:
     """Which of several ways was best, and what the sites' files need for it."""
     ways = summary.get("ways", ())
+    left_out = set(scenario.report.extra_arms) - {arm.name for arm in scenario.arms}
+    if ways and left_out:
+        return [f"The script failed in the arm {name}: see its group.log." for name in sorted(left_out)]
     if len({entry["arm"] for entry in ways}) < 2:
         return []
     is_open = any(entry["verdict"] == "unknown" for entry in ways)
@@ -40,8 +43,10 @@ def advice(scenario: ScenarioConfig, summary: Summary) -> list[str]:
     arm = next(arm for arm in scenario.arms if arm.name == summary["best_way"])
     needs = []
     for name in ("codistillation", "frames", "global_model"):
-        if (table := getattr(scenario.of_arm(arm), name)) is not None:
-            keys = table.model_dump(mode="json", exclude_defaults=True)
+        if getattr(scenario.of_arm(arm), name) is not None:
+            common = getattr(scenario, name)
+            keys = {} if common is None else common.model_dump(mode="json", exclude_unset=True)
+            keys |= getattr(arm, name) or {}
             if lines := ", ".join(f"{key} = {json.dumps(value)}" for key, value in keys.items()):
                 needs.append(f"under [{name}]: {lines}")
             elif name == "global_model":
