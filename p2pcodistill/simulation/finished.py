@@ -20,7 +20,13 @@ from p2pcodistill.core.runfolder import PREDICTIONS_FILE
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.training_events import TrainingEnded, TrainingStarted
 from p2pcodistill.errors import GroupError, RunFolderError
-from p2pcodistill.simulation.files import SCENARIO_FILE, NodeFiles, node_files, simulator_events
+from p2pcodistill.simulation.files import (
+    SCENARIO_FILE,
+    NodeFiles,
+    node_files,
+    rewrite_scenario,
+    simulator_events,
+)
 from p2pcodistill.simulation.jobs import Job
 from p2pcodistill.simulation.processes.job_run import expected_to_finish, failure
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
@@ -44,7 +50,7 @@ class FinishedJobs:
     def __init__(self, scenario: ScenarioConfig, folder: Path) -> None:
         """Raises RunFolderError if the record is damaged or belongs to another scenario."""
         self._scenario, self._folder = scenario, folder
-        digest = hashlib.sha256((folder / SCENARIO_FILE).read_bytes()).hexdigest()
+        digest = self._digest()
         self._record: dict[str, Any] = {"scenario": digest, "finished": {}}
         path = folder / JOBS_FILE
         if not path.exists():
@@ -61,6 +67,16 @@ class FinishedJobs:
                 f"{folder / SCENARIO_FILE} has changed since the simulation started: restore it, or start a new run with "
                 f"p2pcodistill simulate {folder / SCENARIO_FILE}"
             )
+
+    def _digest(self) -> str:
+        return hashlib.sha256((self._folder / SCENARIO_FILE).read_bytes()).hexdigest()
+
+    def leave_out(self, name: str) -> None:
+        """Take this arm out of the folder's scenario. The jobs of the others stay finished."""
+        arms = tuple(arm for arm in self._scenario.arms if arm.name != name)
+        rewrite_scenario(self._scenario.model_copy(update={"arms": arms}), self._folder)
+        self._record["scenario"] = self._digest()
+        self._write()
 
     def duration_s(self, job: Job) -> float | None:
         """How long the job ran since its last start; None if it has not finished or a file is missing."""
@@ -79,6 +95,9 @@ class FinishedJobs:
         for path in files:
             sync(self._folder / path)
         self._record["finished"][job.name] = {"duration_s": round(duration_s, 3), "files": files}
+        self._write()
+
+    def _write(self) -> None:
         write_durably(self._folder / JOBS_FILE, (json.dumps(self._record, indent=2) + "\n").encode())
 
     def _require_end(self, job: Job) -> None:

@@ -172,11 +172,15 @@ class Comparison:
             self._outputs = Outputs("none")
         is_float = isinstance(step.labels, Tensor) and step.labels.is_floating_point()
         if self._outputs.kind is None and not is_float:  # floats may still turn out to be distributions
-            raise ConfigError(
-                f"the batches ({', '.join(step.batch)}) have no labels that tell what the model's outputs mean: to only "
-                "average weights, set averaging_share and weight = 0 under [codistillation]; otherwise, pass codistil "
-                f"{CHOICES}, and a forward= if the model returns no logits"
-            )
+            why = f"the batches ({', '.join(step.batch)}) have no labels that tell what the model's outputs mean"
+            advice = f"pass codistil {CHOICES}, and a forward= if the model returns no logits"
+            if codistiller.context.config.averaging_share != "auto":
+                raise ConfigError(
+                    f'{why}: to only average weights, add --average (codistillation.averaging_share = "auto"); '
+                    f"otherwise, {advice}"
+                )
+            _logger.warning("%s, so this site only averages weights. To distil as well, %s", why, advice)
+            self._outputs = Outputs("none")
         criterion = (lambda losses, _: losses.mean()) if self.uses_own_loss else None
         codistiller.set_outputs(self._outputs.kind, class_axis=self._outputs.class_axis, criterion=criterion)
 

@@ -190,8 +190,7 @@ class _Simulation:
         except _ExtraArmError as error:
             name, why = error.args
             print(f"warning: the arm {name} is left out, because {why}", file=self._stream)
-            arms = tuple(arm for arm in scenario.arms if arm.name != name)
-            rewrite_scenario(scenario.model_copy(update={"arms": arms}), folder)
+            FinishedJobs(scenario, folder).leave_out(name)
             return self._run()
         if stopped_by is None:
             report(scenario, folder, self._stream)
