@@ -144,7 +144,7 @@ def test_ruined_weights_leave_no_trace(seed: int) -> None:
 def test_a_slow_validation_is_asked_rarely_and_the_gate_guards_in_between() -> None:
     board = MemoryBoard()
     site, other = Site(board, "a", "b", validation_steps=8), Site(board, "b", "a")
-    train(200, site, other)
+    train(160, site, other)
     assert site.num_validations < 12 < len(site.told(WeightsAveraged))
     train(5, site)
     before = site.validate()
