@@ -24,6 +24,8 @@ from p2pcodistill.errors import MalformedError, OversizedError
 UNIT = 2.0**-24
 """What 1 stands for. It is the finest that float16 resolves, and lets a weight move by less than 128."""
 MAX_WHOLE = 2**31 - 1
+MAX_BODY_BYTES = 2**32 - 1
+"""The longest string of bytes that msgpack packs."""
 _PIECE = 1 << 18
 _MIN_RAW = 1 << 16
 """From so many multiples on, a piece takes the faster coder."""

@@ -11,10 +11,15 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group.capacity import Capacity
 from p2pcodistill.core.group.host_memory import member_bytes
 from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.sparse.coding import MAX_BODY_BYTES
 
 _IMPORTANCE_BYTES = 0.5
 """For each weight of a contribution. Its exponent travels as a byte, of which the codec leaves about two bits."""
+_SUM_BYTES = 4
+_USUAL_SUM_BYTES = 3
+"""For each weight of a stored sum of sparse steps: at most, and while weights have moved about as far as they are large."""
 
 
 class MemberCapacity(Capacity):
@@ -24,6 +29,17 @@ class MemberCapacity(Capacity):
         super().__init__(state, spec)
         self._config = config
 
+    def require_frames_fit(self) -> None:
+        """Even a lone site stores its sum of sparse steps, of which no tensor can be cut."""
+        max_weights = MAX_BODY_BYTES // _USUAL_SUM_BYTES
+        for name, size in self._sizes.items():
+            if self._config.density is not None and size > max_weights:
+                raise ConfigError(
+                    f"{name!r} has {size:,} weights, and sparse steps allow {max_weights:,} in one tensor: "
+                    "freeze or split it, or remove global_model.density"
+                )
+        super().require_frames_fit()
+
     def require_store_room(self, unlike: Mapping[str, Snapshot]) -> None:
         """The store grows with the site's own series, and those of all members are as large."""
 
@@ -31,9 +47,11 @@ class MemberCapacity(Capacity):
         return len(fragment_sizes(self._sizes))
 
     def _keyframe_bytes(self) -> float:
-        has_importance = self._config.tells_importance
+        weight_bytes = (
+            _SUM_BYTES if self._config.density else 2 + self._config.tells_importance * _IMPORTANCE_BYTES
+        )
         buffer_bytes = sum(self._state.tensors[name].nbytes for name in self._state.buffers)
-        return buffer_bytes + max(fragment_sizes(self._sizes)) * (2 + has_importance * _IMPORTANCE_BYTES)
+        return buffer_bytes + max(fragment_sizes(self._sizes)) * weight_bytes
 
     def _host_bytes(self, part: ModelPart, ranks: Ranks, local_ranks: range) -> float:
         num_owned = sum(owned_weights(self._sizes, ranks.world_size)[local_ranks.start : local_ranks.stop])
