@@ -155,6 +155,7 @@ class Gossip:
             self._publishing,
             self._announcements,
             self._transfers,
+            neighbours={*(role.neighbours_of or {}).get(site, ())} & {*role.teachers},
             was_in_touch=bool(stored_state.pinned_schemas),
         )
         self._is_flooded = role.neighbours_of is not None

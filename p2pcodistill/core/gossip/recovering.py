@@ -1,10 +1,14 @@
 """A member of a global model fetches its own frames from the others if its disk has lost them, or is an older copy.
 
 The others have trained on that contribution, so no newer frame may replace it. A peer whose hello shows that it has seen
-frames of this site is therefore asked for them, and is told nothing new until it has answered.
+frames of this site is therefore asked for them, and is told nothing new until it has answered. The first answer may
+come from a peer that was away itself, so every peer is asked once.
 """
 
 from __future__ import annotations
+
+import math
+from collections.abc import Collection
 
 from p2pcodistill.core.checkpoint.manifest import SignedManifest, Version
 from p2pcodistill.core.gossip.announcements import Announcements
@@ -18,6 +22,8 @@ from p2pcodistill.core.telemetry import node_events
 
 PATIENCE_S = 60.0
 """A peer that has not answered by then is taken to hold nothing."""
+SECOND_OPINION_S = 20.0
+"""A site that has lost frames waits so long for its other neighbours, which may have later ones."""
 
 
 class Recovery:
@@ -35,6 +41,7 @@ class Recovery:
         announcements: Announcements,
         transfers: Transfers,
         *,
+        neighbours: Collection[str],
         was_in_touch: bool,
     ) -> None:
         self._site, self._public = site, public
@@ -45,6 +52,10 @@ class Recovery:
         self._is_settled = self._has_doubted = False
         self._holders: dict[str, None] = {}
         self._asked_s: dict[str, float] = {}
+        self._neighbours = {*neighbours}
+        self._answered: set[str] = set()
+        self._awaits_until_s = -math.inf
+        self._stored: Version | None = None  # the end of what has been `fetched`
         self._wanted: Version | None = None
         self.fetched: list[SignedManifest] = []
         """What has arrived of a chain that is not complete yet."""
@@ -52,7 +63,7 @@ class Recovery:
     def open(self, peer: str, now_s: float) -> list[Action]:
         """`peer` became ready. It has seen frames of this site, and can be asked for them."""
         self._holders[peer] = None
-        if self._is_settled:
+        if self._is_settled and peer in self._answered:
             return []
         self._asked_s[peer] = now_s
         self._publishing.withheld.add(peer)
@@ -80,10 +91,13 @@ class Recovery:
     def tick(self, now_s: float) -> list[Action]:
         """Time has passed."""
         late = [peer for peer, asked_s in self._asked_s.items() if now_s - asked_s >= PATIENCE_S]
-        return [action for peer in late for action in self.find_nothing(peer)]
+        if now_s >= self._awaits_until_s:
+            self._awaits_until_s = -math.inf
+        return [action for peer in late for action in self.find_nothing(peer)] + self._adopt()
 
     def find_nothing(self, peer: str) -> list[Action]:
         """`peer` holds nothing that this site lacks."""
+        self._answered.add(peer)
         self._transfers.forgo(peer, self._site, is_needed=True)
         if self._asked_s.pop(peer, None) is None or self._wanted is not None:
             return []
@@ -99,27 +113,45 @@ class Recovery:
         last = accepted.frames[-1]
         actions: list[Action] = []
         if self._wanted is None:
-            if last.frame_id in self._known or (self._held is not None and last.version <= self._held):
+            if not self._is_lost(last):
                 self._is_settled = True
                 return self.find_nothing(peer)
             self._is_settled = False
+            self._awaits_until_s = now_s + SECOND_OPINION_S
             for signed in self._publishing.kept:
                 self._publishing.lose(signed.frame_id)
             self._transfers.disown(self._site)
             actions = [Report(node_events.ContributionSought(peer)), DropOwnChain()]
         self._asked_s.pop(peer, None)
+        self._answered.add(peer)
         self._wanted = max(last.version, self._wanted or last.version)
         self._transfers.announce(peer, last)
         self._transfers.follow(peer, accepted.frames)
         return actions
+
+    def _is_lost(self, last: SignedManifest) -> bool:
+        """Once a peer has agreed with this site, others train on its new frames. Only a longer chain is worth more."""
+        if last.frame_id in self._known or (self._held is not None and last.version <= self._held):
+            return False
+        return not self._is_settled or all(
+            last.version.step > own.version.step for own in self._publishing.kept
+        )
 
     def store(self, frame_id: str, held: Version | None) -> list[Action]:
         """A frame of this site has been fetched, and its chain in the store now leads to `held`."""
         if (download := self._transfers.store(frame_id, held)) is None:
             return []
         self.fetched.append(download.frame.signed)
+        self._stored = held
+        return self._adopt()
+
+    def _adopt(self) -> list[Action]:
+        held = self._stored
         if held is None or self._wanted is None or held < self._wanted:
             return []
+        if self._awaits_until_s > -math.inf and self._neighbours - self._answered:
+            return []
+        self._stored = None
         frames, self.fetched = self.fetched, []
         self._held, self._wanted, self._is_settled = held, None, True
         actions = [*self._publishing.adopt(frames), OfferOwnChain()]
