@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -62,9 +63,12 @@ def run_simulated(job: Job, *, interval_steps: int, **settings: Any) -> dict[str
     trainees = [copies.students[site].trainee for site in job.sites]
     require_one_model([trainee.model for trainee in trainees])
     frames = [event for event in events if isinstance(event, FramePublished)]
+    drops = [event for event in events if isinstance(event, ContributionLeftOut)]
+    for drop in drops:
+        print(f"{drop.member} has dropped its interval before step {drop.step}: {drop.why}", file=sys.stderr)
     return trainees[0].losses() | {
         "published_bytes": sum(frame.num_bytes for frame in frames) // job.num_sites,
-        "dropped": sum(isinstance(event, ContributionLeftOut) for event in events),
+        "dropped": len(drops),
     }
 
 
