@@ -43,7 +43,7 @@ from p2pcodistill.core.telemetry.training_events import RowsCounted, WorkerWarne
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.member import Roster
+from p2pcodistill.federated.global_model.history import Roster
 from p2pcodistill.federated.global_model.training.capacity import MemberCapacity
 from p2pcodistill.federated.global_model.training.local_training import LocalTraining
 from p2pcodistill.federated.privacy.config import PrivacySpec

@@ -27,7 +27,7 @@ from p2pcodistill.core.checkpoint.codec.entries import TensorEntry
 from p2pcodistill.core.checkpoint.codec.frames import FrameHeader, read_header
 from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, BLOCK_ELEMENTS, Alphabet
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.log import CHECKPOINT
+from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED
 from p2pcodistill.core.checkpoint.manifest import Manifest, Part, Version, digest_chunks
 from p2pcodistill.core.checkpoint.snapshot import METADATA, dtype_name
 from p2pcodistill.core.checkpoint.store.frame_files import read_manifest
@@ -347,7 +347,11 @@ def _list_store(store: Path) -> dict[Manifest, Path]:
             manifest = Manifest.from_bytes(body)
         except (FileNotFoundError, RefusedError):  # just removed, or half-written before a crash
             continue
-        if manifest.origin != CHECKPOINT and frame.exists() and hashlib.sha256(body).hexdigest() == path.stem:
+        if (
+            manifest.origin not in (CHECKPOINT, FETCHED)
+            and frame.exists()
+            and hashlib.sha256(body).hexdigest() == path.stem
+        ):
             found[manifest] = frame
     return found
 

@@ -1,7 +1,7 @@
 """The service by which a checkpoint of the sum of sparse steps reaches a member whose logs have gaps.
 
 While the ranks want one, the node asks its neighbours. Those with `serves_checkpoints` say how far theirs reaches. The node
-fetches one frame by frame into its store, where it takes the place of the site's own. The ranks check what is inside.
+fetches one frame by frame into its store, beside the site's own. The ranks check what is inside before they store it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import msgpack
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.checkpoint.fragments import MAX_FRAGMENTS
-from p2pcodistill.core.checkpoint.log import CHECKPOINT, Index
+from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED, Index
 from p2pcodistill.core.checkpoint.manifest import Manifest, Part, SignedManifest, codec_words, digest_chunk
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.codec import send
@@ -97,6 +97,8 @@ class SparseSumService(Service[NodeConfig, SiteState]):
         self._silence_s = SILENCE_S
         self._rests_until_s: dict[str, float] = {}
         self._source: str | None = None  # of the last checkpoint
+        self._source_number = 0
+        self._origin = FETCHED
 
     @classmethod
     def of(cls, config: NodeConfig, base_folder: Path) -> SparseSumService | None:
@@ -211,18 +213,33 @@ class SparseSumService(Service[NodeConfig, SiteState]):
         self._wanted_s = now_s
         with contextlib.suppress(MalformedError):
             self._needed = Index.decode(message.index)
-        if self._source is not None and site.compaction.index is None:  # the ranks have refused it
-            self._rests_until_s[self._source] = now_s + SILENCE_S
+            self._origin = FETCHED if self._needed.is_checked else CHECKPOINT
+        if (
+            self._origin == FETCHED and not site.compaction.offers_all
+        ):  # the logs may do, once the ranks see all of them
+            site.compaction.offers_all = True
+            await site.offer_checkpoint(FETCHED)
+            return
+        if self._source is not None and site.compaction.index_of(self._origin) is None:
+            if site.compaction.number < self._source_number:  # the ranks have refused it
+                self._rests_until_s[self._source] = now_s + SILENCE_S
             self._source = None
         for peer in () if self._is_arriving(now_s) else site.gossip.peers_ready:
             if any(each.log_length for each in site.world.store.chain(peer)[-1:]):
                 await self._send(peer, "ask")
         if now_s - self._waiting_s > 2 * PATIENCE_S and not self._has_warned:
             self._has_warned = True
-            warning = (
-                "this site lacks steps that have been pruned, and waits for a checkpoint that has them: ask a neighbour to "
-                "restart its node with global_model.serves_checkpoints = true"
+            away = sorted(
+                {*(self._needed.steps if self._needed else ())} - {site.role.name, *site.gossip.peers_ready}
             )
+            advice = (
+                "ask a neighbour that has them to run its node, with global_model.serves_checkpoints = true"
+            )
+            if away:
+                advice = (
+                    f"{', '.join(away)} has to come back or be `retired`, unless a neighbour serves its steps"
+                )
+            warning = f"this site lacks steps that have been pruned, and waits for a checkpoint that has them: {advice}"
             await site.report(WorkerWarned(warning))
 
     def _is_arriving(self, now_s: float) -> bool:
@@ -241,7 +258,7 @@ class SparseSumService(Service[NodeConfig, SiteState]):
         if now_s < self._rests_until_s.get(peer, -math.inf) or (stalled and stalled.peer == peer):
             return
         num_met = index.num_met(self._needed)
-        held = self.site.compaction.index
+        held = self.site.compaction.index_of(self._origin)
         if num_met <= (0 if held is None else held.num_met(self._needed)):
             return
         if num_met == len(self._needed.steps) or now_s - self._waiting_s > PATIENCE_S:
@@ -282,7 +299,7 @@ class SparseSumService(Service[NodeConfig, SiteState]):
             manifest, run=role.run, codec=codec_words(CHECKPOINT, part), chunk_bytes=PIECE_BYTES
         )
         download.signed = world.sign(
-            in_checkpoint(manifest, download.number, download.position), role.identity
+            in_checkpoint(manifest, download.number, download.position, self._origin), role.identity
         )
         await world.aside(world.store.begin, download.signed)
         download.missing = dict.fromkeys(range(manifest.num_chunks))
@@ -318,10 +335,11 @@ class SparseSumService(Service[NodeConfig, SiteState]):
         self._download = None
         self._needed = None
         self._source = peer
+        self._source_number = download.number
         self._silence_s = SILENCE_S
         await self._send(peer, "done")
         await self.site.report(SumFetched(peer, download.num_bytes))
-        await self.site.offer_checkpoint()
+        await self.site.offer_checkpoint(self._origin)
 
     async def observe(self, event: Event) -> None:
         """Requests end with their session. The download goes on when the peer is back."""

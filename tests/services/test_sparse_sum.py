@@ -11,7 +11,7 @@ from core.node.worlds import BERLIN, IDENTITIES, KEYS, Recorder
 from services.test_start import Lab as StartLab
 from services.test_start import run
 
-from p2pcodistill.core.checkpoint.log import CHECKPOINT, Index
+from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED, Index
 from p2pcodistill.core.checkpoint.manifest import Part, codec_words
 from p2pcodistill.core.checkpoint.store.store import FrameStore
 from p2pcodistill.core.gossip import withholding
@@ -76,8 +76,8 @@ class Lab(Recorder):
             part = Part.RECORD if data is index else Part.FRAGMENT
             await self._hand_over(data, position, None, codec_words(CHECKPOINT, part))
 
-    def sum(self):
-        return [each.path.read_bytes() for each in self.store.chain(CHECKPOINT)]
+    def sum(self, origin=CHECKPOINT):
+        return [each.path.read_bytes() for each in self.store.chain(origin)]
 
     def steps(self, origin):
         return [each.version.step for each in self.store.frames(origin)]
@@ -185,6 +185,22 @@ async def test_another_member_steps_in(labs, fault):
     await meet(tokyo, oslo)
     await tokyo.want(berlin, oslo, seconds=30)
     assert tokyo.sum() == oslo.sum() and len(tokyo.steps(CHECKPOINT)) == 3
+
+
+async def test_a_fetched_sum_replaces_nothing_until_the_ranks_have_checked_it(labs):
+    berlin, tokyo, _ = labs
+    await tokyo.store_sum(berlin=1)
+    own = tokyo.sum()
+    for _ in range(5):
+        await tokyo.site.pass_to_services(
+            CheckpointWanted(Index(epoch="", steps={"berlin": 4}, is_checked=True).encode())
+        )
+        await run(tokyo, berlin, seconds=2)
+    await tokyo.start()
+    assert tokyo.sum() == own and tokyo.sum(FETCHED) == berlin.sum()
+
+    await tokyo.site.break_chain(ChainBroken(FETCHED, *tokyo.store.held(FETCHED)))
+    assert tokyo.sum() == own and not tokyo.sum(FETCHED)
 
 
 async def test_a_full_disk_is_told_and_only_delays_the_sum(labs, monkeypatch):

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 CHECKPOINT = "(checkpoint)"
 """No site can have this name. It is also the encoding by which the ranks mark the frames of a checkpoint."""
+FETCHED = "(fetched)"
+"""The origin of another site's checkpoint. It lies beside the site's own until the ranks have checked it, and store one."""
 
 T = TypeVar("T", bound="ChainFrame")
 
@@ -45,10 +47,12 @@ class Index(BaseModel, frozen=True, strict=True):
     """It differs whenever the logs have begun again."""
     steps: Annotated[dict[str, int], Field(max_length=1024)]
     """For each origin, the step of the last record that has been added."""
+    is_checked: bool = False
+    """In a request: whether the ranks read a `FETCHED` checkpoint. Those of 0.5.0 need it in place of their own."""
 
     def encode(self) -> bytes:
         """As JSON."""
-        return self.model_dump_json().encode()
+        return self.model_dump_json(exclude_defaults=True).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> Index:

@@ -7,7 +7,7 @@ import itertools
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 
-from p2pcodistill.core.checkpoint.log import CHECKPOINT, Index, num_covered, tail_start
+from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED, Index, num_covered, tail_start
 from p2pcodistill.core.checkpoint.manifest import Manifest, Version
 from p2pcodistill.core.checkpoint.store.backend import Frame
 from p2pcodistill.core.checkpoint.store.store import AnyStore
@@ -20,10 +20,15 @@ class Compaction:
     def __init__(self, site: str, store: AnyStore) -> None:
         self._site = site
         self._store = store
-        self._last_number = max((each.version.incarnation for each in store.frames(CHECKPOINT)), default=0)
+        self._last_number = max((each.version.incarnation for each in self._frames()), default=0)
         self._indexed: tuple[Frame, Index] | None = None
         self.pinned: dict[str, Collection[str]] = {}
         """The ids of the frames that each peer is fetching, which outlast a newer checkpoint."""
+        self.offers_all = bool(store.chain(FETCHED))
+        """Whether the ranks want another sum, to which any frame of the logs may lead."""
+
+    def _frames(self) -> list[Frame]:
+        return [*self._store.frames(CHECKPOINT), *self._store.frames(FETCHED)]
 
     @property
     def is_in_use(self) -> bool:
@@ -33,7 +38,11 @@ class Compaction:
     @property
     def index(self) -> Index | None:
         """That of the stored checkpoint; None if there is none."""
-        if not (chain := self._store.chain(CHECKPOINT)):
+        return self.index_of(CHECKPOINT)
+
+    def index_of(self, origin: str) -> Index | None:
+        """The same for either origin of checkpoints."""
+        if not (chain := self._store.chain(origin)):
             return None
         if self._indexed is None or self._indexed[0] is not chain[-1]:
             self._indexed = None
@@ -51,8 +60,10 @@ class Compaction:
     def heal(self, others: Iterable[str]) -> None:
         """At a start: remove unfinished checkpoints. Cut the logs of the `others` where a needed frame is missing, since
         only what follows on the end of a log is fetched."""
-        number = self.number
-        self._remove(each for each in self._store.frames(CHECKPOINT) if each.version.incarnation != number)
+        numbers = {
+            each.version.incarnation for origin in (CHECKPOINT, FETCHED) for each in self._store.chain(origin)
+        }
+        self._remove(each for each in self._frames() if each.version.incarnation not in numbers)
         steps = self.index.steps if self.index else {}
         for origin in others:
             log = [each for each in self._store.frames(origin) if each.log_length]
@@ -63,7 +74,7 @@ class Compaction:
 
     def discard(self, number: int) -> None:
         """Remove what is stored of the checkpoint with this `number`."""
-        self._remove(each for each in self._store.frames(CHECKPOINT) if each.version.incarnation == number)
+        self._remove(each for each in self._frames() if each.version.incarnation == number)
 
     def next_number(self) -> int:
         """The number of a checkpoint that begins to be stored."""
@@ -72,7 +83,7 @@ class Compaction:
 
     def uncovered(self, origin: str, log: tuple[Frame, ...]) -> tuple[Frame, ...]:
         """What the ranks need of a `log` beside the checkpoint. They may have to take back any of their own frames."""
-        if origin == self._site or (index := self.index) is None:
+        if origin == self._site or self.offers_all or (index := self.index) is None:
             return log
         return log[max(0, num_covered(log, index.steps.get(origin)) - 1) :]
 
@@ -92,7 +103,7 @@ class Compaction:
         self._store.remove([each.signed.frame_id for each in frames])
 
 
-def in_checkpoint(manifest: Manifest, number: int, position: int) -> Manifest:
+def in_checkpoint(manifest: Manifest, number: int, position: int, origin: str = CHECKPOINT) -> Manifest:
     """`manifest` for the frame at this `position` of the site's checkpoint with this `number`."""
     base = Version(number, position - 1) if position else None
-    return replace(manifest, origin=CHECKPOINT, version=Version(number, position), base=base)
+    return replace(manifest, origin=origin, version=Version(number, position), base=base)

@@ -20,7 +20,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, assert_never
 
-from p2pcodistill.core.checkpoint.log import CHECKPOINT
+from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED
 from p2pcodistill.core.checkpoint.manifest import (
     DEFAULT_CHUNK_BYTES,
     MIN_CHUNK_BYTES,
@@ -118,7 +118,7 @@ class Site:
         self._refusals = RefusalLog(self._report_refusal, REFUSAL_INTERVAL_S)
         self._reads_own = role.neighbours_of is not None
         self._checkpoint_number = 0  # of the one that the ranks hand over
-        offered = [*role.teachers, CHECKPOINT]
+        offered = [*role.teachers, CHECKPOINT, FETCHED]
         if self._reads_own or any(each.log_length for each in store.chain(role.name)):  # also at a lone site
             offered.append(role.name)
         self.offers = Offers(
@@ -242,9 +242,9 @@ class Site:
         if not self.offers.is_broken_by(broken):
             return
         async with self._lock:
-            if broken.origin == CHECKPOINT:
-                await self.perform(gossip.DropChain(CHECKPOINT))
-                await self.offer_checkpoint()
+            if broken.origin in (CHECKPOINT, FETCHED):
+                await self.perform(gossip.DropChain(broken.origin))
+                await self.offer_checkpoint(broken.origin)
             else:
                 await self.feed_locked(gossip.ChainBroken(broken.origin))
 
@@ -296,14 +296,16 @@ class Site:
             self.compaction.discard(self._checkpoint_number)  # or it would take the room of the steps
             raise
         if signed.part is Part.RECORD:
+            await self.perform(gossip.DropChain(FETCHED))
+            self.compaction.offers_all = False
             self.compaction.prune_logs()
             await self.offer_checkpoint()
             await self._prune(self.world.clock())
 
-    async def offer_checkpoint(self) -> None:
+    async def offer_checkpoint(self, origin: str = CHECKPOINT) -> None:
         """With the lock: the store has another checkpoint of the logs, or none."""
-        self.offers.withdraw(CHECKPOINT)
-        for offer in (*self.offers.renew_logs(), self.offers.extend(CHECKPOINT)):
+        self.offers.withdraw(origin)
+        for offer in (*self.offers.renew_logs(), self.offers.extend(origin)):
             if offer is not None:
                 await self.world.ranks.send(FrameOffered(offer))
 
@@ -414,7 +416,7 @@ class Site:
         kept = self.gossip.frames_in_use(now_s) | self.offers.frame_ids(store.loose_origins)
         relayed = store.origins.difference(self.role.teachers, [self.role.name])
         if self.compaction.is_in_use:
-            relayed.discard(CHECKPOINT)
+            relayed -= {CHECKPOINT, FETCHED}
         kept = kept.union(*self.compaction.pinned.values())
         for frame_id in store.prune(keep_frame_ids=kept, relayed_origins=relayed):
             await self.feed_locked(gossip.FrameLost(frame_id))

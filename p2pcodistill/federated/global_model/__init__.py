@@ -21,5 +21,6 @@ and its coding when rank 0 says so (`owners`, `series`).
 
 Begin with `collaboration`, which every rank runs, and `member`, which decides on rank 0. `correction` says how training
 can go on meanwhile, and `history` why no contribution is ever taken out of the sum. The formulas above are those of
-`dense` steps. `sparse` ones add up in a single vector, and `steps` has the interface of both.
+`dense` steps. `sparse` ones add up in a single vector, and `steps` has the interface of both. `forks` decides whose
+work counts after members have trained apart.
 """

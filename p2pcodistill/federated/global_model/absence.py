@@ -1,42 +1,57 @@
 """Training while other members are away, and scaling back for what they have learnt meanwhile.
 
 A site cannot tell a member that is gone from one behind a cut link. It goes on at full pace in both cases. If the other has
-done the same, both have learnt much the same, and their sum would overshoot. So when they meet again, each side gives back
-the other's share of what it has learnt in that time. All members of a side do so by the same factor, which takes the mean of
-the two sides' models, and takes no contribution apart from those that answer it. `latecomers` has the exceptions.
+done the same, both have learnt much the same, and their sum would overshoot. So unless one side wins (see `forks`), each
+gives back the other's share of what it has learnt in parallel. All members of a side do so by the same factor, which takes
+the mean of the two sides' models, and takes no contribution apart from those that answer it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
+from p2pcodistill.federated.global_model.forks import Versions
 from p2pcodistill.federated.global_model.history import Apart
-from p2pcodistill.federated.global_model.latecomers import has_gone_on_from, without_time_apart
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts, empty_halves, pieces
 
 
+class Mark(NamedTuple):
+    """An earlier version of the site's contribution. A scalar stands for amounts that are all the same, and the tokens of
+    an estimate are not known."""
+
+    num_exchanges: int
+    num_tokens: int | None
+    amounts: Amounts | Tensor
+
+
 class Partitions:
-    """The times that `site` trains apart from other members, and its amounts when each of them began. A scalar stands for
-    amounts that are all the same."""
+    """The times that `site` trains apart from other members, and its contribution when each of them began."""
 
     needs_amounts = True
     """Whether scaling back is a guess without `before`."""
 
     def __init__(
-        self, site: str, before: Mapping[str, Amounts | Tensor], max_share: float | None, owners: Owners
+        self, site: str, before: Mapping[str, Mark], max_share: float | None, owners: Owners
     ) -> None:
         self._site, self._max_share, self._owners = site, max_share, owners
         self.before = dict(before)
-        """For each member that is away: this site's amounts as it last had them."""
-        self._shared: dict[str, Amounts | Tensor] = {}  # the same for those that are not known to be away yet
+        """For each member that is away: this site's contribution as it last had it."""
+        self._shared: dict[str, Mark] = {}  # the same at the last sign of life of any member
         self._in_memory: set[str] = set()  # those for whom the last exchange has put amounts there
+
+    def resume(self, saved: Contribution, own: Contribution) -> None:
+        """For a time apart that began after the training checkpoint, what that has `saved` is the nearest version."""
+        for name, known in own.metadata.history.apart.items():
+            if known.num_open and name not in self.before and own.metadata.work.budget_tokens:
+                self._shared[name] = self._mark(saved)
 
     def free_memory(self, arriving: str) -> None:
         """Newer frames of a member with one large fragment are `arriving`, and need memory. That member is not away, and the
@@ -49,24 +64,26 @@ class Partitions:
         moving, self._in_memory = self._in_memory & self._shared.keys(), set()
         if self._owners.folder is not None and moving:
             shared = self._shared[min(moving)]
-            assert isinstance(shared, Amounts), "scalars take no memory"
-            self._shared |= dict.fromkeys(moving, self._owners.make(_set_aside, self._owners, shared))
+            assert isinstance(shared.amounts, Amounts), "scalars take no memory"
+            amounts = self._owners.make(_set_aside, self._owners, shared.amounts)
+            self._shared |= dict.fromkeys(moving, shared._replace(amounts=amounts))
 
-    def end(self) -> None:
+    def end(self, *, may_revert: bool) -> None:
         """The site makes no more intervals, so no time apart can begin."""
-        self._shared.clear()
+        self._shared = {
+            name: mark for name, mark in self._shared.items() if may_revert and name not in self._in_memory
+        }
 
     def count(self, own: Contribution, absent: Collection[str], level: Collection[str]) -> Metadata:
         """The metadata of `own`, which is about to grow by an interval without the `absent`. The members that are `level`
         with it are taken to have it as it is."""
         apart = dict(own.metadata.history.apart)
-        amounts = self._as_now(own)
-        self._shared |= dict.fromkeys(level, amounts)
-        self._in_memory = {*level} if isinstance(amounts, Amounts) else set()
+        mark = self._mark(own)
+        self._shared |= dict.fromkeys(level, mark)
+        self._in_memory = {*level} if isinstance(mark.amounts, Amounts) else set()
         for name in absent:
-            shared = self._shared.pop(name, amounts)
             if not apart.get(name, Apart()).num_open:
-                self.before[name] = shared
+                self.before[name] = self._shared.pop(name, mark)
         for name in {*absent, *apart}:
             known = apart.get(name, Apart())
             if name in absent:
@@ -74,35 +91,32 @@ class Partitions:
             else:
                 apart[name] = known._replace(num_open=0, num_met=0.0)
                 self.before.pop(name, None)
-        tokens_apart = {
-            name: each for name, each in own.metadata.history.tokens_apart.items() if name in absent
-        }
-        return own.metadata.with_history(apart=dict(sorted(apart.items())), tokens_apart=tokens_apart)
+        return own.metadata.with_history(apart=dict(sorted(apart.items())))
 
     def meet(
-        self, own: Contribution, name: str, told: Metadata, weights: Mapping[str, float]
+        self, own: Contribution, name: str, told: Metadata, weights: Mapping[str, float] | None
     ) -> Contribution | None:
-        """`own`, once it has scaled back for what the member `name` has `told` to have learnt without this site; None if
-        that is nothing new. `weights` are those of all members."""
-        apart = {each: own.metadata.history.apart.get(each, Apart()) for each in weights}
-        known = apart[name]
-        num_new = told.history.apart.get(self._site, Apart()).num_own - known.num_settled
+        """`own`, once it has scaled back for what the member `name` has `told` to have learnt in parallel; None if that
+        is nothing new. `weights` are those of all members. Without them, no mean is taken, and this only keeps count."""
+        history = own.metadata.history
+        known = history.apart.get(name, Apart())
+        theirs = told.history.apart.get(self._site, Apart())
+        num_new = theirs.num_own - known.num_settled
         if num_new <= 0:
             return None
-        if (
-            own.metadata.is_final
-            and 0 < known.num_open < own.metadata.num_exchanges
-            and name not in self.before
-            and self.needs_amounts
-        ):
+        num_parallel = _num_parallel(known, theirs, told.history.followed.get(self._site, 0))
+        is_guess = 0 < num_parallel < own.metadata.num_exchanges and name not in self.before
+        if weights and is_guess and own.metadata.is_final and self.needs_amounts:
             return None  # no training would follow to mend a guess, so the site stays `unsettled`
+        if weights and num_parallel < known.num_open:
+            known = known._replace(num_open=num_parallel)
+            self.before[name] = self._nearest(own, own.metadata.num_exchanges - num_parallel, 0)
+        followed = history.followed
+        if not num_parallel and theirs.num_settled >= known.num_own:
+            followed = followed | {name: theirs.num_own}
         amounts = own.amounts
-        tokens_apart = dict(own.metadata.history.tokens_apart)
-        if has_gone_on_from(name, told, self._site, own.metadata):
-            known = known._replace(num_open=0, num_met=0.0)
-            tokens_apart.pop(name, None)
-            self.before.pop(name, None)
-        elif known.num_open:
+        if weights and num_parallel:
+            apart = {each: history.apart.get(each, Apart()) for each in weights}
             ours = sum(
                 weight * (apart[each].num_met if apart[each].num_open else known.num_open)
                 for each, weight in weights.items()
@@ -114,33 +128,60 @@ class Partitions:
                     known.num_met, min(num_met, of_others * self._max_share / (1 - self._max_share))
                 )
             kept_share = ours / (ours + weights[name] * (num_met - known.num_met))
-            amounts = self._scaled_back(own, name, kept_share)
+            amounts = self._scaled_back(own, name, num_parallel, kept_share)
             known = known._replace(num_met=num_met)
         known = known._replace(num_settled=known.num_settled + num_new)
         metadata = own.metadata.with_history(
-            apart=dict(sorted((own.metadata.history.apart | {name: known}).items())),
-            tokens_apart=tokens_apart,
+            apart=dict(sorted((history.apart | {name: known}).items())), followed=followed
         )
         return replace(own, metadata=metadata, amounts=amounts)
 
-    def give_way(self, own: Contribution, name: str) -> Contribution:
-        """`own` without all that it has learnt apart from the member `name`."""
-        amounts = self._scaled_back(own, name, 0.0)
-        metadata = without_time_apart(own.metadata, name)
-        still_apart = {each for each, known in metadata.history.apart.items() if known.num_open}
-        self.before = {each: before for each, before in self.before.items() if each in still_apart}
-        self._shared.clear()
-        return replace(own, metadata=metadata, amounts=amounts)
+    def revert(self, own: Contribution, num_exchanges: int, max_late: int) -> Mark:
+        """The site gives way. Returns this version of its contribution, one at most `max_late` off, or an estimate."""
+        mark = self._nearest(own, num_exchanges, max_late)
+        self._shared = self.before | self._shared  # a third side may yet win
+        return mark
 
-    def _as_now(self, own: Contribution) -> Amounts | Tensor:
-        return own.amounts if own.metadata.num_exchanges else _nothing()
+    def _mark(self, own: Contribution) -> Mark:
+        metadata = own.metadata
+        amounts = own.amounts if metadata.num_exchanges and self.needs_amounts else _nothing()
+        return Mark(metadata.num_exchanges, metadata.work.num_tokens, amounts)
 
-    def _scaled_back(self, own: Contribution, name: str, kept_share: float) -> Amounts:
-        if name not in self.before:  # no training checkpoint has it, so take the growth to have been even
-            num_open = own.metadata.history.apart[name].num_open
-            earlier_share = max(0.0, 1 - num_open / own.metadata.num_exchanges)
-            self.before[name] = self._owners.make(_between, _nothing(), own.amounts, earlier_share)
-        return self._owners.make(_between, self.before[name], own.amounts, kept_share)
+    def _nearest(self, own: Contribution, number: int, max_distance: int) -> Mark:
+        """If no mark is near enough to the version with this `number`, the growth between two is taken to have been even."""
+        versions = Versions([own.metadata])
+        marks = [Mark(0, 0, _nothing()), self._mark(own), *self.before.values(), *self._shared.values()]
+
+        def distance(mark: Mark) -> int:
+            return versions.distance(self._site, mark.num_exchanges, number)
+
+        marks.sort(key=lambda mark: (distance(mark), -mark.num_exchanges))
+        if distance(marks[0]) <= max_distance:
+            return marks[0]
+        earlier = next(
+            mark for mark in marks if not versions.num_beyond(self._site, mark.num_exchanges, number)
+        )
+        later = next(
+            (mark for mark in marks if not versions.num_beyond(self._site, number, mark.num_exchanges)),
+            earlier,
+        )
+        if not isinstance(later.amounts, Amounts):
+            return Mark(number, None, later.amounts)
+        share = distance(earlier) / (distance(earlier) + distance(later))
+        return Mark(number, None, self._owners.make(_between, earlier.amounts, later.amounts, share))
+
+    def _scaled_back(self, own: Contribution, name: str, num_parallel: int, kept_share: float) -> Amounts:
+        if name not in self.before:  # no training checkpoint has it
+            self.before[name] = self._nearest(own, max(0, own.metadata.num_exchanges - num_parallel), 0)
+        return self._owners.make(_between, self.before[name].amounts, own.amounts, kept_share)
+
+
+def _num_parallel(ours: Apart, theirs: Apart, num_followed: int) -> int:
+    """How many of the site's last exchanges a member lacked when it trained by itself. Its counts show that, too, while
+    it is in its first time apart, which is all that earlier releases tell."""
+    if not theirs.num_met and theirs.num_own - theirs.num_open == ours.num_settled:
+        num_followed = max(num_followed, theirs.num_settled)
+    return ours.num_open if ours.num_met else max(0, min(ours.num_open, ours.num_own - num_followed))
 
 
 def _nothing() -> Tensor:

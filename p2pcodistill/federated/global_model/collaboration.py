@@ -57,7 +57,7 @@ from p2pcodistill.federated.global_model.events import GlobalModelFinished, Glob
 from p2pcodistill.federated.global_model.guards.harm import find_harmful, suspects_of
 from p2pcodistill.federated.global_model.history import History, Roster
 from p2pcodistill.federated.global_model.interim import Interim, global_model_in, in_place, interim_of
-from p2pcodistill.federated.global_model.member import Member, Origin
+from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.mismatches import (
     DIRECTION_STEPS,
     Mismatches,
@@ -65,6 +65,7 @@ from p2pcodistill.federated.global_model.mismatches import (
     last_linear_of,
     output_layer_of,
 )
+from p2pcodistill.federated.global_model.origin import Origin
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.pace import Pace
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
@@ -678,6 +679,8 @@ class GlobalModel(Collaboration):
         if not self._ranks.broadcast_object(result is not None):
             return None
         if (keeper := self._keeper()) is not None:
+            if self._ending is not None and result is not None and self._ending.has_majority(result):
+                keeper.keep_final()
             keeper.save(is_final=True)
         harmful = {} if evaluate is unmeasured else self._find_harmful(evaluate, result)
         self._adopt(result)

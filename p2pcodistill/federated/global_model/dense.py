@@ -14,12 +14,13 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION, RAW_CODES_VERSION
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model import rebalancing
-from p2pcodistill.federated.global_model.absence import Partitions
+from p2pcodistill.federated.global_model.absence import Mark, Partitions
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, digest_of
 from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
 from p2pcodistill.federated.global_model.guards.intervals import largest_in
+from p2pcodistill.federated.global_model.origin import Origin
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.resuming import Saved
@@ -30,7 +31,6 @@ from p2pcodistill.federated.global_model.vectors import Amounts, StochasticRound
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
-    from p2pcodistill.federated.global_model.member import Origin
 
 
 _MAX_AMOUNT = torch.finfo(torch.float16).max
@@ -44,7 +44,7 @@ class DenseSteps(OuterSteps):
         site: str,
         config: GlobalModelConfig,
         origin: Origin,
-        before: Mapping[str, Amounts | Tensor],
+        before: Mapping[str, Mark],
         vector: CorrectionVector,
         exchange: MemberExchange,
     ) -> None:

@@ -6,7 +6,6 @@ frames, and goes on from there. The run ends at all sites when the tokens of all
 
 from __future__ import annotations
 
-import itertools
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -17,9 +16,9 @@ from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import BudgetSpent, MembersGivenUp
+from p2pcodistill.federated.global_model.forks import num_heard
 from p2pcodistill.federated.global_model.history import MAX_COUNT, Apart
-from p2pcodistill.federated.global_model.latecomers import gives_way
-from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.member_view import MemberView
 from p2pcodistill.federated.global_model.pace import Pace, Reason, Waiting
 from p2pcodistill.federated.global_model.rounds import Rounds
 from p2pcodistill.federated.global_model.series import is_copy
@@ -39,7 +38,7 @@ _REST_INTERVALS = (4, 16, 64)
 class BudgetPace(Pace):
     """The member follows the rounds of the run, and only waits until it has the present model."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: MemberView) -> None:
         super().__init__(member)
         self._gives_up_on_silence = member.config.wait_s > SILENCE_S
         if self._gives_up_on_silence:
@@ -95,8 +94,8 @@ class BudgetPace(Pace):
         self._heard_s[name] = self._member.clock()
         if offer.step >= self._copy_steps.get(name, 0):
             self._copy_steps.pop(name, None)
-        if name in self._member.others and name not in self._member.vetting.refused:
-            work = self._member.others[name].work
+        if name in {*self._member.others, *self._member.deferred} - self._member.vetting.refused.keys():
+            work = self._member.vetting.told.get(name, Metadata()).work
             told_steps = round(work.lateness_ms / 1000 / self._step_s) if self._step_s else 0
             self._rounds.take(
                 name, self._round_of(name, offer.step), self.interval.num_steps, told_steps, work.slow
@@ -111,43 +110,26 @@ class BudgetPace(Pace):
         return 0 < self._round_of(offer.teacher, offer.step) - self._rounds.own <= self._num_turns
 
     def defers(self, offer: Offer, metadata: Metadata) -> bool:
-        """The backlog of a member that has trained apart counts all at once, unless it stops coming. That member only scales
-        back in its newest frames, so this site would train on a sum that overshoots while the backlog travels.
-        What a member is going to discard does not count at all."""
+        """The backlog of a member that has trained without this site's steps counts all at once, unless it stops coming.
+        Only its end shows whether the two have forked."""
         member = self._member
         name = offer.teacher
-        if gives_way(name, metadata, member.roster.site, member.own.metadata) and not self._is_needed(name):
-            return True
-        if member.state is not State.TRAINING or member.own.metadata.is_final:
+        num_unheard = member.own.metadata.num_exchanges - num_heard(metadata, member.roster.site)
+        if not self._apart(name).num_open or num_unheard <= member.sides.max_late:
             return False
-        ours = self._apart(name)
-        theirs = metadata.history.apart.get(member.roster.site, Apart())
-        if not ours.num_open or theirs.num_own <= ours.num_settled:
-            return False
-        if name in member.deferred and member.clock() - self._heard_s[name] > self._silent_rounds_s:
+        patience_s = max(_UNNAMED_SILENCE_S, self.silent_rounds_s)
+        if name in member.deferred and member.clock() - self._heard_s[name] > patience_s:
             return False
         return self._round_of(name, offer.step) < self._rounds.announced.get(name, 0) - self._num_turns
 
-    def _is_needed(self, name: str) -> bool:
-        """Whether training that will stay in the model rests on frames of `name` that do not count yet. Unless that is this
-        site's own, the member has until it falls silent to give way."""
-        member = self._member
-        witnesses = member.vetting.lost().get(name, ())
-        if member.roster.site in witnesses:
-            return True
-        patience_s = self._silent_rounds_s
-        settled = [member.others[each].history.apart.get(name, Apart()).num_settled for each in witnesses]
-        if max(settled, default=0) <= self._apart(name).num_settled:  # none of them has taken the mean
-            patience_s = max(_UNNAMED_SILENCE_S, patience_s)
-        if name not in member.deferred or member.clock() - self._heard_s[name] <= patience_s:
-            return False
-        return any(member.others[each].is_final or not self._apart(each).num_open for each in witnesses)
-
     @property
-    def _silent_rounds_s(self) -> float:
+    def silent_rounds_s(self) -> float:
         return _SILENT_ROUNDS * self._num_turns * self._round_s
 
     # --- who takes part ----------------------------------------------------------------------------------------------
+
+    def level(self) -> list[str]:
+        return [*self._answered]
 
     def late(self, turn: int) -> list[str]:
         return self._rounds.late if turn in self._last_turns else []
@@ -177,7 +159,7 @@ class BudgetPace(Pace):
 
     def worth_awaiting(self, members: Iterable[str]) -> list[str]:
         """Nor are those worth it that have yet to finish, and have fallen silent without sitting out."""
-        since_s = self._member.clock() - max(SILENCE_S, self._silent_rounds_s)
+        since_s = self._member.clock() - max(SILENCE_S, self.silent_rounds_s)
         finished = {name for name, metadata in self._member.others.items() if metadata.is_final}
         return [
             name
@@ -202,8 +184,7 @@ class BudgetPace(Pace):
                 needed = max(self._needed_rounds.setdefault(name, announced), announced - rounds.max_missed)
                 if taken < needed:
                     unheard.add(name)
-        pairs = itertools.permutations(self._member.others.items(), 2)
-        return unheard | {one[0] for one, other in pairs if gives_way(*one, *other)}
+        return unheard
 
     @property
     def is_far_behind(self) -> bool:
@@ -345,5 +326,7 @@ class BudgetPace(Pace):
             if (num_rounds == 0 or name in rounds.late) and adds_more:
                 num_tokens += works[name].last_tokens * (min(1, num_rounds) + done_share)
         is_spent = any(work.spent_tokens >= self._budget_tokens for work in (own, *works.values()))
+        if self._member.sides.unreverted:  # some of these tokens are going to return to the budget
+            num_tokens = 0
         self._progress = 1.0 if is_spent else max(self._progress, min(1.0, num_tokens / self._budget_tokens))
         return self._progress

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from p2pcodistill.errors import GroupError
-from p2pcodistill.federated.global_model.absence import unsettled
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
 from p2pcodistill.federated.global_model.member import Member
@@ -53,12 +52,10 @@ class Ending:
         member = self._member
         has_changed = bool(member.listen())
         now_s = member.clock()
-        if member.awaits_checkpoint():
+        if member.sides.awaited:
             return None
         if self._result is None:
-            awaited = member.pace.worth_awaiting(
-                {*self._unfinished(), *unsettled(member.vetting.metadata_of)}
-            )
+            awaited = member.pace.worth_awaiting({*self._unfinished(), *member.unsettled})
             is_waiting = member.pace.waiting.goes_on(
                 awaited, "end", step=member.own.metadata.step, now_s=now_s
             )
@@ -89,10 +86,10 @@ class Ending:
         )
         if not silent:
             return 0.0
-        is_needed = not self._has_majority(result) and any(not metadata_of[name].digest for name in silent)
+        is_needed = not self.has_majority(result) and any(not metadata_of[name].digest for name in silent)
         return member.config.wait_s if is_needed else CONFIRMATION_WAIT_S
 
-    def _has_majority(self, result: Result) -> bool:
+    def has_majority(self, result: Result) -> bool:
         """Whether most members have `result`, so that no others can agree on another model."""
         metadata_of, trusted = self._member.others, self._member.trusted
         num_agreeing = 1 + sum(name in metadata_of and _agrees(metadata_of[name], result) for name in trusted)
@@ -143,19 +140,24 @@ class Ending:
     def _find_flaw(self) -> str | None:
         """Why the sum is no model, and what to do; None if it is one."""
         member, vetting = self._member, self._member.vetting
+        if names := member.sides.unreverted:
+            return (
+                f"{', '.join(names)} trained apart, and has yet to take that back: run the same command again there and "
+                "here, at the same time. If it has left for good, list it under `retired`"
+            )
         for name, witnesses in sorted(vetting.lost().items()):
             if name in vetting.refused and name not in vetting.replaced:
                 return f"the contribution of {name} is refused: {vetting.refused[name]}"
             advice = (
-                f"it is lost: revoke {name}, so that the others train again, or begin a run with another name"
+                f"roll back to a checkpoint of {witnesses[0]} with `p2pcodistill continue FILE --from DIGEST`"
             )
-            if len(witnesses) == 1 and len(vetting.metadata_of) > 2:
-                advice = f"check {witnesses[0]}, since no other member says so"
+            if name != member.roster.site:
+                advice += f", or revoke {name}, so that the others train again"
             return (
                 f"{', '.join(witnesses)} trained on a contribution of {name} that this site does not have. Run the same "
                 f"command again while the other members' nodes run. If that does not help, {advice}"
             )
-        if names := unsettled(vetting.metadata_of):
+        if names := member.unsettled:
             return (
                 f"{', '.join(names)} trained without hearing of some members, and has to scale back its own part for what "
                 "these have learnt: run the same command again at all sites, at the same time. If that does not help, the "
@@ -209,7 +211,7 @@ class Ending:
             refused=dict(vetting.refused),
             confirmed=sorted(name for name, metadata in ended.items() if _agrees(metadata, result)),
             differing=sorted(name for name, metadata in ended.items() if not _agrees(metadata, result)),
-            lacks_majority=not self._has_majority(result),
+            lacks_majority=not self.has_majority(result),
             stage=own.history.stage,
             lineage={str(stage): lineage[stage] for stage in sorted(lineage)},
             without=sorted({*own.history.without, *(roster.withdrawals if own.history.rollback else ())}),

@@ -25,6 +25,7 @@ MAX_LINEAGE = 32
 """Of more stages, the oldest are forgotten."""
 MAX_BRANCHES = 16
 """Likewise for launches."""
+MAX_REVERTS = 16
 _MAX_NAMES = 1024
 
 _Count = Annotated[int, Field(ge=0, lt=MAX_COUNT)]
@@ -63,12 +64,11 @@ class Apart(NamedTuple):
     """Those of the other's for which it has scaled back since they last trained together."""
 
 
-class TokensApart(NamedTuple):
-    """With a budget: what a member's model has learnt since it last trained together with another member."""
+class Revert(NamedTuple):
+    """The exchange with this `number` has set a contribution back to the version that is `kept`; see `forks`."""
 
-    num_own: _Tokens = 0
-    num_of_side: _Tokens = 0
-    """With those of the members that it has reached meanwhile."""
+    number: _Count
+    kept: _Count
 
 
 class PastStage(NamedTuple):
@@ -76,6 +76,9 @@ class PastStage(NamedTuple):
 
     stage: _Stage
     digest: _Word
+
+
+_Reverts = Annotated[tuple[Revert, ...], Field(max_length=MAX_REVERTS)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,16 +106,20 @@ class History:
     """The digest of the checkpoint to which it was last rolled back; empty for the initial weights."""
     rebalanced: Annotated[dict[_Word, _Rates], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
     """How far it has moved towards each other contribution, by turn; see `rebalancing`."""
-    tokens_apart: Annotated[dict[_Word, TokensApart], Field(max_length=_MAX_NAMES)] = field(
-        default_factory=dict
-    )
-    """For the members from which it is `apart` now; see `latecomers`."""
+    heard_tokens: Annotated[dict[_Word, _Tokens], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
+    """With a budget: the tokens of this stage in what it has `heard`, by name. Releases before 0.6.0 do not tell."""
+    reverts: Annotated[dict[_Word, _Reverts], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
+    """Its own, and the last one of each contribution that it has `heard`."""
+    followed: Annotated[dict[_Word, _Count], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
+    """How many exchanges that each member has made `apart` it has taken in, with none of its own in parallel."""
     scales_rate: bool = False
     """Whether it has had steps under a default outer rate that follows the number of members."""
 
     def encode(self) -> bytes:
         """As JSON."""
-        unused = {key for key in ("tokens_apart", "scales_rate") if not getattr(self, key)}
+        unused = {
+            key for key in ("heard_tokens", "reverts", "followed", "scales_rate") if not getattr(self, key)
+        }
         return _ADAPTER.dump_json(self, exclude=unused)
 
     @classmethod

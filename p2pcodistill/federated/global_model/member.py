@@ -9,17 +9,16 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from torch import Tensor
-
 from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION
-from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
 from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
-from p2pcodistill.federated.global_model import latecomers, resuming
+from p2pcodistill.federated.global_model import forks, resuming
+from p2pcodistill.federated.global_model.absence import unsettled
 from p2pcodistill.federated.global_model.arrivals import (
     RETRY_S,
     Arrivals,
@@ -27,9 +26,8 @@ from p2pcodistill.federated.global_model.arrivals import (
     OtherStartError,
     of_kind,
 )
-from p2pcodistill.federated.global_model.checkpoints.store import Manifest
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
+from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.correction import CorrectionVector
 from p2pcodistill.federated.global_model.dense import DenseSteps
 from p2pcodistill.federated.global_model.events import (
@@ -41,48 +39,23 @@ from p2pcodistill.federated.global_model.guards.intervals import IntervalJudge, 
 from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, SpikeGuard
 from p2pcodistill.federated.global_model.guards.vetting import UnfitError, Vetting
 from p2pcodistill.federated.global_model.guards.waste import Waste
-from p2pcodistill.federated.global_model.history import Roster as Roster
-from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.history import Roster
+from p2pcodistill.federated.global_model.origin import Origin
 from p2pcodistill.federated.global_model.pace import Pace
 from p2pcodistill.federated.global_model.rebalancing import age_warning
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.series import steps_per_version
+from p2pcodistill.federated.global_model.sides import Sides
 from p2pcodistill.federated.global_model.sparse.gaps import Gaps
 from p2pcodistill.federated.global_model.sparse.steps import SparseSteps
 from p2pcodistill.federated.global_model.states import TRANSITIONS, State, Trigger
 from p2pcodistill.federated.global_model.stepping import Stepper, has_fixed_rate
 from p2pcodistill.federated.global_model.steps import OuterSteps, Peers
-from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector
+from p2pcodistill.federated.global_model.vectors import Amounts
 from p2pcodistill.federated.global_model.work import Interval, Work
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
-
-
-@dataclass(frozen=True, slots=True)
-class Origin:
-    """What a site begins with: the trained weights of all members, the samples of them that travel for comparison, and its
-    `empty` contribution. Of the steps that this plans, `num_spent` cannot be made any more. If it `is_pooled`, the
-    weights were computed from the data of all members. `held` has the tensors of the `layout` that each of the
-    `owners` has."""
-
-    layout: Layout
-    held: Layout
-    owners: Owners
-    weights_N: Tensor | StoredVector
-    samples: Start
-    empty: Contribution
-    num_spent: int = 0
-    is_pooled: bool = False
-    checkpoint: Manifest | None = None
-    """The checkpoint of the global model that has these weights, after a rollback."""
-    output_layer: str | None = None
-    """The name of the matrix that seems to make the predictions."""
-
-    @property
-    def num_tokens(self) -> int:
-        """The tokens of this stage's budget that are in the weights already."""
-        return 0 if self.checkpoint is None else self.checkpoint.tokens_in(self.empty.metadata.history.stage)
 
 
 class Member:
@@ -103,7 +76,7 @@ class Member:
         self.config = config
         self.origin = origin
         self.clock = clock
-        self.report = exchange.report
+        self.report: Callable[[Event], None] = exchange.report
         self._exchange = exchange
         self._saved = saved
         self.state = State.READING
@@ -116,13 +89,11 @@ class Member:
         self.owners = owners = origin.owners
         start_rms = owners.rms(origin.weights_N, owners.all_turns)
         self.steps: OuterSteps
-        self._gaps: Gaps | None = None
         before = {} if saved is None else saved.before
         if config.density is None:
             self.steps = DenseSteps(roster.site, config, origin, before, vector, exchange)
         else:
             self.steps = SparseSteps(roster.site, config, origin, before, vector, exchange, clock)
-            self._gaps = Gaps(self, self.steps, exchange)
         self.known = self.steps.known
         self.correction = self.steps.correction
         self.partitions = self.steps.partitions
@@ -136,6 +107,8 @@ class Member:
         self._troubles: dict[str, str] = {}
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
         self.arrivals.before_copy = self.partitions.free_memory
+        self.sides = Sides(roster, config, self.vetting, self.arrivals, owners.num_turns, clock, self.report)
+        self._gaps = Gaps(self, self.steps, exchange) if isinstance(self.steps, SparseSteps) else None
         self._stepper = Stepper(config, owners, self.steps)
         self._open_turns: frozenset[int] = frozenset()  # those with steps that have not been contributed
         self.stop_requested = self.has_trained = False
@@ -176,8 +149,12 @@ class Member:
     @property
     def trusted(self) -> list[str]:
         """The other members that can still contribute."""
-        gone = {*self.roster.retired, *self.arrivals.shut_out}
-        return [name for name in self.roster.others if name not in gone]
+        return self.sides.trusted
+
+    @property
+    def unsettled(self) -> list[str]:
+        """The members that have yet to take back what they have learnt apart. Until then, the sum is no model."""
+        return self.sides.unreverted + (unsettled(self.vetting.metadata_of) if self.sides.takes_mean else [])
 
     @property
     def absent(self) -> list[str]:
@@ -204,7 +181,12 @@ class Member:
             self.fire(Trigger.OWN_FRAMES_READ)
         self.arrivals.remember(inbox)
         self.pace.on_inbox()
-        if not self.has_greeted or (self._gaps is not None and self._gaps.has_work):
+        if (
+            not self.has_greeted
+            or self.sides.is_losing
+            or self.sides.awaited
+            or (self._gaps is not None and self._gaps.has_work)
+        ):
             return True
         return bool(self._released()) or self.arrivals.has_work(self.clock())
 
@@ -216,7 +198,7 @@ class Member:
     def _defers(self, offer: Offer, arrived: Contribution) -> bool:
         if self._gaps is not None and self._gaps.defers(offer.teacher, arrived):
             return True
-        return self.pace.defers(offer, arrived.metadata)
+        return self.sides.defers(offer.teacher) or self.pace.defers(offer, arrived.metadata)
 
     def listen(self) -> set[str]:
         """Take in what has arrived. Returns the members that have changed the global model. Never waits.
@@ -228,14 +210,43 @@ class Member:
         changed = self._take_arrivals()
         while self.arrivals.is_next_turn_due:
             changed |= self._take_arrivals()
-        if self.has_greeted and self._gaps is not None and (own := self._gaps.poll()) is not None:
+        if self.has_greeted and (own := self._take_winners_model()) is not None:
             self._go_on_from(own)
-            self.news = self.owners.all_turns
-            for name in self.deferred.keys() & self.others.keys():  # they are worth waiting for again
-                self.pace.on_counted(name)
-            self.arrivals.repeat(self.roster.others, self.clock())
+            self._review()
             changed |= {self.roster.site, *self.listen()}
+        self.sides.wait(self.own.metadata.step, () if self._gaps is None else self._gaps.awaited)
         return changed
+
+    def _review(self) -> None:
+        before = self.sides.verdict.losers
+        max_merged = math.inf if self._gaps is None else self._gaps.max_merged
+        self.sides.review(self.own.metadata, max_merged, self.pace.silent_rounds_s)
+        if self._gaps is not None:  # what has counted of a new loser can be taken back
+            counting = (
+                self.sides.verdict.losers - before - {self.roster.site, *self.deferred, *self._unjudged}
+            )
+            self.arrivals.repeat(counting, self.clock())
+
+    def _take_winners_model(self) -> Contribution | None:
+        """Give way, or take a checkpoint, if that is due. Returns the site's contribution to the model that it has then."""
+        if self._gaps is not None:
+            return self._gaps.poll()
+        if not self.sides.gives_way:
+            return None
+        kept = self.sides.verdict.model.get(self.roster.site, 0)
+        mark = self.partitions.revert(self.own, kept, self.sides.max_late)
+        if mark.num_tokens is None:
+            warning = (
+                "this site has no copy of its contribution from when it was cut off, and estimates it: if the loss rises, "
+                "roll back with `p2pcodistill continue FILE --from DIGEST`"
+            )
+            self.report(WorkerWarned(warning))
+        amounts = mark.amounts if isinstance(mark.amounts, Amounts) else self.origin.empty.amounts
+        return replace(
+            self.own,
+            metadata=self.sides.give_way(self.own.metadata, mark.num_exchanges, mark.num_tokens),
+            amounts=amounts,
+        )
 
     def _take_arrivals(self) -> set[str]:
         site = self.roster.site
@@ -244,6 +255,8 @@ class Member:
             if offer.teacher == site:
                 self._take_own(offer, arrived)
             else:
+                if isinstance(arrived, Contribution):
+                    self.sides.hear(offer.teacher, arrived.metadata)
                 self.vetting.hear(offer.teacher, arrived)
                 self._unjudged[offer.teacher] = offer, arrived
         changed = set()
@@ -257,6 +270,7 @@ class Member:
         ):
             self._begin_again(without)
             self._relaunch()
+        self._review()
         while self._unjudged:
             offer, arrived = self._unjudged.pop(next(iter(self._unjudged)))
             self.deferred.pop(offer.teacher, None)
@@ -267,6 +281,10 @@ class Member:
             self.pace.on_frame(offer)
         for name in self._released():
             changed |= self._take(*self.deferred.pop(name))
+        for name, (offer, _) in self.deferred.items():
+            if self._gaps is not None and (version := self._gaps.winners_version(name)) is not None:
+                changed |= self._take(offer, version)
+                self.news = self.owners.all_turns
         return changed
 
     def _take_own(self, offer: Offer, arrived: Contribution | RefusedError) -> None:
@@ -312,13 +330,16 @@ class Member:
             )
         ):
             raise BeginAgainError(why)
-        own, self.unpublished = resuming.resume(origin.empty, saved, published, num_spent=origin.num_spent)
+        own, self.unpublished = resuming.resume(
+            self.roster.site, origin.empty, saved, published, num_spent=origin.num_spent
+        )
         has_importance = own.metadata.has_importance and self.config.uses_importance
         self.own = replace(own, metadata=replace(own.metadata, has_importance=has_importance))
         without = self.vetting.without(own.metadata, *also)
         if without == own.metadata.history.without:
             if saved is not None:
                 self._resume_outer(saved)
+                self.partitions.resume(saved.own, self.own)
             if published is not None:
                 aliases = [self.roster.alias(name) for name in self.trusted]
                 self.steps.continue_chain(published.metadata, aliases)
@@ -343,7 +364,7 @@ class Member:
 
     def _resume_outer(self, saved: Saved) -> None:
         before = saved.own.metadata
-        if saved.outer is None or resuming.has_left_model(before, self.own.metadata):
+        if saved.outer is None or resuming.has_left_model(self.roster.site, before, self.own.metadata):
             return
         num_lost = math.ceil((self.own.metadata.num_exchanges - before.num_exchanges) / self.owners.num_turns)
         self.steps.resume(saved, self.own, num_lost)
@@ -422,31 +443,21 @@ class Member:
             self._compare_settings(name, arrived.metadata.work)
         self.pace.on_counted(name)
         self.report(TeacherSwapped(step, name, *version))
-        if latecomers.gives_way(self.roster.site, self.own.metadata, name, arrived.metadata):
-            self._give_way(name)
-            changed.add(self.roster.site)
-        if (own := self.partitions.meet(self.own, name, arrived.metadata, self.known.weights)) is not None:
+        weights = self.known.weights if self.sides.takes_mean else None
+        if (own := self.partitions.meet(self.own, name, arrived.metadata, weights)) is not None:
             self.own = own
             if turns := self.steps.apply(self.roster.site, own):
                 self.pace.returned_s.setdefault(name, now_s)
                 self.news |= turns
                 changed.add(self.roster.site)
                 self.repeat("")
+            elif own.metadata.is_final and self.sides.takes_mean:  # the others wait for its word
+                self.repeat()
         return changed
 
     def _changed_since(self, name: str, held: Metadata | None) -> set[str]:
         """Like `_take`, if only the first steps of a log may have been added to what was `held`."""
         return set() if self.others.get(name) is held else {name}
-
-    def _give_way(self, name: str) -> None:
-        """Discard what this site has learnt apart from the member `name`, and join again."""
-        num_tokens = self.own.metadata.history.tokens_apart[name].num_own
-        warning = (
-            f"this site was cut off from {name}, whose side has trained more. It takes that side's model, and returns the "
-            f"{num_tokens:,} tokens that it has trained on meanwhile to the budget"
-        )
-        self.report(WorkerWarned(warning))
-        self._go_on_from(self.partitions.give_way(self.own, name))
 
     def _go_on_from(self, own: Contribution) -> None:
         """The global model has become one that the site has not trained on, in which this is its `own` contribution."""
@@ -456,8 +467,13 @@ class Member:
         self.pace.on_giving_way()
         self.correction.replace()
         self.steps.skip(math.inf)
-        self.news |= self.steps.apply(self.roster.site, self.own)
+        self.steps.apply(self.roster.site, self.own)
+        self.news = self.owners.all_turns
         self.repeat("")
+        for name in self.deferred.keys() & self.others.keys():  # they are worth waiting for again
+            self.pace.on_counted(name)
+        if self._gaps is not None:
+            self.arrivals.repeat(self.roster.others, self.clock())
 
     def _compare_settings(self, name: str, told: Work) -> None:
         """Say once if the member `name` has other settings than this site, since their shares then do not add up to 1."""
@@ -494,10 +510,6 @@ class Member:
             return False
         return True
 
-    def awaits_checkpoint(self) -> bool:
-        """Whether the site lacks steps that have been pruned; see `Gaps`."""
-        return self._gaps is not None and bool(self._gaps.needed)
-
     def must_wait(self, interval: Interval) -> bool:
         """Whether the update after this `interval` has to wait for other members.
 
@@ -507,7 +519,7 @@ class Member:
         self.pace.interval = interval
         if self.stop_requested:
             return False
-        if self.awaits_checkpoint() or self.steps.is_throttled:
+        if self.sides.awaited or self.steps.is_throttled:
             return True
         if self.config.has_outer_optimizer and (
             why := self.vetting.why_hopeless(self.own.metadata, self.trusted, self.clock())
@@ -552,11 +564,13 @@ class Member:
 
     def note_training(self) -> None:
         """The site has made steps from the global model as it is now, and so owes something to all who are in it."""
-        versions = {
-            self.roster.alias(name): metadata.version for name, metadata in self.vetting.metadata_of.items()
+        unreverted = self.sides.unreverted
+        counted = {
+            self.roster.alias(name): of
+            for name, of in self.vetting.metadata_of.items()
+            if name not in unreverted
         }
-        heard = (self.own.metadata.history.heard or {}) | versions
-        self.own = replace(self.own, metadata=self.own.metadata.with_history(heard=heard))
+        self.own = replace(self.own, metadata=forks.trained_on(self.own.metadata, counted))
 
     def contribute(self, gradient: PseudoGradient, interval: Interval, *, is_final: bool) -> None:
         """An outer step: judge, step, publish, apply. The `interval` has the updates since the last exchange of any turn."""
@@ -578,10 +592,14 @@ class Member:
                 work = work.without(self._waste.count(interval, gradient.turns, judgement))
             self.pace.end_interval(interval)
         if is_final:
-            self.partitions.end()
+            self.partitions.end(may_revert=not self.sides.takes_mean)
+            if not self.sides.takes_mean:  # a site that has only come for the end has taken a side, too
+                self.note_training()
         self.tell(is_final=is_final, work=work)
         self.publish(is_exact=not gradient.turns)
         self.news |= turns | self.steps.apply(self.roster.site, self.own)
+        if is_final:
+            self._review()
         self.pace.end_exchange(turns)
         self._report_troubles()
 
@@ -636,9 +654,6 @@ class Member:
             )
             self.report(WorkerWarned(warning))
         metadata = self.partitions.count(self.own, absent, level)
-        # Under a cap, no claim may undo training.
-        if metadata.work.budget_tokens and self.config.max_share is None:
-            metadata = latecomers.count_tokens(metadata, self.others, absent, interval.num_tokens)
         own = replace(self.own, metadata=metadata)
         self.own = self._stepper.step(own, gradient, judgement, Peers(counted, present, gone))
         if self.known.is_separable and (advice := age_warning(self.own, self.owners)):

@@ -28,7 +28,8 @@ from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
-from p2pcodistill.federated.global_model.member import Member, Origin
+from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.origin import Origin
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.shares import NO_IMPORTANCE
 from p2pcodistill.federated.global_model.stepping import IMPORTANCE_INTERVALS

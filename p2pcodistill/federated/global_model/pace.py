@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import Literal, TypeAlias
 
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import MembersAwaited, MembersGivenUp
+from p2pcodistill.federated.global_model.member_view import MemberView
 from p2pcodistill.federated.global_model.work import Interval, Work
-
-if TYPE_CHECKING:
-    from p2pcodistill.federated.global_model.member import Member
 
 FAR_AHEAD_INTERVALS = 2
 """Members that are farther ahead than this do not train along with this site, so it has to keep what they have taught."""
@@ -89,7 +87,7 @@ class Pace:
     """The policy by which `member` keeps in step with the others, and pauses for those that lag. A run with a budget of
     tokens has a `BudgetPace` instead."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: MemberView) -> None:
         self._member = member
         self._num_turns = member.owners.num_turns
         self.waiting = Waiting(member.config.wait_s, member.report)
@@ -137,6 +135,11 @@ class Pace:
             self._turn_steps[turn] = self._member.own.metadata.step
 
     # --- waiting -----------------------------------------------------------------------------------------------------
+
+    @property
+    def silent_rounds_s(self) -> float:
+        """How long a member that trains along may be silent; 0 if that is not known."""
+        return 0.0
 
     def worth_awaiting(self, members: Iterable[str]) -> list[str]:
         """These `members`, without those whose models have been refused for a while."""

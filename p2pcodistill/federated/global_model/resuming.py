@@ -11,6 +11,7 @@ from typing import Any
 from torch import Tensor
 
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.absence import Mark
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.history import MAX_LINEAGE, Apart, History, PastStage
 from p2pcodistill.federated.global_model.owners import Owners
@@ -37,7 +38,7 @@ class Saved:
 
     own: Contribution
     unpublished: Unpublished | None = None
-    before: Mapping[str, Amounts | Tensor] = field(default_factory=dict)
+    before: Mapping[str, Mark] = field(default_factory=dict)
     outer: tuple[Tensor | Amounts, float] | None = None
 
     def state_dict(self) -> dict[str, Any]:
@@ -47,7 +48,8 @@ class Saved:
             "amounts": None if metadata.work.density else self.own.amounts,  # sparse steps are in the log
             **{key: getattr(metadata, key) for key in (*_COUNTERS, "weight")},
             "history": metadata.history.encode().decode(),
-            "before": dict(self.before),
+            "before": {name: mark.amounts for name, mark in self.before.items()},
+            "marks": {name: [mark.num_exchanges, mark.num_tokens] for name, mark in self.before.items()},
             "work": metadata.work.encode().decode(),
             "outer": None if outer is None else {"velocity": outer[0], "share": outer[1]},
         }
@@ -75,10 +77,13 @@ class Saved:
             raise other_kind(metadata, density)
         if state["amounts"] is not None:
             own = replace(own, amounts=amounts_of(state["amounts"]))
-        before = {
-            name: amounts_of(each) if each.ndim else each.cpu()
-            for name, each in state.get("before", {}).items()
-        }
+        before = {}
+        for name, each in state.get("before", {}).items():
+            # Before 0.6.0, only sparse steps had the number of the version, in place of its amounts.
+            num_open = metadata.history.apart.get(name, Apart()).num_open
+            unmarked = int(each) if density else max(0, metadata.num_exchanges - num_open), None
+            num_exchanges, num_tokens = state.get("marks", {}).get(name, unmarked)
+            before[name] = Mark(num_exchanges, num_tokens, amounts_of(each) if each.ndim else each.cpu())
         outer = state.get("outer")
         return cls(own, unpublished, before, outer and (outer["velocity"], outer["share"]))
 
@@ -110,7 +115,7 @@ def why_stale(saved: Metadata, published: Metadata | None, stage: int) -> str | 
 
 
 def resume(
-    empty: Contribution, saved: Saved | None, published: Contribution | None, *, num_spent: int
+    site: str, empty: Contribution, saved: Saved | None, published: Contribution | None, *, num_spent: int
 ) -> tuple[Contribution, Unpublished | None]:
     """The later one of what was `saved` and `published`, in the stage of the site's `empty` contribution, and what remains
     to be added to it. Until the site trains again, it goes on telling the size that it has trained with.
@@ -118,6 +123,12 @@ def resume(
     Of the steps that it plans, `num_spent` cannot be made any more. Raises ConfigError if it was in a later stage before.
     """
     own, unpublished = published, None
+    if (
+        saved is not None
+        and published is not None
+        and _has_reverted(site, saved.own.metadata, published.metadata)
+    ):
+        saved = None
     if saved is not None and (published is None or _place(saved.own.metadata) > _place(published.metadata)):
         own, unpublished = saved.own, saved.unpublished
         if published is not None:  # the training checkpoint was written, and its frame was not
@@ -146,7 +157,9 @@ def resume(
         lineage = (*metadata.history.lineage, PastStage(metadata.history.stage, metadata.digest))[
             -MAX_LINEAGE:
         ]
-        metadata = replace(metadata, step=0).with_history(stage=stage, lineage=lineage)
+        metadata = replace(metadata, step=0).with_history(
+            stage=stage, lineage=lineage, heard_tokens=dict.fromkeys(metadata.history.heard_tokens, 0)
+        )
     if not metadata.step and unpublished is None:
         return begin(empty, replace(own, metadata=metadata), num_spent=num_spent), None
     has_more_steps = now.num_steps > metadata.num_steps > 0 and not num_spent
@@ -168,14 +181,18 @@ def resume(
     return replace(own, metadata=metadata), unpublished
 
 
-def has_left_model(saved: Metadata, own: Metadata) -> bool:
+def _has_reverted(site: str, one: Metadata, other: Metadata) -> bool:
+    return one.history.reverts.get(site) != other.history.reverts.get(site)
+
+
+def has_left_model(site: str, saved: Metadata, own: Metadata) -> bool:
     """Whether the site trained apart when it `saved` its checkpoint, and has given way or scaled back since. The change of
     its contribution is then no sum of steps, and the outer optimizer's state belongs to a model that is gone."""
     for name, before in saved.history.apart.items():
         now = own.history.apart.get(name, Apart())
         if before.num_open and (now.num_own < before.num_own or now.num_settled > before.num_settled):
             return True
-    return False
+    return _has_reverted(site, saved, own)
 
 
 def begin(empty: Contribution, own: Contribution, *, num_spent: int) -> Contribution:

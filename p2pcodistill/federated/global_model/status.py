@@ -47,6 +47,8 @@ _WAITS = {
     "start": "to start",
     "present": "to send the present model",
     "checkpoint": "to send a checkpoint in place of pruned steps",
+    "fork": "to settle whose model the run goes on from",
+    "revert": "to take back steps that were made apart",
     "pace": "to catch up",
     "end": "to finish",
     "sum": "to add to a sum",
@@ -169,7 +171,7 @@ def wait_in_words(members: Sequence[str], reason: str) -> str:
 def event_in_words(event: Event, site: str) -> str | None:
     """What `site` tells its user when one of `GLOBAL_MODEL_EVENTS` happens; None if there is nothing to say."""
     match event:
-        case MembersAwaited(reason="checkpoint") if event.members:
+        case MembersAwaited(reason="checkpoint" | "fork" | "revert") if event.members:
             return wait_in_words(event.members, event.reason)
         case MembersAwaited() if event.members:
             silence = (

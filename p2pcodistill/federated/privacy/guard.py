@@ -13,7 +13,7 @@ from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.member import Roster
+from p2pcodistill.federated.global_model.history import Roster
 from p2pcodistill.federated.global_model.training.local_training import LocalTraining
 from p2pcodistill.federated.privacy.config import PrivacyPlan, without_private_paths
 

@@ -11,7 +11,7 @@ from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.member import Roster
+from p2pcodistill.federated.global_model.history import Roster
 from p2pcodistill.federated.privacy.config import PrivacySpec
 from p2pcodistill.federated.privacy.training import PrivateTraining
 

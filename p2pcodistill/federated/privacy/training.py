@@ -24,7 +24,7 @@ from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.member import Roster
+from p2pcodistill.federated.global_model.history import Roster
 from p2pcodistill.federated.privacy.accounting import epsilon_of
 from p2pcodistill.federated.privacy.chance import Units, gaussian
 from p2pcodistill.federated.privacy.config import PrivacySpec

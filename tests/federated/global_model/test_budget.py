@@ -196,12 +196,12 @@ def test_a_healed_partition_does_not_overshoot_while_its_backlog_travels(
     assert run.loss() < 1.1 * calm.loss()
 
 
-def test_a_backlog_that_stops_coming_counts_as_far_as_it_has_come() -> None:
+def test_a_fork_whose_backlog_stops_coming_stays_out_of_the_model() -> None:
     run = with_budget(faults=[fault("black-hole", 6.5), fault("heal", 15.0), fault("black-hole", 17.3)])
     counted_s = [at_s for at_s, event in run.timed(TeacherSwapped, "a") if event.teacher == "c"]
 
     assert run.differ(["a", "b"]) == []
-    assert any(20 < at_s < run.timed(BudgetSpent, "a")[-2][0] for at_s in counted_s)
+    assert max(counted_s) < 15
 
 
 @sparse_in_soak

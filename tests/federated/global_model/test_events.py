@@ -11,7 +11,7 @@ from federated.global_model.consortia import NUM_STEPS, SIZES, WAIT_S, Consortiu
 from helpers.wording import Naming
 
 from p2pcodistill.core.telemetry.node_events import ContributionSought
-from p2pcodistill.federated.global_model.absence import Partitions
+from p2pcodistill.federated.global_model.absence import Mark, Partitions
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.events import ContributionLeftOut, TrainingBegunAgain
 from p2pcodistill.federated.global_model.history import Apart, Heard, History, Roster, agreed_without
@@ -259,7 +259,7 @@ def test_a_member_that_retires_stays_under_the_cap() -> None:
 def test_under_a_cap_no_claim_to_have_trained_apart_takes_more_than_that_share() -> None:
     metadata = Metadata(num_exchanges=5, history=History(apart={"d": Apart(5, 5)}))
     own = Contribution(metadata, Amounts(torch.ones(3).half()), torch.zeros(3), {})
-    partitions = Partitions("a", {"d": torch.zeros(())}, 0.25, Owners([1]))
+    partitions = Partitions("a", {"d": Mark(0, 0, torch.zeros(()))}, 0.25, Owners([1]))
     for claimed in (10**9, 10**12):
         own = partitions.meet(
             own, "d", Metadata(history=History(apart={"a": Apart(claimed)})), dict.fromkeys("abd", 1.0)

@@ -367,3 +367,13 @@ def test_a_loaded_scheduler_goes_back(kind: str) -> None:
         advance(loaded, progress, 100)
         advance(fresh, progress, 100)
         assert loaded.optimizer.param_groups[0]["lr"] == pytest.approx(fresh.optimizer.param_groups[0]["lr"])
+
+
+def test_the_checkpoint_of_a_confirmed_model_outlasts_further_training(tmp_path: Path) -> None:
+    run = Labs(tmp_path, max_checkpoints_gb=1e-9)
+    run.start("abc", 6.0, num_tokens=BUDGET // 4)
+    confirmed = run.newest().digest
+    assert run.of(GlobalModelFinished, "a")[-1].confirmed
+    run.start("abc", 6.0, num_tokens=BUDGET // 2)
+
+    assert run.newest().digest != confirmed and run.stores["a"].has(confirmed)

@@ -27,7 +27,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 
 from p2pcodistill.core.checkpoint.chain import max_chain_frames, reachable, shortest_chain
 from p2pcodistill.core.checkpoint.fragments import MAX_TURNS
-from p2pcodistill.core.checkpoint.log import CHECKPOINT
+from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED
 from p2pcodistill.core.checkpoint.manifest import Part, SignedManifest, Version
 from p2pcodistill.core.checkpoint.store.backend import Frame, Medium, Partial, Source
 from p2pcodistill.core.checkpoint.store.frame_files import FrameFiles, StoredFrame
@@ -488,10 +488,10 @@ class FrameStore(Store[StoredFrame, Path]):
         suspect = record.members_with_new_keys(keys)
         own_keys = (keys[site], *record.keys_of(site))
         complete, partial = files.heal(
-            {**keys, CHECKPOINT: keys[site]},
+            {**keys, CHECKPOINT: keys[site], FETCHED: keys[site]},
             own_keys,
             no_local_of=suspect,
-            former_keys={**(former_keys or {}), CHECKPOINT: own_keys},
+            former_keys={**(former_keys or {}), CHECKPOINT: own_keys, FETCHED: own_keys},
         )
         record.save_keys(keys)
         super().__init__(

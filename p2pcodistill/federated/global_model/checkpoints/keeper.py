@@ -12,14 +12,12 @@ import threading
 from collections import deque
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import TYPE_CHECKING
 
 from torch import Tensor
 
 from p2pcodistill.core.distributed.devices import thread_initializer
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import MachineError
-from p2pcodistill.federated.global_model.absence import unsettled
 from p2pcodistill.federated.global_model.checkpoints.retention import setback, surplus
 from p2pcodistill.federated.global_model.checkpoints.store import (
     Checkpoint,
@@ -33,10 +31,8 @@ from p2pcodistill.federated.global_model.checkpoints.tensors import can_stage, s
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.contribution_sum import Sum
 from p2pcodistill.federated.global_model.events import SetbackFound
+from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.vectors import is_large
-
-if TYPE_CHECKING:
-    from p2pcodistill.federated.global_model.member import Member
 
 MAX_GAP_S = 1800.0
 GAP_SHARE = 0.1
@@ -69,7 +65,7 @@ class Keeper:
         self._last: Manifest | None = None
         self._writer = ThreadPoolExecutor(1, "p2pcodistill-writer", thread_initializer())
         self._jobs: deque[Future[None]] = deque()
-        self._is_closed = False
+        self._is_closed = self._is_confirmed = False
         self._digest = ""  # of the last checkpoint, unless that has failed
         self._final_digest = ""
         self._thinned: deque[Checkpoint] = deque(maxlen=_NUM_REMEMBERED)  # for their validation losses
@@ -120,7 +116,7 @@ class Keeper:
             member.config.max_checkpoints_gb == 0
             or not is_trained
             or member.vetting.lost()
-            or unsettled(metadata_of)
+            or member.unsettled
         ):
             return
         manifest = self._manifest()
@@ -142,6 +138,10 @@ class Keeper:
         if not is_large(member.owners.num_weights):
             wait(self._jobs, PATIENCE_S)
 
+    def keep_final(self) -> None:
+        """Before the final checkpoint: most members have confirmed its model. It stays, whatever later launches do."""
+        self._is_confirmed = True
+
     def close(self) -> None:
         """Wait until all is written. From now on, `save` waits for the disk."""
         self._writer.shutdown()
@@ -155,6 +155,8 @@ class Keeper:
                 self._digest = write()
             if is_final:
                 self._final_digest = self._digest
+                if self._is_confirmed:
+                    self._store.pin(self._digest)
             if notes is not None and self._digest not in ("", self._exactly_measured):
                 self._measured_s = self._member.clock()
                 self._exactly_measured = self._digest if notes.is_exact else ""

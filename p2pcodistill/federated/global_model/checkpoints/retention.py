@@ -26,7 +26,8 @@ def unabandoned(checkpoints: Sequence[Checkpoint], rollback: int, start: str | N
 
 
 def always_kept(checkpoints: Sequence[Checkpoint]) -> set[str]:
-    """The digests of the starts, of the newest, of the best, and of the last before each rollback, stage or new member."""
+    """The digests of starts and confirmed models, of the newest, of the best, and of the last before each rollback, stage
+    or new member."""
     kept = [*checkpoints[-1:], *(each for each in checkpoints if each.is_pinned)]
     for one, following in itertools.pairwise(checkpoints):
         has_newcomer = following.manifest.members.keys() - one.manifest.members.keys()

@@ -13,6 +13,7 @@ from p2pcodistill.federated.global_model.arrivals import OtherStartError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
+from p2pcodistill.federated.global_model.forks import Verdict
 from p2pcodistill.federated.global_model.guards.soundness import size_limit
 from p2pcodistill.federated.global_model.history import Roster, agreed_without, name_of, num_lacking
 from p2pcodistill.federated.global_model.vectors import Amounts, pieces, sum_of_squares
@@ -23,7 +24,10 @@ MAX_LACKING_EXCHANGES = 2
 """So much of a contribution may be on its way, or be made again after a crash, although others have trained on it. It
 counts for each turn of the fragments."""
 JUMPED = "it has jumped farther than training goes: check that site, or revoke it"
-REPLACED = "it has replaced the contribution on which this site has trained"
+REPLACED = (
+    "it has replaced the contribution on which this site has trained, as after a lost folder: roll back to a checkpoint "
+    "of this site with `p2pcodistill continue FILE --from DIGEST`"
+)
 
 
 class UnfitError(SchemaMismatchError):
@@ -59,6 +63,9 @@ class Vetting:
         """The members whose newest frames do not fit, each with the reason."""
         self.replaced: set[str] = set()
         """Those of them that have replaced the contribution on which this site has trained."""
+        self.verdict = Verdict()
+        """The last one on forks. Neither reverted steps nor those on which only losers have trained are `lost`."""
+        self._unreadable: set[str] = set()
         self._refused_s: dict[str, float] = {}
         self._num_discarded: Counter[str] = Counter()
 
@@ -71,6 +78,7 @@ class Vetting:
         """Remember what `name` tells, before it is judged."""
         if isinstance(arrived, Contribution | OtherStartError):
             self.told[name] = arrived.metadata
+        (self._unreadable.discard if isinstance(arrived, Contribution) else self._unreadable.add)(name)
 
     def without(self, own: Metadata, *also: Metadata) -> tuple[str, ...]:
         """Without whom the site has to train, whose metadata is `own` and that in its training checkpoint."""
@@ -103,6 +111,21 @@ class Vetting:
     def abandoned(self) -> set[str]:
         """The members whose newest frames are from before the last rollback."""
         return {name for name, told in self.told.items() if told.history.rollback < self._config.rollback}
+
+    def adds_up(self, name: str, own: Metadata) -> bool:
+        """Whether the model of which `name` has last told could become this site's."""
+        told = self.told[name]
+        history = told.history
+        heard = (history.heard or {}).get(self._roster.alias(self._roster.site))
+        return not (
+            name in self._unreadable
+            or self.refused.get(name) in (JUMPED, REPLACED)
+            or self.other_rollback(told)
+            or history.without != own.history.without
+            or history.stage > own.history.stage
+            or (self._roster.withdrawals and self._owed_by(told))
+            or (heard is not None and num_lacking(heard, own.history, own.num_exchanges) > self._max_lacking)
+        )
 
     def is_outdated(self, name: str, own: Metadata) -> bool:
         """Whether `name` has yet to begin again, as this site has."""
@@ -207,7 +230,12 @@ class Vetting:
         for witness, metadata in metadata_of.items():
             for alias, heard in (metadata.history.heard or {}).items():
                 held = metadata_of.get(name_of(alias), Metadata())
-                if num_lacking(heard, held.history, held.num_exchanges) > self._max_lacking:
+                num_steps = num_lacking(heard, held.history, held.num_exchanges)
+                if num_steps == heard.num_exchanges - held.num_exchanges:
+                    num_steps = self.verdict.versions.num_beyond(
+                        name_of(alias), heard.num_exchanges, held.num_exchanges
+                    )
+                if num_steps > self._max_lacking and witness not in self.verdict.losers:
                     found.setdefault(name_of(alias), []).append(witness)
         return found
 
@@ -231,11 +259,17 @@ class Vetting:
 
 def in_stage(contribution: Contribution, stage: int) -> Contribution:
     """`contribution` as it counts in this `stage`, which its member may not have begun."""
-    metadata = contribution.metadata
+    metadata = told_in_stage(contribution.metadata, stage)
+    return contribution if metadata is contribution.metadata else replace(contribution, metadata=metadata)
+
+
+def told_in_stage(metadata: Metadata, stage: int) -> Metadata:
+    """The same for its metadata."""
     if metadata.history.stage >= stage:
-        return contribution
+        return metadata
     work = replace(metadata.work, num_tokens=0, spent_tokens=0)
-    return replace(contribution, metadata=replace(metadata, step=0, is_final=False, digest="", work=work))
+    metadata = replace(metadata, step=0, is_final=False, digest="", work=work)
+    return metadata.with_history(heard_tokens=dict.fromkeys(metadata.history.heard_tokens, 0))
 
 
 @remote

@@ -18,6 +18,7 @@ from p2pcodistill.core.checkpoint.manifest import Part, codec_words
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.errors import MalformedError, SchemaMismatchError
 from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.federated.global_model.origin import Origin
 from p2pcodistill.federated.global_model.sparse.coding import unpacked
 from p2pcodistill.federated.global_model.sparse.entries import (
     Frame,
@@ -34,7 +35,6 @@ from p2pcodistill.federated.global_model.sparse.total import Cursor, StepSum, To
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
-    from p2pcodistill.federated.global_model.member import Origin
 
 _MAX_AT_ONCE = 8
 """So many ranks encode at the same time at most, since rank 0 holds their bodies."""

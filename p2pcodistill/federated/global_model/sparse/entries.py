@@ -174,18 +174,32 @@ def read_entry(step: int, data: bytes | memoryview, *, keeps_bodies: bool) -> En
     )
 
 
-def steps_since(entries: Sequence[Entry], tip: Link) -> list[Entry] | Link:
-    """The entries with the steps that lead from `tip` to the last of `entries`, or else the newest step that is missing.
-    That is the beginning of the log if its steps go past `tip`."""
+class Route(NamedTuple):
+    """The steps that are `undone`, and then those that are `added`, on the way to a `target`. The default stays put."""
+
+    undone: Sequence[Entry] = ()
+    added: Sequence[Entry] = ()
+    target: Entry | None = None
+
+
+def route(entries: Sequence[Entry], tip: Link, target: Entry | None = None) -> Route | Link:
+    """From `tip` to a `target` among the `entries`, by default the last. If they have no such route, this returns the
+    newest step before the target that is missing, or else the beginning of the log."""
     by_id = {entry.tip.id: entry for entry in entries if entry.has_step}
-    found = []
-    wanted = entries[-1].tip
-    while wanted.id != tip.id:
-        if (entry := by_id.pop(wanted.id, None)) is None:
-            return wanted
-        found.append(entry)
+    target = target or entries[-1]
+    added = []
+    wanted = target.tip
+    while wanted.id != tip.id and (entry := by_id.pop(wanted.id, None)) is not None:
+        added.append(entry)
         wanted = entry.parent
-    return found[::-1]
+    num_added = {entry.tip.id: index for index, entry in enumerate(added)} | {wanted.id: len(added)}
+    undone = []
+    while tip.id not in num_added:
+        if (entry := by_id.pop(tip.id, None)) is None:
+            return wanted
+        undone.append(entry)
+        tip = entry.parent
+    return Route(undone, added[: num_added[tip.id]][::-1], target)
 
 
 def changed_buffers(buffers: Mapping[str, Tensor], before: Mapping[str, Tensor]) -> dict[str, bytes]:

@@ -1,13 +1,13 @@
-"""What a site does about gaps in logs: steps that were pruned before they reached it, or that do not follow on its sum.
+"""How a site's sum gets to the versions that have to count: along the logs, or from a checkpoint if these have gaps.
 
-A member whose log has a gap does not count further. The site then stops training and takes a neighbour's checkpoint, unless
-that member's side is the lighter one, and will do so itself. The site adds its own later steps to the checkpoint. It
-discards them if both sides have trained apart for longer than their logs reach.
+A log leads to a version by taking back some steps, if it has been reverted, and adding others. If any of them have been
+pruned, the site stops training, takes a neighbour's checkpoint, and goes on along the logs from there.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from p2pcodistill.core.checkpoint.log import Index
@@ -15,12 +15,12 @@ from p2pcodistill.core.group.receiving import NotDeliveredError
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import GroupError, RefusedError
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
-from p2pcodistill.federated.global_model.events import MembersAwaited
+from p2pcodistill.federated.global_model.forks import num_heard
+from p2pcodistill.federated.global_model.guards.vetting import told_in_stage
 from p2pcodistill.federated.global_model.history import Apart
-from p2pcodistill.federated.global_model.latecomers import num_heard
-from p2pcodistill.federated.global_model.sparse import sides
+from p2pcodistill.federated.global_model.member_view import MemberView
 from p2pcodistill.federated.global_model.sparse.checkpoint import StoredCheckpoint, epoch_of
-from p2pcodistill.federated.global_model.sparse.entries import Entry, Link, steps_since
+from p2pcodistill.federated.global_model.sparse.entries import Entry, Link, Route, route
 from p2pcodistill.federated.global_model.sparse.logs import Logged, bodies_of
 from p2pcodistill.federated.global_model.sparse.steps import SparseSteps
 from p2pcodistill.federated.global_model.sparse.storing import Storing
@@ -28,70 +28,125 @@ from p2pcodistill.federated.global_model.sparse.total import Cursor, Total, add
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
-    from p2pcodistill.federated.global_model.member import Member
 
 
 class Gaps:
     """For a `member` with these `steps`, at rank 0."""
 
-    def __init__(self, member: Member, steps: SparseSteps, exchange: MemberExchange) -> None:
+    def __init__(self, member: MemberView, steps: SparseSteps, exchange: MemberExchange) -> None:
         self._member = member
+        self._sides = member.sides
         self._steps = steps
         self._exchange = exchange
         self._site = member.roster.site
         self.needed: dict[str, int] = {}
         """While the site waits for a checkpoint: the step to which that has to reach in each log."""
-        self._own_need: dict[str, int] = {}
-        self._awaited: list[str] = []
+        self._logs: dict[str, Logged] = {}
         self._given_up: set[str] = set()
         self._storing = Storing(member, steps, exchange)
 
-    # --- the others' logs ----------------------------------------------------------------------------------------------
+    @property
+    def awaited(self) -> Collection[str]:
+        """The members whose pruned steps are `needed`, or all that may have those of this site."""
+        return (self.needed.keys() - {self._site} or self._member.trusted) if self.needed else ()
 
-    def defers(self, name: str, arrived: Contribution) -> bool:
-        """Whether the steps that have `arrived` of the member `name` cannot be added now."""
-        assert isinstance(arrived, Logged)
-        if epoch_of(arrived.metadata) != epoch_of(self._member.own.metadata):
-            return False
-        if _is_behind(arrived.entries[-1], self._steps.cursor_of(name)):
-            return True
-        return self._may_be_discarded(name, arrived.metadata) or self._need(name, arrived) is not None
-
-    def _may_be_discarded(self, name: str, told: Metadata) -> bool:
-        """After a long time apart, only the end of a member's backlog tells whether its steps are going to count."""
-        member = self._member
-        ours = member.own.metadata.history.apart.get(name, Apart())
-        if 2 * ours.num_open <= self._max_apart() or not member.arrivals.is_newer_coming(name):
-            return False
-        has_rejoined = told.history.apart.get(self._site, Apart()).num_settled > ours.num_own - ours.num_open
-        return not has_rejoined and name not in member.vetting.lost()
-
-    def _need(self, name: str, arrived: Contribution) -> int | None:
-        """The step to which a checkpoint has to reach in a log; None if the log has no gap, or will be refused."""
-        member = self._member
-        cursor = self._steps.cursor_of(name)
-        assert isinstance(arrived, Logged)
-        own = member.own.metadata
-        if epoch_of(arrived.metadata) != epoch_of(own) or member.vetting.unfit(name, arrived, own):
-            return None
-        if _is_behind(arrived.entries[-1], cursor):
-            return None
-        found = steps_since(arrived.entries, cursor.tip)
-        if isinstance(found, Link):
-            return max(found.step, cursor.step + 1)
-        side = member.vetting.metadata_of
-        if sides.is_estranged(name, arrived.metadata, cursor.metadata.num_exchanges, side, self._max_apart()):
-            return cursor.step + 1
-        return None
-
-    def _max_apart(self) -> int:
+    @property
+    def max_merged(self) -> int:
         """The most exchanges that all members can scale back for."""
         member = self._member
         told = member.vetting.told
         is_served = any(told[name].work.serves_checkpoints for name in told.keys() & member.trusted)
         retention = self._steps.retention
         num_kept = retention.short if is_served or member.config.serves_checkpoints else retention.long
-        return num_kept - 2 * sides.LATE_INTERVALS * member.owners.num_turns
+        return num_kept - 2 * self._sides.max_late
+
+    # --- the logs ------------------------------------------------------------------------------------------------------
+
+    def defers(self, name: str, arrived: Contribution) -> bool:
+        """Whether the steps that have `arrived` of the member `name` cannot be added now."""
+        assert isinstance(arrived, Logged)
+        own = self._member.own.metadata
+        cursor = self._steps.cursor_of(name)
+        self._logs.pop(name, None)
+        if epoch_of(arrived.metadata) != epoch_of(own):
+            return False
+        if _is_behind(arrived.entries[-1], cursor):
+            return True
+        if self._member.vetting.unfit(name, arrived, own):
+            return False
+        self._logs[name] = arrived
+        return self._may_be_discarded(name, arrived.metadata) or isinstance(
+            route(arrived.entries, cursor.tip), Link
+        )
+
+    def _may_be_discarded(self, name: str, told: Metadata) -> bool:
+        """After a long time apart, only the end of a member's backlog tells whether a mean can be taken."""
+        member = self._member
+        ours = member.own.metadata.history.apart.get(name, Apart())
+        if not (self._sides.takes_mean and 2 * ours.num_open > self.max_merged):
+            return False
+        has_rejoined = told.history.apart.get(self._site, Apart()).num_settled > ours.num_own - ours.num_open
+        return (
+            member.arrivals.is_newer_coming(name) and not has_rejoined and name not in member.vetting.lost()
+        )
+
+    def _route(self, name: str, cursor: Cursor) -> Route | Link:
+        """From this `cursor` to the version of a member that has to count; see `route`."""
+        entries = self._steps.own_entries if name == self._site else self._logs[name].entries
+        if name not in self._sides.verdict.losers:
+            return Route() if not entries or _is_behind(entries[-1], cursor) else route(entries, cursor.tip)
+        kept = self._sides.verdict.model.get(name, 0)
+        if cursor.metadata.num_exchanges == kept:
+            return Route()
+        target = _entry_of(entries, kept)
+        found = Link() if target is None else route(entries, cursor.tip, target)
+        return Route() if isinstance(found, Link) and self._sides.fits(name, cursor.metadata) else found
+
+    def winners_version(self, name: str) -> Logged | None:
+        """The version of a loser that is in the winners' model, if the sum has another one and the log leads there."""
+        if self._sides.is_losing or name not in self._sides.verdict.losers or name not in self._logs:
+            return None
+        found = self._route(name, self._steps.cursor_of(name))
+        if isinstance(found, Link) or found.target is None:
+            return None
+        return replace(self._logs[name], metadata=found.target.metadata, target=found.target)
+
+    def _needs(self, cursors: Mapping[str, Cursor]) -> dict[str, int]:
+        """The step to which a checkpoint has to reach in each log, if a sum with these `cursors` will not do."""
+        needs: dict[str, int] = {}
+        verdict = self._sides.verdict
+        for name in (self._site, *self._logs):
+            found = self._route(name, cursors.get(name, self._steps.no_cursor))
+            if not isinstance(found, Link):
+                continue
+            source = name
+            if name in verdict.losers:  # any later sum of the winners has the right version
+                source = next((each for each in verdict.winners if each != self._site), name)
+                found = Link()
+            elif name != self._site and not self._is_obtainable(name):
+                continue
+            needs[source] = max(
+                needs.get(source, 0), found.step, cursors.get(source, self._steps.no_cursor).step + 1
+            )
+            if source in self._logs:
+                needs[source] = min(needs[source], self._logs[source].entries[-1].step)
+        return needs
+
+    def _is_obtainable(self, name: str) -> bool:
+        """A former member serves nothing, so its pruned steps can only come from members that have trained on them."""
+        member = self._member
+        if name in self._sides.unreachable:
+            return False
+        if name in member.vetting.lost():
+            return True
+        return name in member.trusted and not self._sides.is_behind(name)
+
+    def _warn_of_former_members(self) -> None:
+        member = self._member
+        for name in sorted(member.deferred.keys() & self._logs.keys() - {*member.trusted, *self._given_up}):
+            self._given_up.add(name)
+            warning = f"this site goes on without the last steps of {name}, which has left: no member has trained on them"
+            member.report(WorkerWarned(warning))
 
     @property
     def has_work(self) -> bool:
@@ -99,36 +154,23 @@ class Gaps:
         return self._storing.may_ask if self.needed else self._storing.is_due
 
     def poll(self) -> Contribution | None:
-        """Store the sum or ask for a checkpoint, if that is due. Returns the site's own contribution if it has taken one."""
+        """Give way, store the sum or ask for a checkpoint, if that is due. Returns the site's own contribution if it has
+        another sum now."""
         member = self._member
-        needs = {}
-        lacked = {}
-        for name, (_, arrived) in member.deferred.items():
-            if (need := self._need(name, arrived)) is not None and self._is_obtainable(name):
-                needs[name] = need
-                lacked[name] = arrived.metadata
-        taken = None
-        if lacked and sides.is_lighter(self._site, member.vetting.metadata_of, lacked):
-            self.needed = needs | self._own_need
-            taken = self._take_or_ask(member.own)
-        else:
+        sides = self._sides
+        if sides.is_losing and not sides.gives_way:
             self.needed = {}
-            self._own_need = {}
-            self._storing.lacked = lacked
-            self._storing.store_if_due()
-        self._report_wait()
-        return taken
-
-    def _is_obtainable(self, name: str) -> bool:
-        """A former member serves nothing, so its pruned steps can only come from members that have trained on them."""
-        member = self._member
-        if name in member.trusted or name in member.vetting.lost():
-            return True
-        if member.has_trained and name not in self._given_up:
-            self._given_up.add(name)
-            warning = f"this site goes on without the last steps of {name}, which has left: no member in reach has them"
-            member.report(WorkerWarned(warning))
-        return False
+            return None
+        self.needed = (
+            self._needs(self._steps.known.cursors) if member.deferred or sides.verdict.losers else {}
+        )
+        if self.needed or sides.is_losing:
+            return self._take_or_ask(member.own)
+        if member.has_trained:
+            self._warn_of_former_members()
+        self._storing.lacked = [*member.deferred]
+        self._storing.store_if_due()
+        return None
 
     # --- checkpoints -------------------------------------------------------------------------------------------------
 
@@ -152,29 +194,19 @@ class Gaps:
             restored = self._restore(published)
         except NotDeliveredError:
             self.needed = {self._site: 0}
-        self._report_wait()
         if self.needed:
             return None
         if saved is None or self._member.vetting.without(saved) != saved.history.without:
             return restored
         held = Metadata(history=saved.history) if restored is None else restored.metadata
         num_lacking = saved.num_exchanges - held.num_exchanges
-        if epoch_of(saved) == epoch_of(held) and num_lacking > 2 * self._member.owners.num_turns:
+        if epoch_of(saved) == epoch_of(held) and num_lacking > self._sides.max_late:
             warning = (
                 f"the run folder lacks {num_lacking} of this site's outer steps: unless another member "
                 "has a copy, the global model loses them"
             )
             self._member.report(WorkerWarned(warning))
         return restored
-
-    def _report_wait(self) -> None:
-        member = self._member
-        awaited = sorted(self.needed.keys() - {self._site} or member.trusted) if self.needed else []
-        if awaited != self._awaited:
-            self._awaited = awaited
-            member.report(
-                MembersAwaited(member.own.metadata.step, awaited, "checkpoint", member.config.wait_s)
-            )
 
     def _restore(self, published: Contribution | None) -> Contribution | None:
         if isinstance(published, Logged):
@@ -185,97 +217,114 @@ class Gaps:
             published = self._steps.contribution_at(cursor)
         else:
             return published
+        self.needed = self._needs({})
         restored = self._take_or_ask(published)
-        if self._own_need and not self._member.trusted:
+        if self.needed.get(self._site) and not self._member.trusted:
             raise GroupError(
                 "the stored sum of this site's steps is lost, and no other member is left to serve one: go on from the "
                 "newest checkpoint with `p2pcodistill continue FILE --from DIGEST`"
             )
-        if restored is None:
-            self.needed = self._own_need or {self._site: 0}
         return restored
 
     def _own_cursor(self) -> Cursor | None:
-        stored = self._storing.open()
-        cursor = None if stored is None else stored.cursors.get(self._site)
-        return None if cursor is None or self._member.vetting.other_rollback(cursor.metadata) else cursor
+        cursors = (stored.cursors.get(self._site) for stored in self._storing.open())
+        return next(
+            (each for each in cursors if each and not self._member.vetting.other_rollback(each.metadata)),
+            None,
+        )
 
     def _take_or_ask(self, own: Contribution) -> Contribution | None:
-        """Take the node's checkpoint, or else ask for a better one. At a launch, any will do, and so may none."""
+        """Take a checkpoint of the node that leaves fewer gaps, or the present sum if it has none. Else ask for one."""
         epoch = epoch_of(own.metadata)
+        wanted = dict(self.needed)
+        stored = None
         try:
-            stored = self._storing.open()
-            if stored is not None and stored.index.epoch != epoch:
-                stored = None
-            helps = stored is not None and stored.index.num_met(Index(epoch=epoch, steps=self.needed)) > 0
-            if (helps or not self.needed) and (taken := self._take(stored, own)) is not None:
-                return taken
-        except NotDeliveredError:
-            return None
+            for stored in self._storing.open() if self.needed or not self._member.has_greeted else ():
+                if stored.index.epoch != epoch:
+                    continue
+                needs = self._needs(stored.cursors)
+                kept = stored.cursors.get(self._site, self._steps.no_cursor)
+                found = self._route(self._site, kept)
+                is_stranded = isinstance(found, Link) and self._is_stranded(kept)
+                if (is_stranded or not isinstance(found, Link)) and len(needs) - is_stranded < max(
+                    1, len(self.needed)
+                ):
+                    return self._take(stored, own)
+                wanted |= {name: max(step, wanted.get(name, 0)) for name, step in needs.items()}
+            stored = None
+            if not self.needed:
+                return self._take(None, own)
         except (RefusedError, OSError) as error:
-            self._storing.reject(error)
-        if needed := self.needed | self._own_need:
-            self._storing.ask(Index(epoch=epoch, steps=needed))
+            if stored is not None and not isinstance(error, NotDeliveredError):
+                self._storing.reject(stored.offer, error)
+            self.needed = {self._site: 0}  # the next call tries again
+            return None
+        self._storing.ask(Index(epoch=epoch, steps=wanted, is_checked=True))
         return None
 
-    def _take(self, stored: StoredCheckpoint | None, own: Contribution) -> Contribution | None:
-        """Replace the sum, unless the site's own log has a gap after it. If this raises, nothing has changed."""
+    def _is_stranded(self, kept: Cursor) -> bool:
+        """Whether the site's pruned steps after the version that is `kept` are in no better member's model."""
+        winners = self._sides.verdict.winners
+        if self._site not in winners[1:]:
+            return False
+        told = self._member.vetting.told
+        return all(
+            num_heard(told[name], self._site) <= kept.metadata.num_exchanges
+            for name in winners[: winners.index(self._site)]
+        )
+
+    def _take(self, stored: StoredCheckpoint | None, own: Contribution) -> Contribution:
+        """Replace the sum by the `stored` one or by a copy, with the site's own version that has to count. If this raises,
+        nothing has changed."""
         member = self._member
         steps = self._steps
-        cursors = {} if stored is None else dict(stored.cursors)
-        kept = cursors.get(self._site, steps.no_cursor)
-        entries = steps.own_entries
-        is_discarded = self._is_estranged(own.metadata, kept, cursors)
-        found: list[Entry] | Link = []
-        if is_discarded and self._num_built_on() > kept.metadata.num_exchanges:
-            found = kept.tip  # the other side's sum has more of this site than its checkpoint
-        elif is_discarded:
-            cursors[self._site] = kept._replace(metadata=sides.reverted(own.metadata, kept.metadata))
-        elif entries and not _is_behind(entries[-1], kept):
-            found = steps_since(entries, kept.tip)
-            cursors[self._site] = steps.cursor_after(kept, entries)._replace(metadata=own.metadata)
-        if isinstance(found, Link):
-            self._own_need = {self._site: max(found.step, kept.step + 1)}
-            return None
+        cursors = dict(steps.known.cursors if stored is None else stored.cursors)
+        cursor = cursors.get(self._site, steps.no_cursor)
+        last_step = cursor.step
+        found = self._route(self._site, cursor)
         total = member.owners.make(Total, member.origin.held, member.owners)
         if stored is not None:
             stored.add_to(total)
-        for entry in found:
-            add(member.owners, total, bodies_of(self._exchange, self._site, entry))
+        elif cursors:
+            member.owners.each(total.copy_from, steps.known.total)
+        if isinstance(found, Route) and found.target is not None:
+            for sign, entries in ((-1, found.undone), (1, found.added)):
+                for entry in entries:
+                    add(member.owners, total, bodies_of(self._exchange, self._site, entry), sign)
+            cursor = steps.cursor_after(
+                cursor, steps.own_entries[: steps.own_entries.index(found.target) + 1]
+            )
+        if self._sides.is_losing or isinstance(found, Link):
+            kept = told_in_stage(cursor.metadata, member.config.stage)
+            cursor = cursor._replace(
+                metadata=self._sides.give_way(own.metadata, kept.num_exchanges, kept.work.num_tokens)
+            )
+        elif found.target is not None:
+            cursor = cursor._replace(metadata=own.metadata)
+        cursors[self._site] = cursor
 
         others = sorted(cursors.keys() & member.roster.others)
         for name in others:
             member.before_taking(name, cursors[name].metadata)
         steps.replace_sum(total, cursors)
-        member.last_number = max(member.last_number, member.number_of(kept.step))
+        member.last_number = max(member.last_number, member.number_of(last_step))
         for name in others:
             steps.count(name, cursors[name])
-        if stored is not None:
-            self._storing.covered = stored.cursors
-        if is_discarded:
-            num_lost = own.metadata.num_exchanges - kept.metadata.num_exchanges
-            warning = (
-                "this site was cut off from other members for too long to merge the two models. It takes the other side's "
-                f"model, and discards its own last {num_lost} outer steps"
-            )
-            member.report(WorkerWarned(warning))
+        if stored is not None or member.has_greeted:
+            self._storing.note_taken(stored)
         self.needed = {}
-        self._own_need = {}
-        return steps.contribution_at(cursors[self._site])
+        return steps.contribution_at(cursor)
 
-    def _num_built_on(self) -> int:
-        """How many of this site's exchanges the members whose steps it lacks have trained on."""
-        told = self._member.vetting.told
-        return max((num_heard(told[name], self._site) for name in told.keys() & self.needed), default=0)
 
-    def _is_estranged(self, own: Metadata, kept: Cursor, cursors: Mapping[str, Cursor]) -> bool:
-        """From the side whose checkpoint has these `cursors`. Its members may have told more since."""
-        side = {name: cursor.metadata for name, cursor in cursors.items()}
-        side |= {name: told for name, told in self._member.vetting.told.items() if name in self.needed}
-        return sides.is_estranged(self._site, own, kept.metadata.num_exchanges, side, self._max_apart())
+def _entry_of(entries: Sequence[Entry], num_exchanges: int) -> Entry | None:
+    """The first of a log's `entries` that has this version."""
+    epoch = epoch_of(entries[-1].metadata)
+    fitting = (entry for entry in entries if entry.metadata.num_exchanges == num_exchanges)
+    return next((entry for entry in fitting if epoch_of(entry.metadata) == epoch), None)
 
 
 def _is_behind(entry: Entry, cursor: Cursor) -> bool:
     """Whether a sum has a later version than `entry`, from a checkpoint."""
     is_same_log = entry.metadata.history.line in ("", cursor.metadata.history.line)
-    return bool(cursor.tip.id) and is_same_log and entry.step < cursor.step and entry.tip != cursor.tip
+    has_other_steps = entry.tip != cursor.tip or entry.metadata.num_exchanges < cursor.metadata.num_exchanges
+    return cursor.metadata.num_exchanges > 0 and is_same_log and entry.step < cursor.step and has_other_steps

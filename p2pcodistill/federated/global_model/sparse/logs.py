@@ -25,6 +25,8 @@ class Logged(Contribution):
     """A contribution that has arrived as the `entries` of a log. It has neither amounts nor buffers."""
 
     entries: Sequence[Entry]
+    target: Entry | None = None
+    """The one with this version, unless that is the last."""
 
 
 class LogReader:

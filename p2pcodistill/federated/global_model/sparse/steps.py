@@ -7,7 +7,6 @@ import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-import torch
 from blake3 import blake3
 from torch import Tensor
 
@@ -16,11 +15,12 @@ from p2pcodistill.core.checkpoint.manifest import Part, codec_words
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.core.transport.rate_limit import MAX_BURST_FRAMES, MAX_FRAMES_PER_S
 from p2pcodistill.errors import GroupError, OversizedError, RefusedError
-from p2pcodistill.federated.global_model.absence import Partitions
+from p2pcodistill.federated.global_model.absence import Mark, Partitions
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.contribution_sum import Term
 from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
+from p2pcodistill.federated.global_model.forks import LATE_INTERVALS, num_heard
 from p2pcodistill.federated.global_model.guards.vetting import (
     JUMPED,
     REPLACED,
@@ -28,7 +28,7 @@ from p2pcodistill.federated.global_model.guards.vetting import (
     UnfitError,
     in_stage,
 )
-from p2pcodistill.federated.global_model.latecomers import num_heard
+from p2pcodistill.federated.global_model.origin import Origin
 from p2pcodistill.federated.global_model.resuming import Saved
 from p2pcodistill.federated.global_model.series import steps_per_version
 from p2pcodistill.federated.global_model.sparse.entries import (
@@ -37,20 +37,19 @@ from p2pcodistill.federated.global_model.sparse.entries import (
     Link,
     Outline,
     changed_buffers,
-    steps_since,
+    route,
     with_buffers,
     write_entry,
 )
 from p2pcodistill.federated.global_model.sparse.logs import Logged, bodies_of
 from p2pcodistill.federated.global_model.sparse.optimizer import LOOKAHEAD, SparseOptimizer
-from p2pcodistill.federated.global_model.sparse.sides import LATE_INTERVALS, Retention
+from p2pcodistill.federated.global_model.sparse.retention import Retention
 from p2pcodistill.federated.global_model.sparse.total import Cursor, StepSum, Total, add, stage
 from p2pcodistill.federated.global_model.steps import OuterSteps, StepPlan
 from p2pcodistill.federated.global_model.vectors import Amounts
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
-    from p2pcodistill.federated.global_model.member import Origin
 
 
 class SparseSteps(OuterSteps):
@@ -63,7 +62,7 @@ class SparseSteps(OuterSteps):
         site: str,
         config: GlobalModelConfig,
         origin: Origin,
-        before: Mapping[str, Amounts | Tensor],
+        before: Mapping[str, Mark],
         vector: CorrectionVector,
         exchange: MemberExchange,
         clock: Callable[[], float],
@@ -247,13 +246,19 @@ class SparseSteps(OuterSteps):
             self.known.put(name, contribution)
             return turns
         assert isinstance(contribution, Logged) and not self._unapplied
-        last = self.cursor_after(self.cursor_of(name), contribution.entries)
-        found = steps_since(contribution.entries, self.cursor_of(name).tip)
+        entries = contribution.entries
+        target = contribution.target or entries[-1]
+        last = self.cursor_after(self.cursor_of(name), entries[: entries.index(target) + 1])
+        found = route(entries, self.cursor_of(name).tip, target)
         if isinstance(found, Link):  # with a gap, it would have been deferred
             raise ReplacedError(REPLACED)
-        entries = contribution.entries
+        for entry in found.undone:
+            bodies = bodies_of(self._exchange, name, entry)
+            stage(self._owners, self.known.total, bodies, -1)
+            turns |= self._add_staged(bodies)
+            self.count(name, self.cursor_of(name)._replace(tip=entry.parent))
         first = 0
-        for entry in found:  # a later step may be refused, so each counts by itself
+        for entry in found.added:  # a later step may be refused, so each counts by itself
             end = entries.index(entry) + 1
             cursor = self.cursor_after(self.cursor_of(name), [*entries[first : end - 1], entry])
             bodies = bodies_of(self._exchange, name, entry)
@@ -307,16 +312,15 @@ class _LogPartitions(Partitions):
 
     needs_amounts = False
 
-    def __init__(self, site: str, before: Mapping[str, Amounts | Tensor], steps: SparseSteps) -> None:
+    def __init__(self, site: str, before: Mapping[str, Mark], steps: SparseSteps) -> None:
         super().__init__(site, before, None, steps.known.owners)
         self._steps = steps
 
-    def _as_now(self, own: Contribution) -> Tensor:
-        return torch.tensor(own.metadata.num_exchanges, device="cpu")
-
-    def _scaled_back(self, own: Contribution, name: str, kept_share: float) -> Amounts:
-        num_kept = own.metadata.num_exchanges - own.metadata.history.apart[name].num_open
-        if isinstance(before := self.before.get(name), Tensor):
-            num_kept = max(int(before), num_kept - LATE_INTERVALS * self._owners.num_turns)
+    def _scaled_back(self, own: Contribution, name: str, num_parallel: int, kept_share: float) -> Amounts:
+        num_kept = own.metadata.num_exchanges - num_parallel
+        if name in self.before:
+            num_kept = max(
+                self.before[name].num_exchanges, num_kept - LATE_INTERVALS * self._owners.num_turns
+            )
         self._steps.take_back(num_kept, 1 - kept_share)
         return own.amounts

@@ -1,4 +1,4 @@
-"""The one checkpoint of the sum that a site's node holds: when it is stored, how it is read, and asking for another."""
+"""The checkpoint of the sum that a site's node holds: when it is stored, how it is read, and asking for another."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ import math
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
-from p2pcodistill.core.checkpoint.log import CHECKPOINT, Index
+from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED, Index
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.group.receiving import NotDeliveredError
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import RefusedError, SchemaMismatchError
+from p2pcodistill.federated.global_model.member_view import MemberView
 from p2pcodistill.federated.global_model.sparse.checkpoint import StoredCheckpoint, epoch_of, frames_of
 from p2pcodistill.federated.global_model.sparse.steps import SparseSteps
 from p2pcodistill.federated.global_model.sparse.total import Cursor
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
-    from p2pcodistill.federated.global_model.member import Member
 
 ASK_INTERVAL_S = 1.0
 _MAX_UNSTORED_INTERVALS = 32
@@ -27,7 +27,7 @@ _MAX_UNSTORED_INTERVALS = 32
 class Storing:
     """For a `member` with these `steps`, at rank 0."""
 
-    def __init__(self, member: Member, steps: SparseSteps, exchange: MemberExchange) -> None:
+    def __init__(self, member: MemberView, steps: SparseSteps, exchange: MemberExchange) -> None:
         self._member = member
         self._steps = steps
         self._exchange = exchange
@@ -38,8 +38,7 @@ class Storing:
         self.lacked: Collection[str] = ()
         """The members whose steps this site cannot add, and who are going to fetch its side's sum."""
         self._stored_for: object = None
-        self._offer: Offer | None = None
-        self._opened: StoredCheckpoint | None = None
+        self._opened: dict[str, tuple[Offer, StoredCheckpoint | None]] = {}
         self._asked_s = -math.inf
 
     @property
@@ -72,22 +71,31 @@ class Storing:
             self.covered = dict(known.cursors)
             self._stored_for = self._occasion
 
-    def open(self) -> StoredCheckpoint | None:
-        """The node's checkpoint, unless it is of no use. Raises NotDeliveredError."""
-        offer = self._exchange.inbox().offers.get(CHECKPOINT)
-        if offer is not None and offer != self._offer:
-            try:
-                self._opened = StoredCheckpoint(offer, self._exchange, self._member.origin)
-            except NotDeliveredError:
-                raise
-            except (RefusedError, OSError) as error:
-                self.reject(error)
-            self._offer = offer
-        return self._opened
+    def open(self) -> list[StoredCheckpoint]:
+        """The node's own checkpoint, and one that it has fetched, unless they are of no use. Raises NotDeliveredError."""
+        offers = self._exchange.inbox().offers
+        for origin in (CHECKPOINT, FETCHED):
+            offer = offers.get(origin)
+            if offer is not None and (origin not in self._opened or offer != self._opened[origin][0]):
+                try:
+                    self._opened[origin] = offer, StoredCheckpoint(offer, self._exchange, self._member.origin)
+                except NotDeliveredError:
+                    raise
+                except (RefusedError, OSError) as error:
+                    self.reject(offer, error)
+        return [stored for _, stored in self._opened.values() if stored is not None]
 
-    def reject(self, error: Exception) -> None:
-        """Do without the node's checkpoint. One from before a rollback, or one just replaced, is worth no warning."""
-        self._opened = None
+    def note_taken(self, stored: StoredCheckpoint | None) -> None:
+        """The sum has been replaced. A fetched checkpoint has passed all checks by now, and may become the node's own."""
+        self.covered = None
+        if stored is not None:
+            self._opened[stored.offer.teacher] = stored.offer, None if self._member.has_greeted else stored
+            if stored.offer.teacher == CHECKPOINT and not self._member.has_greeted:
+                self.covered = stored.cursors
+
+    def reject(self, offer: Offer, error: Exception) -> None:
+        """Do without a checkpoint. One from before a rollback, or one just replaced, is worth no warning."""
+        self._opened[offer.teacher] = offer, None
         if not isinstance(error, SchemaMismatchError | FileNotFoundError):
             self._member.report(WorkerWarned(f"the stored sum of the members' steps cannot be used: {error}"))
 

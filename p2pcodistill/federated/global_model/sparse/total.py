@@ -53,17 +53,24 @@ class Total:
         """The whole numbers, which `add` changes in place."""
         return Amounts(self._wholes_N)
 
+    def copy_from(self, other: Total) -> None:
+        """Become equal to the `other` sum."""
+        self._wholes_N.copy_(other._wholes_N)
+        self._bounds = dict(other._bounds)
+
     def room(self) -> float:
         """How far any weight can still move, at least."""
         return UNIT * (MAX_WHOLE - max(self._bounds.values(), default=0))
 
-    def stage(self, bodies: Bodies) -> float:
-        """Decode the next step, and return the sum of its squares. Raises RefusedError."""
+    def stage(self, bodies: Bodies, sign: int = 1) -> float:
+        """Decode the next step, times this `sign`, and return the sum of its squares. Raises RefusedError."""
         self._staged = {}
         squares = 0.0
         for index, body in bodies.items():
             names = self._held.fragments[index]
             changes = decode_body(body, [len(self._tensors[name]) for name in names])
+            if sign < 0:
+                changes = [change._replace(multiples=-change.multiples) for change in changes]
             self._staged[index] = dict(zip(names, changes, strict=True))
             for name, change in self._staged[index].items():
                 self._require_room(name, change)
@@ -135,20 +142,20 @@ class Total:
         return bodies
 
 
-def stage(owners: Owners, total: Total, bodies: Bodies) -> float:
+def stage(owners: Owners, total: Total, bodies: Bodies, sign: int = 1) -> float:
     """At rank 0: give each rank its part of a step. Returns the step's size (rms). Raises RefusedError."""
     dealt: dict[int, dict[int, bytes]] = {rank: {} for rank in range(owners.rpc.world_size)}
     for index, body in bodies.items():
         if not 0 <= index < len(owners.rank_of):
             raise MalformedError("one of its steps has a fragment that this model lacks")
         dealt[owners.rank_of[index]][index] = body
-    squares = owners.at({rank: functools.partial(total.stage, own) for rank, own in dealt.items()})
+    squares = owners.at({rank: functools.partial(total.stage, own, sign) for rank, own in dealt.items()})
     return math.sqrt(sum(squares.values()) / owners.num_weights)
 
 
-def add(owners: Owners, total: Total, bodies: Bodies) -> None:
+def add(owners: Owners, total: Total, bodies: Bodies, sign: int = 1) -> None:
     """At rank 0: add a step to a sum that no weights follow. Raises RefusedError."""
-    stage(owners, total, bodies)
+    stage(owners, total, bodies, sign)
     owners.each(total.add)
 
 

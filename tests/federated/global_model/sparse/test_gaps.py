@@ -16,7 +16,7 @@ from p2pcodistill.core.checkpoint.log import CHECKPOINT
 from p2pcodistill.core.telemetry.node_events import FramePublished, SumFetched, SumServed
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, WorkerWarned
 from p2pcodistill.federated.global_model.events import MembersAwaited
-from p2pcodistill.federated.global_model.sparse import entries, sides
+from p2pcodistill.federated.global_model.sparse import entries, retention
 
 MAX_LOSS = 1.15
 soak = pytest.mark.soak
@@ -24,7 +24,7 @@ soak = pytest.mark.soak
 
 @pytest.fixture(autouse=True)
 def audit(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(sides, "_MAX_FRAMES", 16)  # without a member that serves
+    monkeypatch.setattr(retention, "_MAX_FRAMES", 16)  # without a member that serves
     with audited():
         yield
 
@@ -102,7 +102,7 @@ def test_sides_that_have_ended_apart_come_to_agree_in_their_buffers_too() -> Non
     consortium.heal("b")
     end_well(consortium, "ab")
 
-    assert "discards" in warnings_of(consortium, "b") and not warnings_of(consortium, "a")
+    assert sum("discards" in warnings_of(consortium, name) for name in "ab") == 1
 
 
 @pytest.mark.parametrize("budget", [pytest.param(None, marks=soak), 4 * NUM_STEPS])
@@ -167,7 +167,7 @@ def test_a_step_that_only_one_member_has_got_before_its_site_lost_it_is_dropped(
     consortium.heal("b")
     end_well(consortium, "abc")
 
-    assert consortium.of(SumFetched, "b")
+    assert not consortium.of(TeacherRefused, "b")
 
 
 def test_retiring_the_only_member_with_the_pruned_steps_ends_the_wait() -> None:

@@ -8,7 +8,7 @@ from federated.global_model.audit import audited
 from federated.global_model.consortia import SparseConsortium
 from helpers.wording import Naming
 
-from p2pcodistill.core.checkpoint.log import CHECKPOINT, Index
+from p2pcodistill.core.checkpoint.log import FETCHED, Index
 from p2pcodistill.core.telemetry.node_events import SumFetched
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, WorkerWarned
 from p2pcodistill.federated.global_model.sparse import checkpoint, entries, steps
@@ -121,7 +121,7 @@ def test_a_bad_checkpoint_makes_room_for_another(
 
     assert consortium.of(SumFetched, "b") and not consortium.num_updates("b")
     assert "cannot be used" in consortium.of(WorkerWarned, "b")[0].why
-    assert not consortium.nodes["b"].store.chain(CHECKPOINT)
+    assert not consortium.nodes["b"].store.chain(FETCHED)
 
 
 def test_a_wrong_sum_shows_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,221 @@
+"""What the verdict of `forks` means for this site: whose frames do not count, whom it waits for, and when it gives way.
+
+A site that is losing stops training at once, but only gives way when the verdict is clear or has lasted. So at a near tie,
+in which each side hears of the other's work late, nothing is undone until both see the same.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+from dataclasses import replace
+
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.federated.global_model import forks
+from p2pcodistill.federated.global_model.arrivals import Arrivals
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.federated.global_model.events import MembersAwaited, MembersGivenUp
+from p2pcodistill.federated.global_model.guards.vetting import Vetting, told_in_stage
+from p2pcodistill.federated.global_model.history import Roster
+
+MIN_DOUBT_S = 10.0
+"""A verdict that is not clear has to last so long, however short the rounds are."""
+
+
+class Sides:
+    """At rank 0, within one launch. Call `review` whenever a member has told something, and `wait` after acting on it."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        config: GlobalModelConfig,
+        vetting: Vetting,
+        arrivals: Arrivals,
+        num_turns: int,
+        clock: Callable[[], float],
+        report: Callable[[Event], None],
+    ) -> None:
+        self._roster = roster
+        self._site = roster.site
+        self._config = config
+        self._vetting = vetting
+        self._arrivals = arrivals
+        self._clock = clock
+        self._report = report
+        self.max_late = forks.LATE_INTERVALS * num_turns
+        self.verdict = forks.Verdict()
+        self.takes_mean = True
+        """Whether sides merge: without a budget, under a cap, and beside a member whose release knows no other way."""
+        self.unreachable: set[str] = set()
+        """The members whose model this site has awaited in vain, until one of them is heard from."""
+        self.awaited: list[str] = []
+        self._reason = ""
+        self._told: dict[str, Metadata] = {}
+        self._kept: set[str] = set()  # losers whose steps stay, since they are not there to revert them
+        self._heard_s: dict[str, float] = {}
+        self._doubt_s = MIN_DOUBT_S
+        self._losing_s = self._waiting_s = math.inf
+
+    @property
+    def trusted(self) -> list[str]:
+        """The other members that can still contribute."""
+        gone = {*self._roster.retired, *self._arrivals.shut_out}
+        return [name for name in self._roster.others if name not in gone]
+
+    def hear(self, name: str, metadata: Metadata) -> None:
+        """A version of the member `name` has arrived."""
+        if metadata.serial != self._vetting.told.get(name, Metadata()).serial:
+            self._heard_s[name] = self._clock()
+            self._kept.discard(name)
+            if name in self.unreachable:
+                self.unreachable = set()
+
+    def review(self, own: Metadata, max_merged: float, silent_rounds_s: float) -> None:
+        """Renew the `verdict`. A mean can be taken of `max_merged` exchanges at most."""
+        counted = self._vetting.metadata_of
+        trusted = self.trusted
+        self._told = told = {self._site: own}
+        for name, metadata in self._vetting.told.items():
+            if name not in self._kept and self._vetting.adds_up(name, own):
+                # A fetched sum may be ahead of the logs.
+                newest = max(metadata, counted.get(name, metadata), key=lambda each: each.num_exchanges)
+                told[name] = told_in_stage(newest, own.history.stage)
+        is_earlier = any(
+            told[name].num_exchanges and not told[name].history.heard_tokens
+            for name in told.keys() & {self._site, *trusted}
+        )
+        self.takes_mean = is_earlier or not own.work.budget_tokens or self._config.max_share is not None
+        former = told.keys() - {self._site, *trusted}
+        self.verdict = forks.decide(
+            told if max_merged < math.inf or not self.takes_mean else {self._site: own},
+            num_members=1 + len(trusted),
+            max_late=self.max_late,
+            max_merged=max_merged if self.takes_mean else None,
+            unreachable=self.unreachable | former,
+        )
+        if self._config.density is None:
+            self._keep([name for name in self.verdict.losers & former if self.verdict.model.get(name)])
+        self._vetting.verdict = self.verdict
+        self._doubt_s = max(MIN_DOUBT_S, silent_rounds_s)
+        self._losing_s = min(self._losing_s, self._clock()) if self.is_losing else math.inf
+
+    # --- what follows from the verdict ---------------------------------------------------------------------------------
+
+    @property
+    def is_losing(self) -> bool:
+        """Whether this site has yet to give way."""
+        return self._site in self.verdict.losers
+
+    def defers(self, name: str) -> bool:
+        """Whether the member `name` is on another side than this site."""
+        if self.is_losing and name in self._told:
+            return self._lead(name, self._site) > 0
+        if name not in self.verdict.losers:
+            return False
+        # Of dense steps, only the newest version can be had. If that is near enough, all sites can agree on it.
+        is_needed = self._told[self._site].is_final or name not in self._vetting.metadata_of
+        return not (self._config.density is None and is_needed and self.fits(name, self._told[name]))
+
+    def _lead(self, name: str, other: str) -> int:
+        return self.verdict.versions.lead(*(forks.model_of(each, self._told[each]) for each in (name, other)))
+
+    def is_behind(self, name: str) -> bool:
+        """Whether it is for the member `name` to fetch this site's sum, if each lacks steps of the other."""
+        winners = self.verdict.winners
+        if name not in winners or self._site not in winners[: winners.index(name)]:
+            return False
+        return self._lead(self._site, name) > self.max_late
+
+    def fits(self, name: str, metadata: Metadata) -> bool:
+        """Whether this version of the member `name` is about the one in the winners' model."""
+        verdict = self.verdict
+        return (
+            verdict.versions.distance(name, metadata.num_exchanges, verdict.model.get(name, 0))
+            <= self.max_late
+        )
+
+    @property
+    def unreverted(self) -> list[str]:
+        """The losers of whom this site does not hold the winners' version. Its sum is then no model."""
+        if self.is_losing or not self.verdict.losers:
+            return []
+        counted = self._vetting.metadata_of
+        return sorted(
+            name for name in self.verdict.losers if not self.fits(name, counted.get(name, Metadata()))
+        )
+
+    @property
+    def gives_way(self) -> bool:
+        """Whether the site is losing for good, and the winners' frames are here."""
+        if not self.is_losing:
+            return False
+        told = self._vetting.told
+        for name in self._roster.others:
+            if self.verdict.model.get(name, 0) > told.get(name, Metadata()).num_exchanges + self.max_late:
+                return False
+        # News of a member that this site has long not heard from may turn any verdict.
+        ahead = {name for name in self.verdict.winners if self.defers(name)}
+        is_informed = not any(map(self._arrivals.is_newer_coming, {*self.trusted} - ahead))
+        return (self.verdict.is_clear and is_informed) or self._clock() - self._losing_s >= self._doubt_s
+
+    def give_way(self, own: Metadata, kept: int, num_tokens: int | None) -> Metadata:
+        """The site has reverted to the version that is `kept`, which has so many tokens, or as many as the winners say.
+        Tell the user, and return its new metadata."""
+        winners = [name for name in self.verdict.winners if name != self._site]
+        if num_tokens is None:
+            witness = max(
+                (self._told[name] for name in winners), key=lambda each: forks.num_heard(each, self._site)
+            )
+            num_tokens = witness.history.heard_tokens.get(self._site, 0)
+        num_steps = self.verdict.versions.num_beyond(self._site, own.num_exchanges, kept)
+        warning = (
+            f"this site was cut off from {winners[0]}, whose side has the model of the run. It takes that model, and "
+            f"discards {num_steps} of its own outer steps"
+        )
+        if own.work.budget_tokens and own.work.num_tokens > num_tokens:
+            warning += f", whose {own.work.num_tokens - num_tokens:,} tokens return to the budget"
+        self._report(WorkerWarned(warning))
+        return forks.reverted(self._site, self._told | {self._site: own}, winners[0], kept, num_tokens)
+
+    # --- waiting -------------------------------------------------------------------------------------------------------
+
+    def wait(self, step: int, pruned: Collection[str]) -> None:
+        """Renew who is `awaited`. The site lacks a sum with the `pruned` steps of these members.
+
+        It waits for as long as the run trains on without it, and for `wait_s` after that. A finished model's sum is
+        worth any wait, and without a budget, nobody could make up for lost steps."""
+        now_s = self._clock()
+        winners = [name for name in self.verdict.winners if name != self._site]
+        is_finished = any(
+            self._told[name].work.spent_tokens and self._told[name].is_final for name in winners
+        )
+        awaited, reason = [] if is_finished else self.unreverted, "revert"  # `Ending` names them then
+        if pruned:
+            awaited, reason = sorted(pruned), "checkpoint"
+        elif self.is_losing:
+            awaited, reason = sorted(filter(self.defers, winners)), "fork"
+        self._waiting_s = min(self._waiting_s, now_s) if awaited else math.inf
+        heard_s = max(self._waiting_s, *self._heard_s.values(), -math.inf)
+        patience_s = max(self._config.wait_s, 2 * self._doubt_s)
+        has_budget = self._site in self._told and self._told[self._site].work.budget_tokens
+        if now_s - heard_s >= patience_s and not (pruned and (is_finished or not has_budget)):
+            self._report(MembersGivenUp(step, awaited, reason, patience_s))
+            self._waiting_s = now_s
+            self._keep(self.unreverted)
+            if reason != "revert":
+                self.unreachable |= {*awaited, *filter(self.defers, winners)}
+        if awaited != self.awaited or (awaited and reason != self._reason):
+            self._report(MembersAwaited(step, awaited, reason, self._config.wait_s))
+        self.awaited, self._reason = awaited, reason
+
+    def _keep(self, losers: Collection[str]) -> None:
+        for name in losers:
+            self._kept.add(name)
+            self.verdict = replace(self.verdict, losers=self.verdict.losers - {name})
+            warning = (
+                f"{name} has trained apart, and is not there to take that back, so its steps stay in the model: if the "
+                "loss rises, roll back with `p2pcodistill continue FILE --from DIGEST`"
+            )
+            self._report(WorkerWarned(warning))
