@@ -1,0 +1,74 @@
+"""Some random histories, those in which a release has failed, and that the checks can fail. `make soak` plays 2,000."""
+
+from typing import Any
+
+import pytest
+from histories.__main__ import shrunk
+from histories.checking import broken, concessions
+from histories.drawing import Fault, History, draw
+from histories.playing import Play
+
+from p2pcodistill.federated.global_model import forks
+
+SITES = ((6, 1.2), (12, 1.0), (16, 1.05))
+REQUEUES = History(SITES, (Fault("requeue", "c", 1, 8), Fault("requeue", "a", 8, 8)), num_rounds=14)
+CUT = History(SITES, (Fault("cut", "c", 1, 16),), num_rounds=14)
+STALE_PEER = History(SITES, (Fault("kill", "c", 2, 7), Fault("requeue", "a", 7, 3), Fault("wipe", "b", 7, 2)))
+KNOWN = {
+    "requeues": REQUEUES,
+    "sparse-requeues": REQUEUES._replace(steps="sparse"),
+    "requeues-without-budget": History(
+        SITES, (Fault("requeue", "c", 1, 12), Fault("requeue", "a", 12, 14)), num_rounds=16, has_budget=False
+    ),
+    "sides-that-add-up-to-the-budget": CUT,
+    "minority-that-ends-alone": History(SITES, (Fault("cut", "a", 1, 70),), "sparse", 8),
+    "stale-peer": STALE_PEER,
+    "sparse-stale-peer": STALE_PEER._replace(steps="sparse"),
+    "sum-that-goes-offline": History(
+        SITES, (Fault("requeue", "bc", 1, 14), Fault("leave", "a", 16.4)), "sparse", latency_ms=600
+    ),
+}
+
+
+@pytest.mark.parametrize("name", KNOWN)
+def test_a_known_history_takes_no_more_than_running_the_command_again(name: str) -> None:
+    play = Play(KNOWN[name])
+
+    assert broken(play) == {}
+    assert {*play.followed} <= {"run again"} and not concessions(play)
+    if "offline" in name:
+        assert any("pruned steps, and goes on" in text for _, text in play.record.said)
+
+
+def test_the_winners_agree_while_a_loser_with_few_steps_is_away() -> None:
+    faults = (
+        Fault("requeue", "a", 0, 7.8),
+        Fault("cut", "cd", 3.9, 6.6),
+        Fault("requeue", "d", 9.3, 5),
+        Fault("leave", "a", 12.4),
+    )
+    play = Play(History(((8, 1.0),) * 4, faults, num_rounds=14))
+
+    assert broken(play) == {} and play.followed == []
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_random_history(seed: int) -> None:
+    assert broken(Play(draw(seed))) == {}
+
+
+def test_a_rule_that_sees_no_fork_is_found_and_its_history_shrinks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(forks, "decide", lambda *_, **__: forks.Verdict())
+    history = CUT._replace(faults=(*CUT.faults, Fault("kill", "a", 3, 1)))
+
+    assert shrunk(history, lambda fewer: "parallel" in broken(Play(fewer))) == CUT
+
+
+def test_tokens_that_do_not_return_to_the_budget_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    reverted = forks.reverted
+
+    def with_one_more(*arguments: Any) -> Any:
+        return reverted(*arguments[:-1], arguments[-1] + 1)
+
+    monkeypatch.setattr(forks, "reverted", with_one_more)
+    assert [*broken(Play(CUT))] == ["tokens"]
