@@ -219,7 +219,7 @@ def train(sites, folder, case, **tables):
     assert sites.num_plain_steps >= NUM_STEPS
     waits = [wait for wait in sites.waits_in_plain_steps if not any(place in wait for place in NOT_OURS)]
     # The fit reads a task's own loss on the batches that it measures.
-    assert not [wait for wait in waits if not (name == "custom" and "teachers/measurements.py" in wait)]
+    assert not [wait for wait in waits if not (name == "custom" and "teachers/predictions.py" in wait)]
     return [{type(event).__name__: event for event in sites.wires[site].events} for site in NAMES]
 
 

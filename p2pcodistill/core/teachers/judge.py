@@ -84,7 +84,8 @@ class Judge:
         self._model, self.forward, self.report = bank.student.module, forward, report
         self._validate = validate
         self._is_scripts = validate is not None
-        self._draw: Draw | None = None
+        self.draw: Draw | None = None
+        """Only the reference loop has one."""
         self.advice = _ADVICE
         """How the user of this training loop can provide validation data."""
         self.classes = LabelShift()
@@ -108,7 +109,7 @@ class Judge:
 
     def serve(self, *, advice: str, validate: Validate | None = None, draw: Draw | None = None) -> None:
         """Take a trainer's validation, unless the script has given its own. If it fails, that is only warned of."""
-        self.advice, self._draw = advice, draw
+        self.advice, self.draw = advice, draw
         self.has_been_served |= validate is not None or draw is not None
         if not self._is_scripts:
             self._validate = validate
@@ -125,7 +126,7 @@ class Judge:
         """On every rank, before the strategies. Now and then, the ranks `may_agree` on whether there are batches."""
         self._step = step
         self.time.note_update(step)
-        if self._draw is not None:
+        if self.draw is not None:
             self.shown_step = step
         elif may_agree:
             self._agree_on_batches()
@@ -172,10 +173,10 @@ class Judge:
         self.is_asking = True
         try:
             with self.time.spending(purpose), torch.no_grad():
-                if self._draw is not None and self.shown.step != self._step:
+                if self.draw is not None and self.shown.step != self._step:
                     self.shown = ShownBatches(self.bank, self.gate, self.ranks, self._step)
                     with same_random_numbers(self.bank.device):
-                        drawn = self._draw(self._step)
+                        drawn = self.draw(self._step)
                         self.shown.kept = [KeptBatch(*each, None, self.bank.device) for each in drawn]
                 yield
         finally:  # a loop may catch the error, and go on

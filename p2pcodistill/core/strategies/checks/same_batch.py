@@ -50,7 +50,8 @@ class SameBatch:
         bank = self._context.teachers
         if not self._num_left or self._finding is not None:
             return
-        is_trainers = isinstance(batch.inputs, TakesShare)  # the very call that gave the logits
+        # A Trainer and the reference loop pass the very inputs that gave the logits.
+        is_trainers = isinstance(batch.inputs, TakesShare) or self._context.judge.draw is not None
         if is_trainers or bank.carries_state or self._context.gate.outputs.kind == "none":
             self._finding = _MATCH
         elif bank.student.can_run_before_backward:
