@@ -19,6 +19,8 @@ from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.report.history import SiteHistory
 
 _MIN_CHANGE_RATIO = 0.001
+_CLEAR_CHANGE_RATIO = 0.01
+"""Under a single seed, a smaller change may well reverse on other held-out rows."""
 _LARGE_CHANGE_RATIO = 0.05
 _CONFIDENCE = 0.95
 _OUTCOMES = {
@@ -88,6 +90,8 @@ def verdict(losses: Sequence[tuple[float, float]]) -> str:
     if len(losses) > 1:
         margin = stdtrit(len(losses) - 1, _CONFIDENCE) * stdev(differences) / math.sqrt(len(losses))
     direction = "better" if mean < 0 else "worse"
+    if len(losses) == 1 and tiny < abs(mean) < _CLEAR_CHANGE_RATIO * scale:
+        return f"probably {direction}"
     if abs(mean) > max(tiny, margin):
         return direction
     is_contradicted = any(difference * mean < 0 and abs(difference) > tiny for difference in differences)

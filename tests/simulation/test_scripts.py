@@ -240,6 +240,7 @@ def test_a_script_without_a_result_is_told_what_to_add(logged: list[Any], named:
     [
         ([(0.9, 1.0)], "better"),
         ([(-0.9, -1.0)], "worse"),
+        ([(2.801, 2.810)], "probably better"),
         ([(1.0001, 1.0)], "tie"),
         ([(0.0, 0.0)] * 2, "tie"),
         ([(0.9, 1.0), (1.05, 1.0), (0.9, 1.0)], "tie"),
