@@ -295,9 +295,12 @@ def teachers_compute_in_the_students_mixed_precision() -> None:
 def teachers_keep_in_float32_what_the_student_does() -> None:
     from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
+    class Router(nn.Linear):
+        def forward(self, x: Tensor) -> Tensor:
+            return super().forward(x.float())
+
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, 2))
-    model[1].register_forward_pre_hook(lambda _, inputs: inputs[0].float())  # as the router of experts does
+    model = nn.Sequential(nn.Linear(WIDTH, WIDTH), Router(WIDTH, 2))
     kept = dict.fromkeys(model[1].parameters(), torch.float32)
     policy = MixedPrecisionPolicy(torch.bfloat16, torch.float32, param_dtype_override_fn=kept.get)
     fully_shard(model, mp_policy=policy)
