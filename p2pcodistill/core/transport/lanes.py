@@ -437,11 +437,11 @@ class Lanes:
             channel.greeted_s = self._now_s()
         self.put(channel, lane, [wire.encode_greeting(wire.Greeting(lane, self._session, channel.id))])
 
-    def keep_alive(self) -> None:
-        """Send a sign of life on every connection."""
+    def keep_alive(self, *, on_bulk: bool) -> None:
+        """Send a sign of life on every control lane, and if `on_bulk`, on all other connections."""
         for channels in self.peers.values():
             for channel in channels.channels:
-                for number in channel.routes:
+                for number in channel.routes if on_bulk else [Lane.CONTROL]:
                     self.put(channel, number, [wire.KEEP])
 
     def lose(self, channel: Channel, why: str) -> None:

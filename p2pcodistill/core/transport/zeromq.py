@@ -14,6 +14,7 @@ before it hands them over: a *member* could fill memory with an endless one. Str
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 import sys
 from collections import defaultdict
@@ -72,6 +73,8 @@ _FILES_PER_PEER = 4
 _FILES_PER_DIAL = 4 if sys.platform == "linux" else 7
 """A dialled connection, its socket's mailbox, and the two of its monitor. Without `eventfd`, a mailbox is a socket pair."""
 _FILES_PER_TUNNEL = 2
+_BULK_KEEP_ALIVE_TICKS = 8
+"""The control lane shows that a site lives. Idle bulk connections only have to be remembered by proxies."""
 _MAX_IO_THREADS = 4
 """They encrypt, each for its share of the connections. More would outrun the one thread that hashes and stores."""
 MAX_CONNECTIONS_PER_S = 2.0
@@ -341,13 +344,13 @@ class ZeroMQTransport:
 
     async def _keep_alive(self) -> None:
         loop, timing = asyncio.get_running_loop(), self._timing
-        while True:
+        for tick in itertools.count():
             slept_from_s = loop.time()
             await asyncio.sleep(timing.keep_alive_s)
             now_s = loop.time()
             overslept = now_s - slept_from_s - timing.keep_alive_s > timing.silence_timeout_s / 2
             self._refusals.flush(now_s)
-            self._lanes.keep_alive()
+            self._lanes.keep_alive(on_bulk=tick % _BULK_KEEP_ALIVE_TICKS == 0)
             for channels in self._lanes.peers.values():
                 if overslept or self._inbox.full:
                     # Nothing was read, so nobody can have been heard: the silence is this process's own.
