@@ -63,6 +63,7 @@ def table(arms: Arms) -> Iterator[list[str]]:
         "test loss",
         "seeds",
         "sent by all sites",
+        "a site's mean upload",
         "frames of one site",
         "learning rate",
         "settings tried",
@@ -79,7 +80,7 @@ def table(arms: Arms) -> Iterator[list[str]]:
         if num_seeds > 1:
             loss += f" ± {line['spread']:.3f}"
         frames = f"{line['published_bytes'] / 1e6:.2f} MB" if "published_bytes" in line else ""
-        yield [_ARMS[arm][0], loss, str(num_seeds), _sent(arm, line), frames, rate, _tried(arm, line)]
+        yield [_ARMS[arm][0], loss, str(num_seeds), *_sent(arm, line), frames, rate, _tried(arm, line)]
 
 
 def _tried(arm: str, line: Mapping[str, Any]) -> str:
@@ -90,12 +91,16 @@ def _tried(arm: str, line: Mapping[str, Any]) -> str:
     return "none; the rate is that of `orthogonal`"
 
 
-def _sent(arm: str, line: Mapping[str, Any]) -> str:
+def _sent(arm: str, line: Mapping[str, Any]) -> list[str]:
+    """By all sites, and by one. Where bytes were not counted, each frame has at least reached all other sites."""
     if arm in _DATA_PARALLEL:
-        return "all gradients, at every step"
+        return ["all gradients, at every step", "its gradients"]
     if arm == "alone":
-        return "nothing"
-    return f"{line['bytes'] / 1e6:.1f} MB" if line["bytes"] else "not counted"
+        return ["nothing"] * 2
+    num_sites = 16 if arm.startswith("sixteen") else 4
+    num_bytes = line["bytes"] or num_sites * (num_sites - 1) * line["published_bytes"]
+    bound = "" if line["bytes"] else "at least "
+    return [f"{bound}{each / 1e6:.1f} MB" for each in (num_bytes, num_bytes / num_sites)]
 
 
 def digest(arms: Arms) -> str:

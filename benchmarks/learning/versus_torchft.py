@@ -12,7 +12,7 @@ more with 2 Mbit/s at the rate that was best on loopback. Run them on an idle ma
 steps late a frame comes.
 
 The arms with sparse steps search nothing. `sparse` and `sparse-often` take the rate that was best for `nodes`. So do
-`sixteen-rarely`, `sixteen` and `sixteen-often`, whose sites have a quarter of the batch. `sparse-muon` takes that of `muon`.
+`sixteen` and `sixteen-often`, whose sixteen sites have a quarter of the batch. `sparse-muon` takes that of `muon`.
 
 Bytes are TCP payload. For the nodes, relays between them count all of it, with encryption and control messages. For torchft,
 the kernel counts what the sites receive from other processes, which leaves out what they send to the lighthouse.
@@ -81,7 +81,6 @@ _FIXED = {
     "sparse": _SPARSE,
     "sparse-often": _SPARSE,
     "sparse-muon": {"learning_rate": MUON_RATE},
-    "sixteen-rarely": _SIXTEEN,
     "sixteen": _SIXTEEN,
     "sixteen-often": _SIXTEEN,
 }
@@ -276,13 +275,13 @@ def run_nesterov(job: Job) -> Outcome:
     return run_nodes(job, settings={"global_model": table})
 
 
-def run_sparse(job: Job, *, interval_steps: int, upload_mbit: float | None = None) -> Outcome:
+def run_sparse(job: Job, *, interval_steps: int, upload_mbit: float) -> Outcome:
     """Nodes with sparse steps, and the outer optimizer that the manual advises for their inner one."""
     outer_optimizer = "nesterov" if job.uses_muon else "orthogonal"
     settings = {
         "global_model": {"outer_optimizer": outer_optimizer, "density": DENSITY},
         "codistillation": {"exchange_interval_steps": interval_steps},
-        **({"max_upload_mbit": upload_mbit} if upload_mbit else {}),
+        "max_upload_mbit": upload_mbit,
     }
     return run_nodes(job, settings=settings)
 
@@ -349,7 +348,6 @@ ARMS: dict[str, Arm] = {
     "sparse": partial(run_sparse, interval_steps=SPARSE_INTERVAL_STEPS, upload_mbit=0.5),
     "sparse-often": partial(run_sparse, interval_steps=6, upload_mbit=WEAK_LINK_MBIT),
     "sparse-muon": partial(run_sparse, interval_steps=6, upload_mbit=WEAK_LINK_MBIT),
-    "sixteen-rarely": partial(run_sparse, interval_steps=SPARSE_INTERVAL_STEPS),
     "sixteen": partial(run_sparse, interval_steps=10, upload_mbit=WEAK_LINK_MBIT),
     "sixteen-often": partial(run_sparse, interval_steps=5, upload_mbit=WEAK_LINK_MBIT),
     "sparseloco": run_sparseloco,
