@@ -103,6 +103,19 @@ class Advice:
         return round(min(self._rate, 1 - self._rate) * self.compared.num_rows)
 
     @property
+    def _doubt_of_gain(self) -> str:
+        """A sentence if the rows leave open that the lone model is better than the recommended one."""
+        difference = self.compared.differences.get(f"{self.compared.recommended}-lone")
+        if not difference or (len(difference) > 1 and difference[-1] <= 0):
+            return ""
+        if len(difference) == 1:
+            return " These rows give no interval, so they cannot tell whether it beats the lone model."
+        most = show(difference[-1])
+        return (
+            f" These rows are too few to tell whether it beats the lone model: its loss may be {most} higher."
+        )
+
+    @property
     def in_words(self) -> str:
         """Which model to use, and why: sentences, of which the first begins in lower case."""
         compared, chosen = self.compared, self.compared.recommended
@@ -120,6 +133,7 @@ class Advice:
                     f" The lower loss of the {' and the '.join(map(self.name_of, better))} is within chance,"
                 )
                 told += f" and the {self.name_of(chosen)} is usually the better choice."
+            told += self._doubt_of_gain
             if others and (num_rarer := self._num_rarer_rows) is not None and num_rarer < _FEW_OF_A_CLASS:
                 told += f" The rarer class has only {num_rarer} of these rows, so this choice is uncertain."
         if chosen != "global" and self.has_global_model:

@@ -114,6 +114,15 @@ def test_a_choice_that_rests_on_a_few_rows_of_one_class_is_called_uncertain() ->
     assert "uncertain" not in told(0.1)
 
 
+def test_the_advice_says_if_the_rows_cannot_rule_out_that_training_alone_is_better() -> None:
+    def told(*difference: float) -> str:
+        return Advice(replace(COMPARED, differences={"own-lone": [*difference]})).in_words
+
+    assert told(-0.05, -0.455, 0.246) == Naming("too few", "lone model", "0.246")
+    assert told(-0.05) == Naming("cannot tell", "lone model")
+    assert "tell" not in told(-0.05, -0.08, -0.02)
+
+
 def test_the_advice_names_the_model_whose_lower_loss_it_passes_over() -> None:
     def told(**losses: float) -> str:
         return Advice(replace(COMPARED, losses={"own": 0.19, "global": 0.16} | losses)).in_words

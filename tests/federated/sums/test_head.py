@@ -43,6 +43,7 @@ from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
 from p2pcodistill.training.trainer.from_sums.class_counts import counts_to_add
 from p2pcodistill.training.trainer.from_sums.head import HeadStart
+from p2pcodistill.training.trainer.home.own_loop import OwnLoop
 from p2pcodistill.training.trainer.learner import Learner
 from p2pcodistill.training.trainer.loop import Training
 
@@ -416,6 +417,22 @@ def test_labels_are_not_corrected_while_all_train_from_a_head_that_fits_their_ro
         faults=[FaultConfig(kind=kind, sites=(site,), at_step=3) for kind, site in faults.get(trouble, ())],
     ).run()
     assert [is_corrected[0], is_corrected[-1]] == corrects
+
+
+@pytest.mark.parametrize("does_help", [True, False])
+def test_an_own_model_takes_up_the_sites_head_if_that_helps_and_spares_other_classes(tmp_path, does_help):
+    task = text_task(tmp_path, "a", "xy", save_encoder(tmp_path / "base"))
+    if not does_help:
+        swapped = [{"text": WORDS[words], "label": label} for words, label in ("xy", "yx")]
+        task["held_out"] = [str(write_rows(tmp_path / "swapped.jsonl", swapped))]
+    learner = Learner(spec_with_sums(task, tmp_path / "run", 1), torch.device("cpu"))
+    weight_KD = HeadStart(learner).layer.linear.weight
+    before_KD, loss_before = weight_KD.clone(), learner.evaluate(learner.model).loss
+    codistiller = Codistiller(learner.model, CodistillationConfig(), exchange=None, teachers=[])
+    with OwnLoop(learner, learner.model, shift_K=None).student_of(codistiller):
+        assert (learner.evaluate(learner.model).loss < loss_before / 2) == does_help
+        assert (weight_KD != before_KD).any(1).tolist() == [does_help, does_help, False]
+        torch.testing.assert_close(weight_KD.sum(0), before_KD.sum(0), atol=1e-3, rtol=0)
 
 
 def test_a_lone_site_keeps_its_head_if_the_steps_do_harm(tmp_path):

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.assembly.config.sums import takes_head
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.runfolder import OWN_MODEL_FILE
 from p2pcodistill.core.teachers.bank import State, map_tensors
@@ -20,6 +21,7 @@ from p2pcodistill.federated.own_model.own_model import OwnModel
 from p2pcodistill.federated.own_model.own_training import Measured, student_of
 from p2pcodistill.training.tasks.fine_tuning.network_model import collect_router_losses
 from p2pcodistill.training.trainer.accumulation import accumulate_gradient
+from p2pcodistill.training.trainer.home.own_head import blend_in_own_head
 from p2pcodistill.training.trainer.home.verdict import PRIVATE_NOTICE, PRIVATE_NOTICE_FILE, measure
 from p2pcodistill.training.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.training.trainer.learner import Learner
@@ -81,8 +83,11 @@ class OwnLoop:
 
     @contextlib.contextmanager
     def student_of(self, codistiller: Codistiller) -> Iterator[OwnModel]:
-        """Teacher and student begin with the site's class frequencies."""
+        """Teacher and student begin with the site's class frequencies, and with `[sums]` partly with its own head."""
+        spec = self._learner.spec
         with self._learner.bias.shifted(self._shift_K):
+            if spec.sums is not None and takes_head(spec.task):
+                blend_in_own_head(self._learner, codistiller.context.ranks)
             self._own = student_of(codistiller)
             seed_random_states(self._config.seed + 1, self._rank)
             try:
