@@ -137,6 +137,7 @@ def test_nothing_to_train_is_an_error() -> None:
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of torch.jit.script
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch makes no TorchScript")
 def test_torchscript_models_travel_but_are_refused_as_teachers() -> None:
     part = ModelPart.of(torch.jit.script(nn.Sequential(nn.Linear(2, 3))))
     assert part.state().keys() == {"0.weight", "0.bias"}

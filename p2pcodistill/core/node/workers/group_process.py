@@ -32,6 +32,8 @@ MAX_RESTART_DELAY_S = 60.0
 BRIEF_SPINNING = {"GOMP_SPINCOUNT": "1000"}
 """Environment for processes that train. Threads that spin for long while waiting take cores that others need (on two busy
 cores, 0.7 instead of 14 steps/s were seen). Spinning briefly is as fast when the cores are idle."""
+_LEAK_REPORT = re.compile(r"(?m)^ - (leaked |\.\.\. skipped).*|nanobind: .*|See https://nanobind\S*?\.html")
+"""The Triton of torch 2.16 may print dozens of such lines as a process ends, after the error that has ended it."""
 _ALONE = {
     "RANK": "0",
     "LOCAL_RANK": "0",
@@ -227,7 +229,7 @@ def shorten_log(path: Path) -> None:
 
 def log_tail(path: Path, *, max_lines: int = 12, from_bytes: int = 0) -> str:
     """The last lines of a log after offset `from_bytes`, without blank ones and torchrun's; empty if there is no log."""
-    lines = _end_of(path, from_bytes).splitlines()
+    lines = _LEAK_REPORT.sub("", _end_of(path, from_bytes)).splitlines()
     epitaphs = [index for index, line in enumerate(lines) if _TORCHRUN_EPITAPH in line]
     told = [
         line for line in lines[: epitaphs[-1] if epitaphs else None] if line.strip() and _TORCHRUN not in line
