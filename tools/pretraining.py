@@ -98,7 +98,7 @@ def _sent(arm: str, line: Mapping[str, Any]) -> list[str]:
     if arm == "alone":
         return ["nothing"] * 2
     num_sites = 16 if arm.startswith("sixteen") else 4
-    num_bytes = line["bytes"] or num_sites * (num_sites - 1) * line["published_bytes"]
+    num_bytes = line["bytes"] or num_sites * (num_sites - 1) * line.get("published_bytes", 0)
     bound = "" if line["bytes"] else "at least "
     return [f"{bound}{each / 1e6:.1f} MB" for each in (num_bytes, num_bytes / num_sites)]
 
