@@ -19,12 +19,12 @@ def teaching(arms: Sequence[ArmResult]) -> list[str]:
             continue
         for site, history in arm.sites.items():
             learning = history.state.learning
-            told = tell_teaching(site, history.state) or [
+            told = tell_teaching(site, history.state) + tell_averaging(site, history.state) or [
                 f"{name} taught {site} in {num_steps} steps"
                 for name, teacher in learning.teachers.items()
                 if (num_steps := learning.num_taught_steps(teacher))
             ]
-            if told := told + tell_averaging(site, history.state):
+            if told:
                 lines.append(f"{arm.name}, seed {arm.seed}: site {'; site '.join(told)}.")
     return lines
 
