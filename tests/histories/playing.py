@@ -37,7 +37,8 @@ MAX_UPDATES = 1024
 _ONE = 2.0**-6
 _PATIENCE_S = 120.0
 _BACKUP_AGE = 4
-_NUM_ATTEMPTS = 4
+_NUM_ATTEMPTS = 8
+"""Over a slow link, a dense backlog takes several times `WAIT_S`, and each attempt fetches a part of it."""
 
 
 class Update(NamedTuple):
@@ -209,7 +210,7 @@ class Play:
             return "roll back"
         if self.followed and not self.history.has_budget and "by training on" in said:
             return "train on"
-        return "run again" if self.ends and self.followed[-2:] != ["run again"] * 2 else None
+        return "run again" if self.ends else None
 
     def _settle(self) -> None:
         self.active_s = self.clock.now_s

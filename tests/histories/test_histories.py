@@ -22,6 +22,13 @@ KNOWN = {
     ),
     "sides-that-add-up-to-the-budget": CUT,
     "minority-that-ends-alone": History(SITES, (Fault("cut", "a", 1, 70),), "sparse", 8),
+    "stop-while-giving-way": History(
+        ((4, 1.33), (16, 1.06)),
+        (Fault("cut", "a", 1.8, 4), Fault("requeue", "a", 6.6, 0.2)),
+        "unserved",
+        7,
+        latency_ms=200,
+    ),
     "stale-peer": STALE_PEER,
     "sparse-stale-peer": STALE_PEER._replace(steps="sparse"),
     "sum-that-goes-offline": History(

@@ -498,7 +498,8 @@ class Member:
 
     def falls_behind(self) -> bool:
         """Stop training if this site cannot keep up with the run. Returns whether it has; the open interval is then void."""
-        if self.stop_requested or self.state is not State.TRAINING:
+        # At a stop, the open interval is still contributed, unless another model has just replaced its weights.
+        if (self.stop_requested and not self.correction.replaces) or self.state is not State.TRAINING:
             return False
         if self.pace.sits_out():
             self.fire(Trigger.LINK_TOO_SLOW)
