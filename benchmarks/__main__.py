@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from benchmarks import summary
 
 _MODULES = (
+    "learning.photos",
     "learning.unlike_sites",
     "learning.written_text",
     "learning.skewed_labels",
@@ -55,6 +56,7 @@ BENCHMARKS = {module.rpartition(".")[2]: f"benchmarks.{module}" for module in _M
 """The module of each benchmark, by its name."""
 _ONLY_IF_NAMED = ("head_membership", "fragment_turns", "large_fine_tuning", "privacy")
 _WITH_ARGUMENTS = (
+    "photos",
     "slow_links",
     "wan_goodput",
     "unlike_sites",

@@ -19,14 +19,9 @@ from __future__ import annotations
 
 import csv
 import json
-import os
-import resource
-import socket
 import statistics
-import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -41,6 +36,7 @@ from sklearn.metrics import log_loss
 from sklearn.preprocessing import normalize
 
 from benchmarks.figure import print_figure
+from benchmarks.sites.processes import FLOWER, ROOT, flower_surroundings, run_modules
 from benchmarks.sites.site_pair import write_node_files
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.core.telemetry.log import EventTail
@@ -57,8 +53,6 @@ from p2pcodistill.training.trainer.from_sums.head import HeadStart
 from p2pcodistill.training.trainer.learner import Learner
 from simulations.baselines import embeddings
 
-ROOT = Path(__file__).parents[2]
-FLOWER = Path(os.environ.get("FLOWER_FOLDER", ROOT / ".venv-peers" / "flower"))
 SITES = tuple(f"site{index}" for index in range(4))
 _OURS: dict[str, Any] = {"sums": {}, "global_model": {"own_model_share": 0}}
 SETTINGS: dict[str, dict[str, Any]] = {
@@ -77,7 +71,6 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "scikit_learn": {},
 }
 _ON = "banking77 at four sites, Dirichlet 0.1; Flower 1.42 with long-lived clients"
-_TIMEOUT_S = 3 * 3600
 _EMBEDDINGS: dict[str, Any] = {}
 """By the text; the seeds share many."""
 
@@ -141,7 +134,9 @@ def _prepare(folder: Path, data: Path, settings: Mapping[str, Any], seed: int) -
 
 def run_ours(folder: Path, data: Path) -> dict[str, float]:
     """The accuracy, bytes and processor time of four nodes."""
-    processor_s = _run([["p2pcodistill", "node", str(folder / f"{site}.toml")] for site in SITES], folder, {})
+    processor_s = run_modules(
+        [["p2pcodistill", "node", str(folder / f"{site}.toml")] for site in SITES], folder, {}
+    )
     traffic = [
         [
             record
@@ -159,16 +154,9 @@ def run_ours(folder: Path, data: Path) -> dict[str, float]:
 
 def run_flower(folder: Path, data: Path) -> dict[str, float]:
     """The same of Flower's server and four clients."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
-    environment = {
-        "PYTHONPATH": os.pathsep.join([str(FLOWER), str(ROOT)]),
-        "FLWR_TELEMETRY_ENABLED": "0",
-        "FLWR_DISABLE_UPDATE_CHECK": "1",
-        "FLWR_HOME": str(folder),
-    }
+    address, environment = flower_surroundings(folder)
     roles = [["benchmarks.learning.flower_peer", role, str(folder), address] for role in ("server", *SITES)]
-    processor_s = _run(roles, folder, environment)
+    processor_s = run_modules(roles, folder, environment)
     num_bytes = sum(json.loads((folder / f"flower-{site}" / "bytes.json").read_text()) for site in SITES)
     return {
         "accuracy": _accuracy(folder / f"flower-{SITES[0]}", data),
@@ -205,36 +193,6 @@ def _embedded(rows: Sequence[Mapping[str, str]]) -> tuple[Any, list[str]]:
 
 def _task() -> dict[str, Any]:
     return dict(load_scenario_table(ROOT / "simulations" / "comparisons" / "banking77_minilm.toml")["task"])
-
-
-def _run(modules: Sequence[Sequence[str]], folder: Path, environment: Mapping[str, str]) -> float:
-    """Run these modules side by side. Returns their processor seconds; raises RuntimeError if one fails."""
-    before, log = resource.getrusage(resource.RUSAGE_CHILDREN), folder / "output.log"
-    variables = os.environ | {"OMP_NUM_THREADS": "1", **environment}
-    with log.open("wb") as output:
-        # Linux shares the processor by session, and the workers of each node have one of their own.
-        processes = [
-            subprocess.Popen(
-                [sys.executable, "-m", *module],
-                env=variables,
-                stdout=output,
-                stderr=output,
-                start_new_session=True,
-            )
-            for module in modules
-        ]
-    deadline_s = time.monotonic() + _TIMEOUT_S
-    try:
-        while None in (statuses := [process.poll() for process in processes]) or any(statuses):
-            if any(statuses) or time.monotonic() > deadline_s:
-                raise RuntimeError(f"a process failed or hung:\n{log.read_text()[-3000:]}")
-            time.sleep(0.5)
-    finally:
-        for process in processes:
-            process.kill()
-            process.wait()
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return round(after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime, 1)
 
 
 def _accuracy(run_folder: Path, data: Path) -> float:
