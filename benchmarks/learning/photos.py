@@ -3,8 +3,8 @@
     python -m benchmarks photos DATA [JOB ...] [WAY ...] [SEED ...]
 
 DATA is the folder of CIFAR-10's binary version (https://www.cs.toronto.edu/~kriz/cifar.html), or an .npz file with the
-arrays `train_x`, `train_y`, `test_x` and `test_y`. By default, the job `like` runs in all `WAYS` with the seed 0. A run takes
-one to three minutes of one core. The nodes' uploads are limited, so that checkpoints come some steps late.
+arrays `train_x`, `train_y`, `test_x` and `test_y`. By default, the job `like` runs in all `WAYS` with the seed 0. A run
+takes one to three minutes of one core. The nodes' uploads are limited, so that checkpoints come some steps late.
 `make bench-peers CIFAR10=DATA` installs Flower, and runs this.
 """
 

@@ -106,6 +106,8 @@ class Teacher:
     version: Version | None = None
     start: Tensor | None = field(default=None, repr=False)
     state: State = field(default=None, repr=False)
+    is_averaged: bool = False
+    """Whether the student may average its weights with these."""
 
     @property
     def module(self) -> nn.Module:

@@ -29,6 +29,7 @@ from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.teachers.weighing import (
     MAX_AVERAGING_WEIGHT,
     MAX_WEIGHT,
+    capped,
     weigh,
     with_generalisation_gap,
 )
@@ -235,12 +236,20 @@ class TeacherFit:
         """`source` is what `TeachersWeighed` tells."""
         is_memorised = source == "repeated training"
         max_weight = 1.0 if is_memorised else MAX_WEIGHT
-        if self._config.averaging_share:
+        if self._config.averaging_share not in (0, "auto"):
             max_weight = MAX_AVERAGING_WEIGHT
         groups = [[name for name in table if name in teachers] for table in self._tables]
         turn = step // self._config.exchange_interval_steps % len(groups)
         weights = weigh(
             loss_of, groups[turn:] + groups[:turn], max_weight=max_weight, is_data_fresh=self._are_fresh()
+        )
+        weights |= capped(
+            {
+                name: each
+                for name, each in weights.items()
+                if each > 0 and self._bank.teachers[name].is_averaged
+            },
+            MAX_AVERAGING_WEIGHT,
         )
         self._broken = {name for name, weight in weights.items() if math.isnan(weight)}
         self.weights |= weights | dict.fromkeys(self._broken, 0.0)

@@ -39,8 +39,8 @@ def weigh(
         sound = [name for name in names if not math.isnan(score({name: 1.0}))]
         odds: dict[str, float] = {}
         for name in sorted(sound, key=lambda name: score({name: 1.0})):
-            odds = min(odds, *(_capped(odds | {name: each}, MAX_WEIGHT) for each in ODDS), key=score)
-        odds = _capped(discount_weaker(odds) if is_data_fresh else odds, max_weight)
+            odds = min(odds, *(capped(odds | {name: each}, MAX_WEIGHT) for each in ODDS), key=score)
+        odds = capped(discount_weaker(odds) if is_data_fresh else odds, max_weight)
         weights = {
             name: round(odds.get(name, 0.0), 3) if name in sound else math.nan for name in names
         } | weights
@@ -66,6 +66,7 @@ def with_generalisation_gap(
     return lambda odds: loss_of(odds) + gap / (1 + sum(odds.values()))
 
 
-def _capped(odds: Mapping[str, float], max_total: float) -> dict[str, float]:
+def capped(odds: Mapping[str, float], max_total: float) -> dict[str, float]:
+    """The `odds`, scaled down to this total if they exceed it."""
     excess = max(1.0, sum(odds.values()) / max_total)
     return {name: each / excess for name, each in odds.items()}

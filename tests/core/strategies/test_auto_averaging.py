@@ -220,3 +220,20 @@ def test_it_needs_no_burn_in_unless_the_file_asks_for_one() -> None:
     assert CodistillationConfig(averaging_share="auto").burn_in_steps == 0
     assert CodistillationConfig(averaging_share="auto", burn_in_steps=7).burn_in_steps == 7
     assert CodistillationConfig(averaging_share=0.5).burn_in_steps == CodistillationConfig().burn_in_steps
+
+
+def test_candidates_are_judged_with_statistics_of_their_own_and_leave_none() -> None:
+    def normed() -> nn.Module:
+        torch.manual_seed(0)
+        return nn.Sequential(nn.Linear(24, 16), nn.BatchNorm1d(16, momentum=0.0), nn.Linear(16, 4))
+
+    def validate(model: Any) -> Tensor:
+        torch.testing.assert_close(model[1].running_mean, model[0](site.inputs[:32]).mean(0))
+        return site.validate(model)
+
+    board = MemoryBoard()
+    site = Site(board, "a", "b", model=normed(), validate=validate)
+    train(30, site, Site(board, "b", "a", model=normed()))
+    norm = site.model[1]
+    assert site.num_validations >= 4 and norm.training
+    assert (norm.momentum, norm.num_batches_tracked, norm.running_mean.any()) == (0.0, 30, False)

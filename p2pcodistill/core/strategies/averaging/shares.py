@@ -11,8 +11,9 @@ import math
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from p2pcodistill.core.strategies.averaging.batch_norm import FreshStatistics
 from p2pcodistill.core.strategies.averaging.moves import WeightDelta, floats_of
-from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.strategies.base import Batch, Context
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.gate import MEAN
 from p2pcodistill.core.teachers.part import ModelPart
@@ -78,14 +79,20 @@ class Shares:
         self._judge, self._bank, self._ranks = context.judge, context.teachers, context.ranks
         self._standing: dict[str, tuple[int, Share]] = {}  # with the incarnation for which it was found
         self._searched_steps: dict[str, int] = {}
-        self.num_outputs: int | None = None
-        """The length of the logits' axis of classes, as far as this rank has seen it."""
+        self._statistics, self._gate = FreshStatistics(context), context.gate
+        self._num_outputs: int | None = None
         self._last_layer: frozenset[str] | None = None
+
+    def note_batch(self, batch: Batch, step: int) -> None:
+        """Call this for every training batch."""
+        self._statistics.note_batch(batch, step)
+        if (outputs := self._gate.outputs).kind != "none":
+            self._num_outputs = batch.logits.shape[outputs.class_axis] if batch.logits.ndim > 1 else 1
 
     def left_out(self, share: Share) -> frozenset[str]:
         """The tensors that do not move."""
         if self._last_layer is None:
-            num_outputs = self._ranks.broadcast_object(self.num_outputs)
+            num_outputs = self._ranks.broadcast_object(self._num_outputs)
             self._last_layer = last_layer(self._bank.student, num_outputs)
         return self._last_layer if share.keeps_last_layer else frozenset()
 
@@ -132,7 +139,8 @@ class Shares:
 
         def loss_of(share: Share) -> float:
             put(share)
-            return self._judge.loss()
+            with self._statistics.measured():
+                return self._judge.loss()
 
         with in_training_mode(student.module):
             self._bank.set_mean({}, like=teacher)

@@ -54,9 +54,8 @@ class Averaging(Strategy):
         self._trials = MeanTrials(context, averaging, self._shares)
 
     def loss(self, batch: Batch, step: int) -> None:
-        outputs = self._context.gate.outputs
-        if self._shares is not None and outputs.kind != "none":
-            self._shares.num_outputs = batch.logits.shape[outputs.class_axis] if batch.logits.ndim > 1 else 1
+        if self._shares is not None and self._trials is not None:
+            self._shares.note_batch(batch, step)
 
     def after_update(self, step: int) -> None:
         self._has_updated = True

@@ -103,8 +103,10 @@ class MeanTrials:
 
     def is_like(self, name: str) -> bool:
         """Whether this teacher has the student's definition, and began with the same weights."""
-        is_like = self._bank.is_like_student(name)
-        return self.averaging.is_like(name, self._bank.teachers[name].start if is_like else None)
+        teacher = self._bank.teachers[name]
+        told = teacher.start if self._bank.is_like_student(name) else None
+        teacher.is_averaged = self.averaging.is_like(name, told)
+        return teacher.is_averaged
 
     def _consider(self, name: str, version: Version, step: int) -> None:
         is_new = self.averaging.is_new(name, version)

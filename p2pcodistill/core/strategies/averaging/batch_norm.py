@@ -1,0 +1,80 @@
+"""Gives candidate weights running statistics of their own, as stochastic weight averaging does (Izmailov et al. 2018).
+
+Those of the student belong to other weights. Judged with them, a good mean looks worse the further it has moved.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from torch.nn.modules.batchnorm import _NormBase
+
+from p2pcodistill.core.distributed.meeting import has_any_failed
+from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.teachers.batch import Batch, KeptBatch
+from p2pcodistill.core.teachers.copying import leaving_no_trace, same_random_numbers
+from p2pcodistill.core.teachers.sharding import reshard
+
+_MIN_ROWS, _MAX_BATCHES = 32, 4
+
+
+class FreshStatistics:
+    """Keeps a training batch of each exchange interval on the host, if the student of `context` measures statistics."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._norms = [
+            each
+            for each in context.model.modules()
+            if isinstance(each, _NormBase) and each.track_running_stats
+        ]
+        self._batches: list[KeptBatch] = []
+
+    def note_batch(self, batch: Batch, step: int) -> None:
+        """Call this for every training batch."""
+        is_due = not self._batches or (step + 1) % self._context.config.exchange_interval_steps == 0
+        if is_due and any(norm.training for norm in self._norms):
+            num_rows = max(1, batch.logits.shape[0]) if batch.logits.ndim else 1
+            kept = KeptBatch(batch.inputs, None, None, self._context.teachers.device)
+            self._batches = [kept, *self._batches][: min(_MAX_BATCHES, -(-_MIN_ROWS // num_rows))]
+
+    @contextlib.contextmanager
+    def measured(self) -> Iterator[None]:
+        """On every rank, without gradients: in this context, the statistics are those of the present weights."""
+        norms = [norm for norm in self._norms if norm.training]  # the others are frozen
+        saved = [(buffer, buffer.clone()) for norm in norms for buffer in norm.buffers()]
+        try:
+            if norms:
+                self._measure(norms)
+            yield
+        finally:
+            for buffer, own in saved:
+                buffer.copy_(own)
+
+    def _measure(self, norms: list[_NormBase]) -> None:
+        context, failure = self._context, None
+        batches = self._batches[: context.ranks.min_max(len(self._batches))[0]]
+        is_sharded = context.teachers.student.is_sharded
+        try:
+            with (
+                same_random_numbers(context.teachers.device),
+                leaving_no_trace(context.model, keeps_hooks=is_sharded),
+            ):
+                for count, batch in enumerate(batches, 1):
+                    for norm in norms:
+                        norm.training, norm.momentum = True, 1 / count
+                    with batch.opened() as (inputs, _, _):
+                        context.forward(context.model, inputs, None)
+        except Exception as error:  # the script's `forward` need only work on teachers
+            if is_sharded:
+                raise
+            failure = error
+        reshard(context.model)
+        if has_any_failed(context.ranks, failure):
+            self._norms = []
+            context.judge.warn(
+                "statistics",
+                "forward= fails on the student, so means of weights are judged with the old statistics of batch norm, "
+                "and are refused more often: let it work on any model that it is given",
+            )
