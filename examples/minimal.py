@@ -3,7 +3,7 @@
     python examples/minimal.py                               trains alone
     p2pcodistill simulate examples/minimal.py --sites 3      shows what three sites gain
 
-Under a node, set `script = "examples/minimal.py"` in the table `[group]`.
+Under a node, set `script = "examples/minimal.py"` in the table `[group]`. `--average` lets it average weights, too.
 """
 
 import torch

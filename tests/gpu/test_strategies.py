@@ -88,6 +88,12 @@ VARIANTS = {
     "a validation function": Way(
         "Distillation", options=lambda: {"validate": validate}, event="TeachersWeighed"
     ),
+    "averaging by validation": Way(
+        "Averaging",
+        {"codistillation": AVERAGING | {"averaging_share": "auto"}},
+        lambda: {"validate": validate},
+        "WeightsAveraged",
+    ),
     "one-hot targets": Way("Distillation", is_one_hot=True),
     "labelled examples on the GPU": Way(
         "SharedDistillation", options=lambda: shared_examples("cuda", has_labels=True), is_one_hot=True

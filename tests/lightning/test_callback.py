@@ -162,6 +162,27 @@ def test_sites_that_average_try_the_mean_of_their_last_weights(
     assert tried.loss == pytest.approx(found, rel=1e-5) and found < tried.own_loss / 2
 
 
+def test_the_validation_chooses_the_share_of_averaging(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    torch.manual_seed(0)
+    teacher, board, events = ModelPart.of(Classifier()), MemoryBoard(), list[Any]()
+    start = Start(teacher.read())
+    teacher.state()["layer.weight"] += 5 * torch.eye(4, 3)
+    board.exchange("tokyo", []).publish(start.mark(teacher.take_snapshot(1), is_last=True))
+    exchange: Any = board.exchange("berlin", ["tokyo"], on_event=events.append)
+    torch.manual_seed(0)
+    fit(
+        exchange,
+        tmp_path,
+        monkeypatch,
+        config=EACH_STEP.model_copy(update={"averaging_share": "auto"}),
+        max_steps=4,
+    )
+    (averaged,) = (event for event in events if event.name == "weights-averaged")
+    assert averaged.chosen_by == "validation" and averaged.loss < averaged.student_loss / 2
+
+
 def test_the_tuner_tries_its_steps_before_the_site_joins(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

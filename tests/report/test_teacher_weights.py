@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.core.telemetry.state.ending import _unlearnt, tell_teaching
+from p2pcodistill.core.telemetry.state.ending import _unlearnt, tell_averaging, tell_teaching
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.core.telemetry.training_events import (
     TeachersUnmeasured,
@@ -11,6 +11,8 @@ from p2pcodistill.core.telemetry.training_events import (
     TeachersWeighed,
     TeacherWrites,
     TrainingStarted,
+    WeightsAdopted,
+    WeightsAveraged,
 )
 from p2pcodistill.report.terminal.progress import _others_in_words, describe
 from p2pcodistill.report.terminal.screen import _weight_lines
@@ -23,6 +25,16 @@ def taught_with(*weights: float) -> SiteState:
         state.learning.update(TeachersWeighed(100 * index, {"tokyo": weight}, "validation"))
     state.learning.step = 100 * len(weights)
     return state
+
+
+def test_what_was_taken_of_the_weights_and_that_no_validation_chose_it() -> None:
+    state = taught_with(0.0)
+    assert tell_averaging("berlin", state) == []
+    state.learning.update(WeightsAdopted(30, "tokyo", 1, 25, None, None))
+    state.learning.update(WeightsAveraged(55, "tokyo", 1, 50, None, None, 0.5, True, "gate"))
+    taken, doubt = tell_averaging("berlin", state)
+    assert all(part in taken for part in ("tokyo at step 30", "1 of 1", "0.50", "last layer"))
+    assert "validate=" in doubt and "as if alone" not in tell_teaching("berlin", state)[0]
 
 
 def test_who_taught_and_how_much() -> None:

@@ -606,6 +606,18 @@ def test_evaluations_reach_the_node(site: Site, tmp_path: Path) -> None:
     assert [event.finished for event in site.all(TrainingEnded)] == [True]
 
 
+def test_the_evaluation_chooses_the_share_of_averaging(site: Site, tmp_path: Path) -> None:
+    site.config = KL.model_copy(update={"averaging_share": "auto"})
+    site.teach(varied(gpt2, seed=1))
+    rows = texts(second_half)
+    trainer = Trainer(
+        varied(gpt2, seed=1), arguments(tmp_path, max_steps=4), train_dataset=rows, eval_dataset=rows
+    )
+    integration.codistil(trainer)
+    trainer.train()
+    assert [event.chosen_by for event in site.all(WeightsAveraged)] == ["validation"]
+
+
 def test_sites_that_average_try_the_mean_of_their_last_weights(site: Site, tmp_path: Path) -> None:
     site.config = KL.model_copy(update={"averaging_share": 0.5})
     site.teach(varied(gpt2, seed=1))

@@ -134,6 +134,7 @@ class Run:
         *,
         published: Published = "all",
         make_teacher: Callable[[], Model] | None = None,
+        validate: Callable[[nn.Module], Tensor] | None = None,
         **config: Any,
     ) -> None:
         self.model, self.exchange = prepare(make()), ScriptedExchange()
@@ -144,6 +145,7 @@ class Run:
             teachers=[{"tokyo": 1.0}],
             published=published,
             make_teacher=make_teacher,
+            validate=validate,
         )
         self.codistiller = self.join()
         self.values: list[Tensor] = []
@@ -325,6 +327,23 @@ def weights_are_averaged_part_by_part() -> None:
     assert any(isinstance(event, WeightsAveraged) for event in run.exchange.events)
 
 
+def the_validation_chooses_the_same_shares_however_the_model_is_spread() -> None:
+    tokens = torch.arange(NUM_TOKENS)[dist.get_rank() :: 2]
+
+    def validate(model: nn.Module) -> Tensor:
+        return functional.cross_entropy(model(tokens), tokens.roll(1))
+
+    with mock.patch("p2pcodistill.core.strategies.averaging.shares.TIME_SHARE", float("inf")):
+        sharded, replicated = (
+            Run(prepare, averaging_share="auto", weight=1.0, validate=validate)
+            for prepare in (shard, nn.parallel.DistributedDataParallel)
+        )
+    sharded.assert_like(replicated)
+    assert {each.chosen_by for each in sharded.exchange.events if isinstance(each, WeightsAveraged)} == {
+        "validation"
+    }
+
+
 def it_resumes_with_its_teacher() -> None:
     run, saved = usual(shard), io.BytesIO()
     torch.save(run.codistiller.state_dict(), saved)
@@ -473,6 +492,7 @@ CASES = {
         teachers_compute_in_the_students_mixed_precision,
         teachers_share_a_frozen_base,
         weights_are_averaged_part_by_part,
+        the_validation_chooses_the_same_shares_however_the_model_is_spread,
         it_resumes_with_its_teacher,
         one_rank_may_save_for_all,
         activation_checkpointing_changes_nothing,

@@ -332,8 +332,9 @@ def test_fragments_share_the_budget_of_a_delta_frame() -> None:
     assert 1500 < sum(event.num_bytes for event in run.of(FramePublished, "b") if event.step == 12) < 3000
 
 
-def test_weights_are_averaged_with_those_of_a_teacher_in_fragments() -> None:
-    run = Run(table={"averaging_share": 0.5, "weight": 0.0}).go(4.0, "ab")
+@pytest.mark.parametrize("share", [0.5, "auto"])
+def test_weights_are_averaged_with_those_of_a_teacher_in_fragments(share: float | str) -> None:
+    run = Run(table={"averaging_share": share, "weight": 0.0}).go(4.0, "ab")
     assert [event.teacher_step for event in run.of(WeightsAveraged, "a")][:2] == [4, 8]
 
 

@@ -22,6 +22,8 @@ FACTORS = (1.0, 0.5, 0.2)
 """Of the share that the graph gives a teacher."""
 FIRST_MARGIN = 0.5
 """Divided by the steps so far, this is the share by which a move may raise the loss: about what a few updates win back."""
+MAX_CREDIT = 0.03
+"""One validation is noisy. So a teacher may cost what its full share has lately gained, up to this share of the loss."""
 OUTDATED_RATIO = 4
 """A search is repeated once the steps have grown by this factor, however long it takes."""
 TIME_SHARE = 0.2
@@ -78,6 +80,7 @@ class Shares:
     def __init__(self, context: Context) -> None:
         self._judge, self._bank, self._ranks = context.judge, context.teachers, context.ranks
         self._standing: dict[str, tuple[int, Share]] = {}  # with the incarnation for which it was found
+        self._credits: dict[str, float] = {}
         self._searched_steps: dict[str, int] = {}
         self._statistics, self._gate = FreshStatistics(context), context.gate
         self._num_outputs: int | None = None
@@ -106,7 +109,11 @@ class Shares:
         is_due = step >= OUTDATED_RATIO * self._searched_steps.get(teacher, 0) or self.has_time(teacher, step)
         if is_due and self._judge.is_available:
             self._searched_steps[teacher] = step
-            if (found := self.validate(teacher, move, FACTORS, FIRST_MARGIN / step)) is not None:
+            credit = self._credits.pop(teacher, 0.0)
+            if (found := self.validate(teacher, move, FACTORS, FIRST_MARGIN / step + credit)) is not None:
+                if found[:2] == (1.0, False) and found.loss is not None and found.own_loss:
+                    gain = (found.own_loss - found.loss) / abs(found.own_loss)
+                    self._credits[teacher] = min(max(0.0, credit / 2 + gain), MAX_CREDIT)
                 self._standing[teacher] = incarnation, Share(found.factor, found.keeps_last_layer)
                 return found
             self._standing[teacher] = incarnation, self._standing.get(teacher, (0, UNVALIDATED))[1]

@@ -68,6 +68,7 @@ class MeanTrials:
         self._interval_steps = context.config.exchange_interval_steps
         self._max_steps = max(self._interval_steps, 4 * context.config.agreement_interval_steps)
         self._trial: _Trial | None = None
+        self._unlike_steps: dict[str, int] = {}  # since when each has had another start
         self._told: set[str] = set()  # of whom it has been said that they only teach
         self.refused: set[str] = set()
         """The teachers whose last mean was not taken."""
@@ -135,7 +136,9 @@ class MeanTrials:
             why = "it has another architecture"
         elif self._bank.teachers[name].start is None:
             why = "it does not average, so that its checkpoints are too coarse: give it --average, too"
-        elif step > max(2 * YOUNG_STEPS, 2 * self._interval_steps):
+        elif step - self._unlike_steps.setdefault(name, step) >= max(
+            2 * YOUNG_STEPS, 2 * self._interval_steps
+        ):
             why = "it started from other weights, and neither site has taken over the other's; a common seed avoids that"
         else:
             return  # it may be taking over this site's

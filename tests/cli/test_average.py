@@ -1,0 +1,42 @@
+"""`--average` is all that a user sets."""
+
+from __future__ import annotations
+
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from p2pcodistill import cli
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.cli.main import _parser
+from p2pcodistill.cli.node import _node_config
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.errors import ConfigError
+
+
+def config_of(*flags: str) -> NodeConfig:
+    peer = f"tokyo=#{Identity.generate().public}"
+    return _node_config(_parser().parse_args(["node", "--name", "berlin", *flags, "--peers", peer]))[0]
+
+
+def test_the_flag_sets_the_share_and_a_site_that_was_told_nothing_hears_of_it() -> None:
+    table = config_of("--average", "--task", "images", "--set", 'task.classes=["a","b"]').codistillation
+    assert (table.averaging_share, table.burn_in_steps) == ("auto", 0)
+    assert config_of().could_average and not config_of().codistillation.averaging_share
+    for flags in (["--average"], ["--set", "codistillation.averaging_share=0"], ["--set", "global_model={}"]):
+        assert not config_of(*flags).could_average
+
+
+def test_it_is_not_passed_over_beside_a_global_model() -> None:
+    with pytest.raises(ConfigError, match=r"--average.*\[global_model\]"):
+        config_of("--average", "--set", "global_model={}")
+
+
+@pytest.mark.parametrize("kind", ["classifier", "pretraining", "script"])
+def test_new_writes_it_in_place_of_a_global_model(kind: str, tmp_path: Path) -> None:
+    assert cli.main(["new", str(tmp_path / "trial"), "--kind", kind, "--average"]) == 0
+    table = tomllib.loads((tmp_path / "trial/north.toml").read_text())
+    assert (
+        table["codistillation"] == {"averaging_share": "auto"} and not {"global_model", "sums"} & table.keys()
+    )
