@@ -21,7 +21,7 @@ from typing import Any, TypeAlias
 
 from benchmarks import summary
 from benchmarks.__main__ import BENCHMARKS
-from tools import blocks, model_sizes, pretraining, unlike_sites
+from tools import blocks, model_sizes, photos, pretraining, unlike_sites
 from tools.blocks import digest_in
 
 PAGE = Path(__file__).parent.parent / "benchmarks/RESULTS.md"
@@ -124,3 +124,7 @@ if __name__ == "__main__":
     if digest_in(unlike_sites.PICTURE) != unlike_sites.digest(losses):
         unlike_sites.draw(losses)
         print(f"wrote {unlike_sites.PICTURE}", file=sys.stderr)
+    accuracies = photos.accuracies_of(summary.stored("photos"))
+    if digest_in(photos.PICTURE) != photos.digest(accuracies):
+        photos.draw(accuracies)
+        print(f"wrote {photos.PICTURE}", file=sys.stderr)

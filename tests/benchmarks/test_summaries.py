@@ -14,7 +14,7 @@ from benchmarks import __main__ as runner
 from benchmarks import summary
 from p2pcodistill import __version__
 from tools import benchmark_tables as page
-from tools import unlike_sites
+from tools import photos, unlike_sites
 from tools.blocks import digest_in
 
 NO_BENCHMARKS = {"__main__", "flower_peer", "hivemind_peer", "topologies", "torchft_peer"}
@@ -34,6 +34,10 @@ def test_the_page_shows_the_summaries() -> None:
 def test_the_picture_of_unlike_sites_shows_their_summary() -> None:
     losses = unlike_sites.losses_of(summary.stored("unlike_sites"))
     assert digest_in(unlike_sites.PICTURE) == unlike_sites.digest(losses), "run `make docs`"
+
+
+def test_the_picture_of_photos_shows_their_summary() -> None:
+    assert digest_in(photos.PICTURE) == photos.digest(photos.accuracies_of(summary.stored("photos")))
 
 
 def test_every_benchmark_has_a_summary_and_a_row() -> None:
