@@ -93,7 +93,7 @@ def add_node(commands: Commands) -> None:
         "--average",
         action="store_true",
         default=None,
-        help="also average with the neighbours' weights, as far as that lowers this site's validation loss",
+        help="also average with the neighbours' weights, as far as this site's validation allows",
     )
     add_set(node)
     node.add_argument(

@@ -9,7 +9,7 @@ import pytest
 
 from p2pcodistill import cli
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.cli.main import _parser
+from p2pcodistill.cli.commands import _parser
 from p2pcodistill.cli.node import _node_config
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.errors import ConfigError

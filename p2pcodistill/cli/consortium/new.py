@@ -112,7 +112,7 @@ num_ranks = 1                       # for GPUs: their number, and device = "cuda
 }
 _AVERAGING = """
 [codistillation]
-averaging_share = "auto"            # also take the neighbours' weights, as far as that lowers the validation loss
+averaging_share = "auto"            # also take the neighbours' weights, as far as the validation allows
 """
 _MIN_MEMBERS = 3
 _MEMBERS_OF_A_SUM = """\

@@ -35,7 +35,7 @@ class CodistillationConfig(StrictModel):
     written_text_weight: NonNegativeFloat = 0.0
     """For language models: also distil, with this weight, on text that the teachers write at this site."""
     averaging_share: Annotated[float, Field(ge=0, le=1)] | Literal["auto"] = 0.0
-    """Also learn from the neighbours' weights. `auto`: take as much of them as lowers this site's validation loss. A number:
+    """Also learn from the neighbours' weights. `auto`: take as much of them as this site's validation allows. A number:
     move by this share of the way towards their mean, if they started from the same weights. 0: never."""
     final_average_wait_s: NonNegativeFloat = 60.0
     """With `averaging_share`: after the last step, wait at most this long for the teachers' last weights, and end with the

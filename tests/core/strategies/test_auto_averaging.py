@@ -145,7 +145,7 @@ def test_a_slow_validation_is_asked_rarely_and_the_gate_guards_in_between() -> N
     board = MemoryBoard()
     site, other = Site(board, "a", "b", validation_steps=8), Site(board, "b", "a")
     train(160, site, other)
-    assert site.num_validations < 12 < len(site.told(WeightsAveraged))
+    assert site.num_validations <= 12 < len(site.told(WeightsAveraged))
     train(5, site)
     before = site.validate()
     for weight in other.model.parameters():
@@ -237,3 +237,51 @@ def test_candidates_are_judged_with_statistics_of_their_own_and_leave_none() -> 
     norm = site.model[1]
     assert site.num_validations >= 4 and norm.training
     assert (norm.momentum, norm.num_batches_tracked, norm.running_mean.any()) == (0.0, 30, False)
+
+
+def test_a_loop_that_shows_the_gate_nothing_only_takes_what_it_has_validated() -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", "b", validation_steps=20, outputs="none"), Site(board, "b", "a")
+    train(80, site, other)
+    assert site.told(WeightsAveraged) and all(each.loss is not None for each in site.told(WeightsAveraged))
+
+
+def test_a_validation_that_raises_on_a_neighbours_weights_refuses_them() -> None:
+    def validate(model: Any) -> Tensor:
+        if model[0].weight.abs().max() > 3:
+            raise RuntimeError("all elements of input should be between 0 and 1")
+        return site.validate(model)
+
+    board = MemoryBoard()
+    site, ruined = Site(board, "a", "b", validate=validate), Site(board, "b", "")
+    ruined.update()
+    nn.init.normal_(ruined.model[0].weight, std=300.0)
+    for _ in range(30):
+        ruined.codistiller.step()
+        site.update()
+    assert site.told(WeightsKept) and not site.told(WeightsAveraged)
+
+
+def test_a_site_that_came_with_a_trained_model_keeps_it_from_a_worse_one() -> None:
+    board, trained = MemoryBoard(), network()
+    trained.load_state_dict(alone("a").model.state_dict())
+    ahead = Site(board, "b", "", model=network(1))
+    train(120, ahead)
+    own = trained[0].weight.detach().clone()
+    site = Site(
+        board, "a", "b", model=trained, validate=lambda model: 1 + 0.3 * ((model[0].weight - own).norm() > 1)
+    )
+    train(10, site)
+    assert site.codistiller.teacher_versions and not site.told(WeightsAdopted)
+
+
+def test_a_refusal_outlasts_a_restart_until_the_next_validation() -> None:
+    board = MemoryBoard()
+    other = Site(board, "b", "")
+    site = Site(board, "a", "b", validate=lambda model: (model[0].weight - twin.model[0].weight).norm())
+    twin = Site(board, "a", "", num_students=0)
+    train(25, twin, site, other)
+    resumed = Site(board, "a", "b", model=site.model, validate=None)
+    resumed.codistiller.load_state_dict(site.codistiller.state_dict())
+    train(30, resumed, other)
+    assert resumed.told(WeightsKept) and not resumed.told(WeightsAveraged)

@@ -1,4 +1,4 @@
-"""How much of a teacher's weights a site takes with `averaging_share = "auto"`: as much as lowers its validation loss.
+"""How much of a teacher's weights a site takes with `averaging_share = "auto"`: as much as its validation allows.
 
 A backtracking line search finds that, and leaves the last layer out if it does harm (FedPer, Arivazhagan et al. 2019).
 The result stands for the teacher's next versions, until there is time for another search.
@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
 
 from p2pcodistill.core.strategies.averaging.batch_norm import FreshStatistics
 from p2pcodistill.core.strategies.averaging.moves import WeightDelta, floats_of
@@ -24,6 +24,7 @@ FIRST_MARGIN = 0.5
 """Divided by the steps so far, this is the share by which a move may raise the loss: about what a few updates win back."""
 MAX_CREDIT = 0.03
 """One validation is noisy. So a teacher may cost what its full share has lately gained, up to this share of the loss."""
+_START_MARGIN = 0.1
 OUTDATED_RATIO = 4
 """A search is repeated once the steps have grown by this factor, however long it takes."""
 TIME_SHARE = 0.2
@@ -80,6 +81,7 @@ class Shares:
     def __init__(self, context: Context) -> None:
         self._judge, self._bank, self._ranks = context.judge, context.teachers, context.ranks
         self._standing: dict[str, tuple[int, Share]] = {}  # with the incarnation for which it was found
+        self._first_loss = math.inf
         self._credits: dict[str, float] = {}
         self._searched_steps: dict[str, int] = {}
         self._statistics, self._gate = FreshStatistics(context), context.gate
@@ -110,7 +112,7 @@ class Shares:
         if is_due and self._judge.is_available:
             self._searched_steps[teacher] = step
             credit = self._credits.pop(teacher, 0.0)
-            if (found := self.validate(teacher, move, FACTORS, FIRST_MARGIN / step + credit)) is not None:
+            if (found := self._search(teacher, move, FACTORS, FIRST_MARGIN / step + credit)) is not None:
                 if found[:2] == (1.0, False) and found.loss is not None and found.own_loss:
                     gain = (found.own_loss - found.loss) / abs(found.own_loss)
                     self._credits[teacher] = min(max(0.0, credit / 2 + gain), MAX_CREDIT)
@@ -121,7 +123,31 @@ class Shares:
         # A site that has restarted may have begun from scratch.
         return Share(0.0) if known != incarnation and self._judge.is_available else share
 
-    def validate(
+    def note_start(self) -> None:
+        """Call this after the first update of a launch."""
+        if self._judge.is_available:
+            with self._judge.asking("start"), self._statistics.measured():
+                self._first_loss = self._judge.loss()
+
+    def of_adoption(self, teacher: str, move: WeightDelta, margin: float) -> Share:
+        """All of this move, or nothing. The `margin` may cost what the site has learnt in this launch, but not what it
+        came with, since a site with few steps may have loaded a trained model."""
+        share = self._search(teacher, move, (1.0,), margin) or Share(1.0)
+        if share.loss is None or share.own_loss is None:
+            return share
+        most = self._first_loss + _START_MARGIN * abs(self._first_loss)
+        return Share(0.0) if share.loss > share.own_loss and share.loss > most else share
+
+    def state_dict(self) -> dict[str, Any]:
+        """The standing shares, which have to last until a loop shows its next validation."""
+        standing = self._standing.items()
+        return {name: [known, *share[:2]] for name, (known, share) in standing if share is not UNVALIDATED}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from `state`."""
+        self._standing = {name: (known, Share(*share)) for name, (known, *share) in state.items()}
+
+    def _search(
         self, teacher: str, move: WeightDelta, factors: tuple[float, ...], margin: float
     ) -> Share | None:
         """See `search`. The student ends as it was, to the bit."""

@@ -58,6 +58,8 @@ class Averaging(Strategy):
             self._shares.note_batch(batch, step)
 
     def after_update(self, step: int) -> None:
+        if not self._has_updated and self._shares is not None and self._trials is not None:
+            self._shares.note_start()
         self._has_updated = True
 
     def before_publish(self, step: int) -> bool:
@@ -93,8 +95,11 @@ class Averaging(Strategy):
         return self._final_mean.poll(evaluate)
 
     def state_dict(self) -> dict[str, Any] | None:
-        return None if self._trials is None else self._trials.averaging.state_dict()
+        shares = {} if self._shares is None else {"shares": self._shares.state_dict()}
+        return None if self._trials is None else self._trials.averaging.state_dict() | shares
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if self._trials is not None:
             self._trials.averaging.load_state_dict(state)
+        if self._shares is not None:
+            self._shares.load_state_dict(state.get("shares", {}))

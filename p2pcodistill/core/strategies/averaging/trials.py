@@ -14,7 +14,7 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import tells_last
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.strategies.averaging.adoption import YOUNG_MARGIN, YOUNG_STEPS, margin_of_adoption
+from p2pcodistill.core.strategies.averaging.adoption import YOUNG_STEPS, margin_of_adoption
 from p2pcodistill.core.strategies.averaging.moves import WeightAveraging, WeightDelta, floats_of
 from p2pcodistill.core.strategies.averaging.shares import UNVALIDATED, Share, Shares
 from p2pcodistill.core.strategies.base import Context
@@ -27,6 +27,7 @@ DIFFERENT_START = (
 NEVER_JUDGED = (
     "no batch was there to judge their mean by: call codistiller.loss in each update, also with weight = 0"
 )
+UNMEASURED = "the gate has no loss to try a mean by, and the validation has not judged this one"
 RECOVERY_STEPS = 10
 """A mean may cost accuracy for a few steps. For so many, it is remembered, and can be undone if training ends."""
 
@@ -64,7 +65,7 @@ class MeanTrials:
         assert context.link is not None, "there are teachers"
         self.averaging, self._shares = averaging, shares
         self._bank, self._gate, self._limits = context.teachers, context.gate, context.limits
-        self._report, self._link = context.report, context.link
+        self._report, self._link, self._judge = context.report, context.link, context.judge
         self._interval_steps = context.config.exchange_interval_steps
         self._max_steps = max(self._interval_steps, 4 * context.config.agreement_interval_steps)
         self._trial: _Trial | None = None
@@ -161,7 +162,7 @@ class MeanTrials:
         self.recent = None  # its memory is needed
         with self._bank.opened(name) as theirs:
             move = self.averaging.move_onto(theirs)
-        share = self._shares.validate(name, move, (1.0,), margin) or Share(1.0)
+        share = self._shares.of_adoption(name, move, margin)
         self._adoption_steps[name] = 2 * step
         if share.factor:
             self._begin(name, version, move, share, step, margin)
@@ -213,6 +214,8 @@ class MeanTrials:
             return False
         self._gate.end_trial()
         why = NEVER_JUDGED if verdict is None else verdict.why
+        if verdict and verdict.loss is None and self._shares is not None and self._judge.is_available:
+            why = why or UNMEASURED
         if trial.teacher in self._limits.expired:
             why = "it is too old by now, or not trusted any more"
         if verdict is None or why:
@@ -244,7 +247,5 @@ class MeanTrials:
 
 
 def _is_within(margin: float, loss: float | None, own_loss: float | None) -> bool:
-    """Without labels, only a site that has hardly begun gives up its weights."""
-    if loss is None or own_loss is None:
-        return margin >= YOUNG_MARGIN / 2
-    return loss < own_loss + margin * abs(own_loss)
+    """A site never gives up its weights for some that it could not measure."""
+    return loss is not None and own_loss is not None and loss < own_loss + margin * abs(own_loss)

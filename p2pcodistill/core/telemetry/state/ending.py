@@ -95,10 +95,10 @@ def tell_averaging(site: str, state: CoreState) -> list[str]:
     """What a site that averages has taken of each neighbour's weights."""
     teachers = state.learning.teachers.items()
     told = [f"{site} {words}" for name, teacher in teachers if (words := averaging_in_words(name, teacher))]
-    if any(teacher.chosen_by == "gate" for teacher in state.learning.teachers.values()):
+    if count := sum(teacher.num_unvalidated for _, teacher in teachers):
         told.append(
-            f"{site} had no validation that could judge these means, so it went by the gate, which only keeps out ruined "
-            "weights. Give it validation data (in a script, validate= of join)"
+            f"{site} had no validation that could judge {count} of these means, so it went by the gate. That only keeps out "
+            "ruined weights, and only if loss gets targets. Give it a validation loss (in a script, validate= of join)"
         )
     return [*map(_whole, told)]
 

@@ -72,8 +72,8 @@ class TeacherState:
     total_share: float = 0.0
     """The sum of the shares of these moves."""
     num_without_last_layer: int = 0
-    chosen_by: str = ""
-    """What chose the share of the last move."""
+    num_unvalidated: int = 0
+    """Moves whose share no validation had chosen, although one was to."""
     adopted_step: int | None = None
     """When its weights last replaced the student's."""
     num_unmoved: int = 0
@@ -230,7 +230,8 @@ class TeacherTracker:
                 teacher.num_averaged += 1
                 teacher.total_share += event.share or 0.0
                 teacher.num_without_last_layer += event.keeps_last_layer
-                teacher.unmoved, teacher.chosen_by = None, event.chosen_by
+                teacher.num_unvalidated += event.chosen_by == "gate"
+                teacher.unmoved = None
             case WeightsAdopted():
                 self.of(event.teacher).adopted_step = event.step
             case WeightsKept():
