@@ -4,7 +4,7 @@
         with judge.asking():
             before = judge.loss()
             ...  # put other weights into the student
-            after = judge.loss()
+            after = judge.candidate_loss()
 
 The validation is a function of the model, or batches that a loop has shown or can draw. All ranks make the same calls,
 between two updates, and get the same answers.
@@ -187,6 +187,17 @@ class Judge:
         validation has failed, which is then no longer available. Raises what the script's own function raises."""
         if self.has_function and (loss := self._call_plainly()) is not None:
             return loss
+        return self._loss_on_batches()
+
+    def candidate_loss(self) -> float:
+        """`loss` for other weights, once it has worked for the student's own. If a function fails now, they are to blame."""
+        try:
+            loss = self._call(may_fail=True) if self.has_function else None
+        except UnusableError:
+            return math.nan
+        return self._loss_on_batches() if loss is None else loss
+
+    def _loss_on_batches(self) -> float:
         predictions = self._predict(())
         return math.nan if predictions is None else predictions.loss({})
 

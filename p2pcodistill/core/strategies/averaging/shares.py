@@ -173,7 +173,7 @@ class Shares:
         def loss_of(share: Share) -> float:
             put(share)
             with self._statistics.measured():
-                return self._judge.loss()
+                return self._judge.candidate_loss() if share.factor else self._judge.loss()
 
         with in_training_mode(student.module):
             self._bank.set_mean({}, like=teacher)
