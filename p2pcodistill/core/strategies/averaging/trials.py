@@ -235,8 +235,18 @@ class MeanTrials:
         self._link.note_move(self.recent.amounts)
         if trial.margin is None:
             chosen_by = "" if self._shares is None else "gate" if share is UNVALIDATED else "validation"
-            told = (trial.move.share, share.keeps_last_layer, chosen_by)
-            self._report(WeightsAveraged(step, name, *trial.version, loss, own_loss, *told))
+            self._report(
+                WeightsAveraged(
+                    step,
+                    name,
+                    *trial.version,
+                    loss,
+                    own_loss,
+                    share=trial.move.share,
+                    keeps_last_layer=share.keeps_last_layer,
+                    chosen_by=chosen_by,
+                )
+            )
             return
         self.averaging.forget_snapshots()
         if not self.averaging.start.is_same(trial.start):
