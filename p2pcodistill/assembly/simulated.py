@@ -45,6 +45,10 @@ class SimulatedCodistiller(Codistiller):
         if not isinstance(model := self.context.model, torch.jit.ScriptModule):  # which takes no hooks
             self._hook = model.register_forward_pre_hook(_Hook(self._note_call), with_kwargs=True)
 
+    @property
+    def _calls_validate(self) -> bool:
+        return True  # the verdict needs its loss, and `_report_start` has tried it
+
     def _note_call(self, arguments: Any, keywords: dict[str, Any]) -> None:
         if self._has_stepped or torch.is_grad_enabled() in self._inputs:
             return

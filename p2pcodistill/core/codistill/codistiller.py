@@ -583,7 +583,8 @@ class CoreCodistiller:
         A member of a global model waits for the others, and calls `eval` of a schedule-free optimizer. A site that averages
         does `try_final_mean`, given `evaluate` or the share `"auto"`. Nothing waits if training was stopped early.
 
-        What the `validate` of `join` returns for the final model is logged, unless the script logs another final `val_loss`.
+        In a simulation, and at a site that judges its neighbours by the `validate` of `join`, its result for the final model
+        is logged, unless the script logs another final `val_loss`. The share `"auto"` needs that, or `evaluate`.
         If the script does not call `close`, that happens when it exits.
 
         Args:
@@ -593,7 +594,9 @@ class CoreCodistiller:
         self._check_call("finish")
         if not self._collaboration.has_start:  # there has been no update
             self.poll()
-        validates = self._has_validate and self.is_connected and not self.stop_requested
+        validates = (
+            self._has_validate and self._calls_validate and self.is_connected and not self.stop_requested
+        )
         logs = validates and self._lacks_final_loss()
         if logs and evaluate is unmeasured and self._averages_by_validation:
             evaluate = self._validation_loss
@@ -607,6 +610,11 @@ class CoreCodistiller:
             if self.context.judge.is_available:
                 self.log(val_loss=loss)
         self._finished_in = os.getpid()
+
+    @property
+    def _calls_validate(self) -> bool:
+        """A function that has never run must not get the chance to fail just before the script saves its model."""
+        return self.context.fit is not None or self._averages_by_validation
 
     def _validation_loss(self) -> float:
         with self.context.judge.asking("report"):

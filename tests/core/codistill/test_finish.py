@@ -16,13 +16,26 @@ def test_the_final_loss_is_logged_unless_the_script_has_its_own(
     logs_at: int | None, expected: list[float]
 ) -> None:
     exchange = ScriptedExchange()
-    codistiller = Codistiller(linear(0), EACH_STEP, exchange=exchange, teachers=[], validate=lambda _: 0.5)
+    codistiller = Codistiller(
+        linear(0), EACH_STEP, exchange=exchange, teachers=[{"tokyo": 1.0}], validate=lambda _: 0.5
+    )
     for step in (1, 2):
         codistiller.step()
         if step == logs_at:
             codistiller.log(val_loss=7.0)
     codistiller.finish()
     assert [event.val_loss for event in exchange.events if isinstance(event, Evaluated)] == expected
+
+
+def test_with_a_fixed_weight_validate_is_never_called() -> None:
+    calls: list[object] = []
+    config = EACH_STEP.model_copy(update={"weight": 1.0})
+    codistiller = Codistiller(
+        linear(0), config, exchange=ScriptedExchange(), teachers=[{"tokyo": 1.0}], validate=calls.append
+    )
+    codistiller.step()
+    codistiller.finish()
+    assert not calls
 
 
 def test_only_a_script_that_has_finished_and_not_failed_is_closed_at_exit(
