@@ -48,6 +48,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherExpired,
     TeacherGated,
     TeacherReadmitted,
+    WeightsAdopted,
     WeightsKept,
     WorkerWarned,
 )
@@ -276,6 +277,10 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"learns from {event.teacher} again"
         case WeightsKept() if progress.learning.of(event.teacher).num_unmoved == 1:
             return f"does not average its weights with {event.teacher} for now: {event.why}"
+        case WeightsAdopted():
+            return (
+                f"replaces its weights with those of {event.teacher}, to catch up or to have the same start"
+            )
         case FinalMeanAwaited():
             return wait_in_words(event)
         case FinalMeanTried():

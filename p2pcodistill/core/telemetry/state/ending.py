@@ -79,7 +79,7 @@ def averaging_in_words(name: str, teacher: TeacherState) -> str:
     """What a site has taken of the weights of the teacher `name`; empty if it was never to."""
     told = []
     if teacher.adopted_step is not None:
-        told.append(f"went on from the weights of {name} at step {teacher.adopted_step}")
+        told.append(f"replaced its weights with those of {name} at step {teacher.adopted_step}")
     if count := teacher.num_averaged:
         words = f"averaged its weights with {name} in {count} of {count + teacher.num_unmoved} exchanges"
         words += f", with a mean share of {teacher.total_share / count:.2f}" if teacher.total_share else ""
