@@ -17,7 +17,7 @@ from tools import benchmark_tables as page
 from tools import photos, unlike_sites
 from tools.blocks import digest_in
 
-NO_BENCHMARKS = {"__main__", "flower_peer", "hivemind_peer", "topologies", "torchft_peer"}
+NO_BENCHMARKS = {"__main__", "flower_peer", "photo_site", "hivemind_peer", "topologies", "torchft_peer"}
 """Programs that benchmarks start, and one that draws a picture."""
 
 

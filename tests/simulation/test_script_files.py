@@ -86,6 +86,8 @@ def test_what_a_run_writes_is_its_own(project: Path, code: str, own: list[str]) 
         "os.remove('photos/cats/0.png')",
         "open(HOME.parent / 'elsewhere/old.ckpt', 'r+')",
         "import safetensors; safetensors.serialize_file({}, HOME / 'out/last.safetensors')",
+        "(file := HOME / 'out/last.safetensors').touch(); open(file, 'w')",
+        "(file := HOME / 'out/last.safetensors').chmod(0o644); open(file, 'w')",
     ],
 )
 def test_a_script_that_reaches_an_original_is_stopped(project: Path, code: str) -> None:

@@ -23,6 +23,8 @@ GUARD_VARIABLE = "P2PCODISTILL_GUARD"
 MODEL_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".pth.tar", ".h5", ".onnx")
 MAX_COPIED_BYTES = 64 << 20
 _CACHES = {".cache", "__pycache__"}
+_RENEWING = ("os.utime", "os.chmod", "os.chown", "os.link")
+"""These change a file's status, after which it would pass for a new one."""
 _NATIVE_WRITERS = {"torch.serialization": ("save", "f"), "safetensors": ("serialize_file", "filename")}
 """By module: a function that writes without an audit event, and the name of its second argument, the path."""
 
@@ -40,7 +42,7 @@ class Guard:
         if event == "open":
             if arguments[2] & (os.O_WRONLY | os.O_RDWR) and not arguments[2] & os.O_EXCL:
                 self._before_write(arguments[0], truncates=bool(arguments[2] & os.O_TRUNC))
-        elif event == "os.truncate":
+        elif event == "os.truncate" or (event in _RENEWING and arguments[-1] in (-1, None)):
             self._before_write(arguments[0], truncates=False)
         elif event in ("os.remove", "os.rename", "shutil.rmtree") and arguments[-1] in (-1, None):
             for name in arguments[: 2 if event == "os.rename" else 1]:
