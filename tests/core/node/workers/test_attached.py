@@ -502,7 +502,7 @@ async def test_a_script_has_only_finished_if_it_closes_its_codistiller_without_a
     assert [record["why"] for record in berlin.all("job-awaited")[1:]] == [
         Naming("failed", "ValueError: no data"),
         Naming("failed", "KeyboardInterrupt"),
-        Naming("without", "codistiller.close()"),
+        Naming("without", "codistiller.finish()"),
     ]
 
 
