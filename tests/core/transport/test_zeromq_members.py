@@ -51,8 +51,8 @@ async def test_an_unknown_key_gets_no_message_through(transports: list[ZeroMQTra
     unknown = Identity.generate()
     with Stranger(unknown, server.listen_address, LOW.public) as stranger:
         for lane in Lane:
-            await stranger.say(lane, wire.encode_greeting(wire.Greeting(lane, b"s" * 8, b"c" * 8)))
-            await stranger.say(lane, wire.DATA, b"let me in")
+            await stranger.try_to_say(lane, wire.encode_greeting(wire.Greeting(lane, b"s" * 8, b"c" * 8)))
+            await stranger.try_to_say(lane, wire.DATA, b"let me in")
         rejected = await expect(server, Rejected)
         assert (rejected.peer, rejected.reason) == (None, "unknown-peer")
         excerpt = excerpt_with(unknown.public.curve_key)
@@ -203,10 +203,10 @@ async def test_a_peer_whose_address_becomes_known_is_dialled(transports: list[Ze
 async def test_without_encryption_no_message_gets_through(transports: list[ZeroMQTransport]) -> None:
     server = await open_site(transports, LOW, friend=PeerEndpoint(HIGH.public))
     with Stranger(None, server.listen_address, LOW.public) as stranger:
-        await stranger.say(
+        await stranger.try_to_say(
             Lane.CONTROL, wire.encode_greeting(wire.Greeting(Lane.CONTROL, b"s" * 8, b"c" * 8))
         )
-        await stranger.say(Lane.CONTROL, wire.DATA, b"let me in")
+        await stranger.try_to_say(Lane.CONTROL, wire.DATA, b"let me in")
         # libzmq's own client may hang up before the server finds fault; this one does not.
         reader, writer = await asyncio.open_connection(*split_address(server.listen_address))
         writer.write(b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\x00") + bytes(32))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from typing import TypeVar
 
@@ -78,6 +79,11 @@ class Stranger:
 
     async def say(self, lane: Lane, *frames: bytes) -> None:
         await self.lanes[lane].send_multipart(frames)
+
+    async def try_to_say(self, lane: Lane, *frames: bytes) -> None:
+        """For one whose handshake fails: once libzmq has given the connection up, `say` would wait for ever."""
+        with contextlib.suppress(zmq.Again):
+            await self.lanes[lane].send_multipart(frames, zmq.DONTWAIT)
 
     async def hear(self, lane: Lane) -> list[bytes]:
         """The next message that is not a sign of life."""
