@@ -46,6 +46,7 @@ from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.distributed.stopping import StopVote
 from p2pcodistill.core.strategies.base import Batch, Context, Evaluate, Strategy, Teaching, unmeasured
 from p2pcodistill.core.strategies.checks.opacus import refuse_opacus
+from p2pcodistill.core.strategies.offers import TakesShare
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
 from p2pcodistill.core.teachers.bank import Forward, TeacherBank, forward_stateless
 from p2pcodistill.core.teachers.criterion import Criterion
@@ -172,6 +173,7 @@ class CoreCodistiller:
             validate=validate if stand_in is None else None,
             clock=clock,
             report=self.report,
+            judges_weights=config.averaging_share == "auto",
         )
         alone = Context(
             model=student,
@@ -418,7 +420,8 @@ class CoreCodistiller:
                 terms = [strategy.loss(batch, self._num_steps) for strategy in self._strategies]
         elif self._needs_judge and logits is not None:
             inputs = (inputs, targets) if self._passes_targets else inputs
-            self.context.judge.show(Batch(logits, inputs, targets, mask), self._num_steps)
+            batch = Batch(logits, inputs, targets, mask)
+            self.context.judge.show(batch, self._num_steps, is_trainers=isinstance(inputs, TakesShare))
         if found := [term for term in terms if term is not None]:
             return sum(found[1:], found[0])
         return torch.zeros(

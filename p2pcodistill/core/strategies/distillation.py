@@ -116,7 +116,7 @@ class Distillation(Teaching):
     def setup(self, context: Context) -> None:
         self._student, self._config, self._schedule = context.model, context.config, context.schedule
         self._bank, self._gate, self._limits = context.teachers, context.gate, context.limits
-        self._report = context.report
+        self._report, self._judge = context.report, context.judge
         self._has_dry_run = not context.teachers.teachers
         self._inference = Inference(context, distils=context.config.fixed_weight > 0)
         self._same_batch = SameBatch(context)
@@ -212,6 +212,8 @@ class Distillation(Teaching):
                 parts = (self._student, self._bank, self._gate, self._config)
                 dry_run(*parts, logits=rows.logits, inputs=rows.inputs, targets=rows.targets)
                 self._has_dry_run = self._gate.has_batches = True
+                if self.fit is not None:
+                    self._judge.check_forward(rows.inputs)
             if is_due:
                 psi = self._distil(rows, running, shares, step)
         self._same_batch.check(batch)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import random
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any
 
@@ -165,16 +165,23 @@ def leaving_no_trace(model: nn.Module, *, keeps_hooks: bool, keeps_mode: bool = 
 
 
 @contextlib.contextmanager
-def same_random_numbers(device: torch.device) -> Iterator[None]:
-    """Rewind the global generators afterwards, so that training draws the numbers that it would have drawn."""
-    of_python = random.getstate()
-    of_numpy = np.random.get_state()
-    try:
-        with torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
-            yield
-    finally:
+def same_random_numbers(device: torch.device) -> Iterator[Callable[[], None]]:
+    """Rewind the global generators afterwards, so that training draws the numbers that it would have drawn. This yields
+    the function that does so."""
+    of_python, of_numpy, of_host = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    of_gpu = torch.cuda.get_rng_state(device) if device.type == "cuda" else None
+
+    def rewind() -> None:
         random.setstate(of_python)
         np.random.set_state(of_numpy)
+        torch.set_rng_state(of_host)
+        if of_gpu is not None:
+            torch.cuda.set_rng_state(of_gpu, device)
+
+    try:
+        yield rewind
+    finally:
+        rewind()
 
 
 def has_dropout(model: nn.Module) -> bool:

@@ -29,6 +29,7 @@ _LOSS_FUNCTIONS: dict[str, tuple[Callable[..., Tensor], ...]] = {
     "multi-label": (functional.binary_cross_entropy_with_logits,),
     "numbers": (functional.mse_loss, functional.l1_loss, functional.smooth_l1_loss, functional.huber_loss),
 }
+_NUM_COMPARED = 64
 _SAME_DATA = 0.02
 """Two passes over the same rows may differ by this share of the loss, if the rows come in other batches."""
 
@@ -236,6 +237,30 @@ class Ensemble:
         if key is not None and self._num_kept_bytes + num_bytes <= MAX_KEPT_BYTES:
             self._num_kept_bytes += num_bytes
             self._kept[name, key] = value
+
+
+@torch.no_grad()
+def changes_outputs(bank: TeacherBank, name: str, inputs: Any, outputs: Outputs) -> bool:
+    """Whether the script's `forward` does more than to pick positions from what this teacher returns."""
+    returned: list[Any] = []
+    with bank.teachers[name].module.register_forward_hook(lambda _, __, output: returned.append(output)):
+        logits = bank.dry_run(inputs, name)
+    leaves = [
+        each for each in pytree.tree_leaves(returned) if type(each) is Tensor and each.is_floating_point()
+    ]
+    if type(logits) is not Tensor or not (logits.ndim and logits.numel() and leaves):
+        return False
+    width = logits.shape[outputs.class_axis] if logits.ndim > 1 else 1
+    first = outputs.classes_last(logits)[(0,) * (logits.ndim - 1)][: min(width, _NUM_COMPARED)]
+    for leaf in leaves:
+        if leaf.untyped_storage() is logits.untyped_storage():
+            return False
+        for axis in (axis for axis, length in enumerate(leaf.shape) if length >= width):
+            gaps = (leaf.movedim(axis, -1)[..., : len(first)].float() - first).nan_to_num()
+            gaps = gaps - gaps[..., :1] if outputs.are_classes else gaps  # as by `log_softmax`
+            if (gaps.abs() < 1e-4).all(-1).any():
+                return False
+    return True
 
 
 def _without_copy(scored: Tensor, logits: Tensor | None) -> Tensor:

@@ -102,13 +102,16 @@ class TeacherFit:
                 self._try_mixing()
             return
         is_outdated = schedule.is_outdated(step, teachers) or (judge.can_mix and not self._is_from_validation)
-        if not is_outdated and step < schedule.due_step:
+        is_due = is_outdated or step >= schedule.due_step
+        judge.expect(teachers if is_due or not self._is_from_validation else ())
+        if not is_due:
             return
         if judge.can_mix and self._has_time(step, is_outdated=is_outdated):
             self._fit_by_judge(step, teachers)
         if not judge.can_mix and self._probe is None:
-            # After a restart, the next validation is better than batches that the student may know by heart.
-            may_wait = self._is_from_validation and self._has_repeated and step < 2 * schedule.fit_step
+            # Even after a restart, the next validation is better than batches that the student may know by heart.
+            is_better = judge.awaits_batches or (self._has_repeated and step < 2 * schedule.fit_step)
+            may_wait = self._is_from_validation and is_better
             self._probe = None if may_wait else (step, teachers, judge.new_predictions())
 
     # --- by the site's validation ----------------------------------------------------------------------------------------
@@ -241,7 +244,12 @@ class TeacherFit:
         groups = [[name for name in table if name in teachers] for table in self._tables]
         turn = step // self._config.exchange_interval_steps % len(groups)
         weights = weigh(
-            loss_of, groups[turn:] + groups[:turn], max_weight=max_weight, is_data_fresh=self._are_fresh()
+            loss_of,
+            groups[turn:] + groups[:turn],
+            max_weight=max_weight,
+            is_data_fresh=self._are_fresh(),
+            may_be_linear=source == "own validation"
+            or (self._gate.criterion is not None and not is_memorised),
         )
         weights |= capped(
             {

@@ -17,7 +17,7 @@ import functools
 import inspect
 import math
 import statistics
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
 import torch
@@ -25,15 +25,16 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.distributed.meeting import has_any_failed
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.teachers.bank import Forward, TeacherBank
+from p2pcodistill.core.teachers.bank import Forward, TeacherBank, forward_stateless
 from p2pcodistill.core.teachers.batch import Batch, KeptBatch
 from p2pcodistill.core.teachers.copying import in_eval_mode, same_random_numbers
-from p2pcodistill.core.teachers.ensemble import Ensemble
+from p2pcodistill.core.teachers.ensemble import Ensemble, changes_outputs
 from p2pcodistill.core.teachers.ensemble import UnusableError as UnusableError
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.label_shift import LabelShift
 from p2pcodistill.core.teachers.mixture import MixtureLoss
 from p2pcodistill.core.teachers.predictions import ROUNDING, Predictions, mean_of_ranks
+from p2pcodistill.core.teachers.replay import Replay, ReplayCheck
 from p2pcodistill.core.teachers.sharding import reshard
 from p2pcodistill.core.teachers.shown_batches import ShownBatches
 from p2pcodistill.core.teachers.time_budget import TimeBudget
@@ -79,6 +80,7 @@ class Judge:
         validate: Validate | None,
         clock: Callable[[], float],
         report: Callable[[Event], None],
+        judges_weights: bool = False,
     ) -> None:
         self.bank, self.gate, self.ranks = bank, gate, ranks
         self._model, self.forward, self.report = bank.student.module, forward, report
@@ -96,10 +98,17 @@ class Judge:
         """Whether a function that is running now should `show` its batches."""
         self.has_been_served = validate is not None
         """Whether there has ever been a validation."""
-        self.shown = ShownBatches(bank, gate, ranks, -1)
+        self.shown = ShownBatches(bank, gate, ranks, forward, -1)
         self.shown_step = -1
         """When any rank has last been shown batches, as far as the ranks have agreed."""
-        self._step = 0
+        self._step = self._check_step = 0
+        self._replay = Replay.SAME
+        self._due: frozenset[str] = frozenset()
+        self._have_due_run = self._only_shows = self._changes_outputs = False
+        self._trusts_forward = (
+            forward is forward_stateless
+        )  # if a check tells nothing, as on a ruined teacher
+        self._judges_weights = judges_weights
         self._retry_steps = {"function": 0, "batches": 0, "mixing": 0}
         self._trusts_criterion = True
         self._has_mixed = False
@@ -114,26 +123,75 @@ class Judge:
         if not self._is_scripts:
             self._validate = validate
 
-    def show(self, batch: Batch, step: int) -> None:
+    def show(self, batch: Batch, step: int, *, is_trainers: bool) -> None:
         """On any rank: take a validation batch. Those of one step are one validation, which replaces the last."""
         has_loss = self.gate.criterion is not None or self.gate.outputs.kind != "none"
         if (self.wants_batches or not self.is_asking) and batch.targets is not None and has_loss:
             if step != self.shown.step:
-                self.shown = ShownBatches(self.bank, self.gate, self.ranks, step)
+                last, self.shown = (
+                    self.shown,
+                    ShownBatches(self.bank, self.gate, self.ranks, self.forward, step),
+                )
+                if not is_trainers:  # it has no loop whose variables could be read
+                    self._doubt_replay(last, batch)
             self.shown.add(batch)
+
+    def _doubt_replay(self, last: ShownBatches, batch: Batch) -> None:
+        """A sharded model cannot be checked: a replay that fails at one rank would end the job."""
+        shown, is_sharded = self.shown, self.bank.student.is_sharded
+        is_due = shown.step >= self._check_step or (
+            last.replay == Replay.UNKNOWN and not self._trusts_forward
+        )
+        if Replay.OTHER in (self._replay, last.replay) or (
+            is_sharded and self.forward is not forward_stateless
+        ):
+            shown.replay = Replay.OTHER
+        elif is_due and self.bank.teachers and not is_sharded:
+            shown.check, self._check_step = ReplayCheck(self.bank), 2 * shown.step
+        else:
+            return
+        if self._due:
+            shown.at_once = sorted(self._due), self.new_predictions(last.kept or [batch])
+
+    def check_forward(self, inputs: Any) -> None:
+        """On every rank, with the first training batch: see whether `forward` does what a function's mixtures lack."""
+        if self._is_scripts and self.forward is not forward_stateless and self.gate.outputs.kind != "none":
+            with same_random_numbers(self.bank.device):
+                found = [
+                    changes_outputs(self.bank, name, inputs, self.gate.outputs) for name in self.bank.kinds
+                ]
+            self._changes_outputs = any(found)
 
     def after_update(self, step: int, *, may_agree: bool) -> None:
         """On every rank, before the strategies. Now and then, the ranks `may_agree` on whether there are batches."""
         self._step = step
         self.time.note_update(step)
+        self.shown.end_check()
         if self.draw is not None:
             self.shown_step = step
         elif may_agree:
             self._agree_on_batches()
 
     def _agree_on_batches(self) -> None:
-        self.shown_step = self.ranks.min_max(self.shown.step)[1]
+        """The newest validation counts, with the worst finding of any rank."""
+        shown = self.shown
+        shown.end_check()
+        self.shown_step, found = divmod(
+            self.ranks.min_max(shown.step * len(Replay) + shown.replay)[1], len(Replay)
+        )
         self.has_been_served |= self.shown_step >= 0
+        if self._replay != Replay.OTHER:
+            self._trusts_forward |= found == Replay.SAME and self.shown_step >= 0
+            is_harmless = found == Replay.UNKNOWN and self._trusts_forward
+            self._replay = Replay.SAME if is_harmless else Replay(found)
+        if self._replay != Replay.SAME:
+            self._have_due_run = self.ranks.min_max(int(shown.at_once is not None))[1] > 0
+        if self._replay == Replay.OTHER and self._judges_weights and not self.is_available:
+            self.warn(
+                "replay",
+                "validation batches cannot be run later, as forward may read variables of the loop, so only the gate "
+                f"judges the neighbours' weights: {_ADVICE}",
+            )
 
     def check_logged_loss(self, loss: float, step: int) -> None:
         """Warn if the script logs another kind of validation loss than that by which its batches are judged."""
@@ -152,6 +210,8 @@ class Judge:
     @property
     def is_available(self) -> bool:
         """Whether there is a validation. That may change: batches may come later, and a trainer's validation may fail."""
+        if self._replay != Replay.SAME:
+            return self.has_function and not self._only_shows
         return self.has_function or self._has_batches
 
     @property
@@ -174,7 +234,7 @@ class Judge:
         try:
             with self.time.spending(purpose), torch.no_grad():
                 if self.draw is not None and self.shown.step != self._step:
-                    self.shown = ShownBatches(self.bank, self.gate, self.ranks, self._step)
+                    self.shown = ShownBatches(self.bank, self.gate, self.ranks, self.forward, self._step)
                     with same_random_numbers(self.bank.device):
                         drawn = self.draw(self._step)
                         self.shown.kept = [KeptBatch(*each, None, self.bank.device) for each in drawn]
@@ -201,10 +261,22 @@ class Judge:
         predictions = self._predict(())
         return math.nan if predictions is None else predictions.loss({})
 
+    def expect(self, teachers: Collection[str]) -> None:
+        """On every rank: the next `mixtures` will be with these teachers, who may have to run while batches are shown."""
+        if self._due != {*teachers}:
+            self._due, self.shown.at_once, self._have_due_run = frozenset(teachers), None, False
+
     @property
     def can_mix(self) -> bool:
         """Whether `mixtures` is worth a try."""
-        return (self.has_function and self._works("mixing")) or self._has_batches
+        if self.has_function:
+            return self._works("mixing") or self._has_batches
+        return self._has_batches and (self._replay == Replay.SAME or self._have_due_run)
+
+    @property
+    def awaits_batches(self) -> bool:
+        """Whether the loop still seems to validate."""
+        return self._has_batches and self._step < 2 * self.shown_step + _RETRY_STEPS
 
     def mixtures(
         self, teachers: Collection[str], num_classes: int | None, *, is_trial: bool = False
@@ -235,6 +307,7 @@ class Judge:
         self.wants_batches = self.shown.step != self._step
         try:
             loss = self._call(may_fail=not self._is_scripts)
+            self._only_shows = loss is None
             self._agree_on_batches()
             if loss is None and not (self._has_batches and self.shown_step == self._step):
                 raise UnusableError("it gives no loss")
@@ -281,6 +354,12 @@ class Judge:
         ensemble = Ensemble(self.bank, self.gate.outputs, num_classes, call, self.ranks)
         with self._falling_back():
             own = ensemble.student_loss(expected)
+            if self._changes_outputs:
+                self.warn(
+                    "forward",
+                    "forward= changes the teachers' outputs, but validate= weighs them by what their models return: move "
+                    "that change into the model, or let validate pass its batches to codistiller.loss and return None",
+                )
             if not (self._has_mixed or is_trial):  # an untrained student is no better than its opposite
                 opposite = ensemble.opposite_loss(own)
                 self._has_mixed = True
@@ -304,10 +383,11 @@ class Judge:
 
     # --- batches ---------------------------------------------------------------------------------------------------------
 
-    def new_predictions(self) -> Predictions:
-        """An empty collection, which goes by the site's loss."""
+    def new_predictions(self, like: Sequence[Batch | KeptBatch] = ()) -> Predictions:
+        """An empty collection, which goes by the site's loss. It allows for a label shift in batches `like` these."""
         criterion = self.gate.criterion if self._trusts_criterion else None
-        return Predictions(self.gate.outputs, criterion, self.ranks)
+        shift_C = self.classes.correction(each.targets for each in like) if like else None
+        return Predictions(self.gate.outputs, criterion, self.ranks, shift_C)
 
     def check_criterion(self, predictions: Predictions) -> bool:
         """Whether the criterion can be called later on these. If not, the default loss stands for it from now on."""
@@ -322,14 +402,22 @@ class Judge:
         """None if there are no batches, or if the models cannot run on them."""
         if not self._has_batches:
             return None
+        if self.draw is None:
+            self._agree_on_batches()
         self.check_criterion(self.shown.first)
-        predictions = self.new_predictions()
-        if teachers:
-            predictions.shift_C = self.classes.correction(each.targets for each in self.shown.kept)
+        predictions = self.new_predictions(self.shown.kept if teachers else ())
         try:
-            # `forward` and the criterion need only work on training batches.
-            with self._running(may_fail=True):
-                self.shown.predict(self.forward, teachers, predictions)
+            if self._replay == Replay.SAME:
+                # `forward` and the criterion need only work on training batches.
+                with self._running(may_fail=True):
+                    self.shown.predict(teachers, predictions)
+            elif teachers and self._have_due_run:
+                predictions = self.shown.at_once[1] if self.shown.at_once else predictions
+                self.expect(())
+                if not self.check_criterion(predictions):
+                    return None
+            else:
+                return None
             if not mean_of_ranks(self.ranks, predictions.num_positions):
                 raise UnusableError(self.shown.failure)
         except UnusableError as error:

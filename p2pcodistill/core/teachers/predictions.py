@@ -45,13 +45,15 @@ class _Predicted(NamedTuple):
 class Predictions:
     """One rank's batches, up to `MAX_KEPT_BYTES`. Without a `criterion`, the default loss of the `outputs` counts."""
 
-    def __init__(self, outputs: Outputs, criterion: Criterion | None, ranks: Ranks) -> None:
+    def __init__(
+        self, outputs: Outputs, criterion: Criterion | None, ranks: Ranks, shift_C: Tensor | None = None
+    ) -> None:
         self._outputs, self._criterion, self._ranks = outputs, criterion, ranks
         self._batches: list[_Predicted] = []
         self._entropies: list[Tensor] = []
         self._uses_criterion = False
         self.num_positions = 0
-        self.shift_C: Tensor | None = None
+        self.shift_C = shift_C
         """What the log loss adds to the logits: see `label_shift`."""
 
     @torch.no_grad()
@@ -97,6 +99,10 @@ class Predictions:
         kept, theirs = keep(own), {name: keep(each) for name, each in theirs.items()}
         self._batches.append(_Predicted(kept, theirs, loss_of, loss_of(kept, []), count))
         self.num_positions += num_positions
+
+    def thin_out(self) -> None:
+        """Forget every other batch."""
+        del self._batches[1::2]
 
     def _default_labels(self, batch: Batch) -> Any:
         """The labels for the default loss; None if the criterion is another one."""

@@ -16,11 +16,18 @@ ODDS = (0.25, 1.0, 2.0)
 """What is tried for each teacher, besides 0."""
 _TIE = 1e-5
 """Losses that only differ by rounding go to the lower weight."""
+_CLEAR_GAIN = 0.05
+"""A share of the student's loss."""
 _UNKNOWN_GAP = 1e3
 
 
 def weigh(
-    loss_of: MixtureLoss, groups: Iterable[Collection[str]], *, max_weight: float, is_data_fresh: bool
+    loss_of: MixtureLoss,
+    groups: Iterable[Collection[str]],
+    *,
+    max_weight: float,
+    is_data_fresh: bool,
+    may_be_linear: bool = False,
 ) -> dict[str, float]:
     """Forward selection: teachers join the mixture from the best to the worst, each with the best of the `ODDS`.
 
@@ -40,11 +47,23 @@ def weigh(
         odds: dict[str, float] = {}
         for name in sorted(sound, key=lambda name: score({name: 1.0})):
             odds = min(odds, *(capped(odds | {name: each}, MAX_WEIGHT) for each in ODDS), key=score)
-        odds = capped(discount_weaker(odds) if is_data_fresh else odds, max_weight)
+        most = max_weight
+        if may_be_linear and odds:
+            best = next(iter(odds))
+            if _wins_narrowly(score({}), score({best: 1.0}), score({best: 2.0})):
+                most = min(most, MAX_AVERAGING_WEIGHT)
+        odds = capped(discount_weaker(odds) if is_data_fresh else odds, most)
         weights = {
             name: round(odds.get(name, 0.0), 3) if name in sound else math.nan for name in names
         } | weights
     return weights
+
+
+def _wins_narrowly(own: float, at_half: float, at_two_thirds: float) -> bool:
+    """Whether the loss falls in a straight line with a teacher's share, as a soft Dice loss does, and only a little.
+
+    The slightest lead then earns the highest weight, which ties the student to a teacher that it would soon have passed."""
+    return 1.3 * (own - at_half) < own - at_two_thirds < _CLEAR_GAIN * abs(own)
 
 
 def discount_weaker(odds: Mapping[str, float]) -> dict[str, float]:

@@ -310,7 +310,7 @@ def test_teachers_that_take_turns_do_not_share_their_weight() -> None:
 
 
 def test_a_long_validation_is_sampled_and_leaves_the_carried_state_alone() -> None:
-    site = Site(model(2), {"a": model(0)}).train(9)
+    site = Site(model(2), {"a": model(0)}).train(12)  # the replay has just been checked
     site.num_passes = 0
     with torch.no_grad():
         for _ in range(400):

@@ -272,3 +272,26 @@ def test_what_a_model_compiles_stays_compiled_and_what_it_replicates_is_its_own(
 
     assert taught(LOSSES["classes"], Wrapper(model(1)), {"a": Wrapper(model(3))}).weights == {"a": 2.0}
     assert seen == {(True, True)}
+
+
+@pytest.mark.parametrize(("skill", "weight"), [(0.97, 0.0), (1.03, 0.3), (3, 2.0)])
+def test_under_a_dice_loss_only_a_clear_lead_earns_a_high_weight(skill: float, weight: float) -> None:
+    def dice_loss(net: nn.Module) -> Tensor:
+        found, right = net(HELD).sigmoid(), HELD > 0
+        return 1 - 2 * (found * right).sum() / (found + right).sum()
+
+    assert taught(dice_loss, model(1), {"a": model(skill)}, kind="multi-label").weights == {"a": weight}
+
+
+@pytest.mark.parametrize(
+    ("change", "is_told"),
+    [
+        (lambda logits: logits[:, [1, 0, 2, 3]], True),
+        (lambda logits: logits / 2, True),
+        (lambda logits: logits.double(), False),
+        (lambda logits: logits.log_softmax(1), False),
+    ],
+)
+def test_a_forward_that_the_mixtures_lack_is_told(change: Any, is_told: bool) -> None:
+    site = taught(LOSSES["classes"], forward=lambda net, inputs, _: (change(net(inputs)), None))
+    assert any("forward= changes" in event.why for event in site.all(WorkerWarned)) == is_told

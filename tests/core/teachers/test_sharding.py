@@ -135,6 +135,7 @@ class Run:
         published: Published = "all",
         make_teacher: Callable[[], Model] | None = None,
         validate: Callable[[nn.Module], Tensor] | None = None,
+        forward: Any = None,
         **config: Any,
     ) -> None:
         self.model, self.exchange = prepare(make()), ScriptedExchange()
@@ -146,6 +147,7 @@ class Run:
             published=published,
             make_teacher=make_teacher,
             validate=validate,
+            forward=forward,
         )
         self.codistiller = self.join()
         self.values: list[Tensor] = []
@@ -215,6 +217,27 @@ def all_ranks_fit_one_weight_whichever_of_them_validate() -> None:
     of_rank_zero = fitted_weights(lambda model: model, None if dist.get_rank() else tokens)
     assert 0 < of_rank_zero["tokyo"] != 1
     assert fitted_weights(shard, tokens[dist.get_rank() :: 2]) == pytest.approx(of_rank_zero, abs=2e-3)
+
+
+def a_forward_may_read_the_variables_of_the_loop() -> None:
+    def weights(prepare: Callable[[Model], Model], tokens: Tensor | None) -> dict[str, float]:
+        shift = 0
+        run = Run(prepare, forward=lambda model, inputs, _: (model(inputs.roll(shift)), None))
+        if tokens is not None:
+            shift = 1
+            with torch.no_grad():
+                logits = run.model(tokens)
+                run.codistiller.loss(logits, tokens.roll(-1), (run.teacher(tokens) - logits).argmax(1))
+            shift = 0
+        run._advance(torch.arange(6))
+        run.codistiller.step()
+        return run.codistiller.context.fit.weights
+
+    tokens = torch.arange(NUM_TOKENS)
+    expected = fitted_weights(lambda model: model, tokens)
+    assert expected["tokyo"] > 0
+    assert weights(lambda model: model, None if dist.get_rank() else tokens) == expected
+    assert weights(shard, tokens[dist.get_rank() :: 2]) == expected
 
 
 def a_script_may_call_loss_on_more_validation_batches_at_one_rank() -> None:
@@ -483,6 +506,7 @@ CASES = {
     for case in (
         logits_and_gradients_are_those_of_the_whole_model,
         all_ranks_fit_one_weight_whichever_of_them_validate,
+        a_forward_may_read_the_variables_of_the_loop,
         a_script_may_call_loss_on_more_validation_batches_at_one_rank,
         the_ranks_own_losses_give_one_weight,
         an_error_in_a_sharded_teacher_is_raised_in_a_validation,
