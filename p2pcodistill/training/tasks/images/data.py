@@ -39,8 +39,8 @@ from p2pcodistill.training.tasks.images.pictures import (
     PictureSource,
     decode_picture,
     digits,
+    file_source,
     folder_source,
-    idx_source,
     open_encoded,
     picture_size,
     table_source,
@@ -264,7 +264,7 @@ def open_source(entry: Path, task: ImagesConfig) -> PictureSource:
     if entry.is_dir():
         return folder_source(entry)
     if entry.is_file():
-        return idx_source(entry)
+        return file_source(entry)
     raise DataError(f"no such file or folder: {entry}")
 
 

@@ -1,7 +1,7 @@
 """Labelled pictures from any source, and how to decode them to tensors.
 
 Every source opens its pictures one by one as Pillow images, so that resizing, colours, limits and errors are the same for
-folders of files, data sets of the hub, MNIST's format and the digits.
+folders of files, data sets of the hub, the formats of MNIST and CIFAR-100, and the digits.
 
 Axes of tensors: B pictures, C channels, H and W pixels.
 """
@@ -26,6 +26,7 @@ from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.folders import files_in, portable_name, portable_parts, unreadable
 from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out
 from p2pcodistill.training.data.validation import group_key, key_of
+from p2pcodistill.training.tasks.images.cifar import CIFAR_FILES, read_cifar
 from p2pcodistill.training.tasks.images.idx import MIN_IDX_EDGE_PIXELS, Bytes, read_idx_pair
 from p2pcodistill.training.tasks.images.table import PictureLabels, PictureTable
 
@@ -245,20 +246,21 @@ def table_source(path: Path, task: ImagesConfig) -> PictureSource:
     )
 
 
-def idx_source(path: Path) -> PictureSource:
-    """A file of images in MNIST's format, with the file of labels next to it. Raises DataError."""
-    images_NHW, labels_N = read_idx_pair(path)
-    return _source_of_arrays(str(path), images_NHW, labels_N)
+def file_source(path: Path) -> PictureSource:
+    """A file of CIFAR-100, or one of images in MNIST's format with the file of labels next to it. Raises DataError."""
+    read = read_cifar if path.name in CIFAR_FILES else read_idx_pair
+    return _source_of_arrays(str(path), *read(path))
 
 
-def _source_of_arrays(place: str, images_NHW: Bytes, labels_N: Bytes) -> PictureSource:
+def _source_of_arrays(place: str, images: Bytes, labels_N: Bytes) -> PictureSource:
+    """`images` has the axes NHW, or NHWC."""
     return PictureSource(
         place,
         class_names=tuple(map(str, range(int(labels_N.max()) + 1))),
         labels=labels_N.tolist(),
         keys=range(len(labels_N)),
-        is_grey=True,
-        open_picture=lambda index: Image.fromarray(images_NHW[index]),
+        is_grey=images.ndim == 3,
+        open_picture=lambda index: Image.fromarray(images[index]),
     )
 
 
