@@ -1,9 +1,9 @@
 """The search for each arm's best settings in a grid, recorded in the run folder.
 
 The trials form a scenario of their own, with one arm for each combination, which runs in the folder `search` of the run.
-`search.json` has the results and the choice. The scenario then runs with the chosen settings, under other seeds but on the
-same held-out data. So final losses are slightly optimistic, and more so for arms with more trials: give all arms the same
-number.
+`search.json` has the results and the choice. The scenario then runs with the chosen settings, under other seeds. If the
+held-out data are the same, final losses are slightly optimistic, and more so for arms with more trials: give all arms the
+same number.
 """
 
 from __future__ import annotations
@@ -36,6 +36,8 @@ def search_scenario(scenario: ScenarioConfig) -> ScenarioConfig:
         "report": ReportConfig(),
         "claims": (),
     }
+    if search.on_other_half:
+        update["task"] = scenario.task.with_other_half()
     for key in ("links", "faults"):
         if all(key not in arm.of_kind.keys for arm in arms):
             update[key] = ()
@@ -55,7 +57,8 @@ def choose(scenario: ScenarioConfig, results: list[ArmResult], folder: Path) -> 
     tried: dict[str, list[tuple[float, str, Settings]]] = {}
     for name, (_, settings, arm) in trial_arms(search, scenario.arms).items():
         tried.setdefault(arm.name, []).append((loss_of[name], name, settings))
-    record: dict[str, Any] = {"seeds": search.seeds, "chosen_on": CHOSEN_ON, "arms": {}}
+    chosen_on = "the other half of the held-out data" if search.on_other_half else CHOSEN_ON
+    record: dict[str, Any] = {"seeds": search.seeds, "chosen_on": chosen_on, "arms": {}}
     chosen: dict[str, Settings] = {}
     for arm_name, trials in tried.items():
         loss, _, settings = min(trials, key=lambda trial: trial[0])

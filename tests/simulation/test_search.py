@@ -277,3 +277,15 @@ def test_a_scenario_is_searched_and_then_run(
     assert trials == Naming("better training.learning_rate", "beyond")
     assert trials in (folder / "report.html").read_text()
     assert summary["seeds"] == [0] and summary["final_val_loss"]["pooled"] < 5.5
+
+
+def test_a_search_on_the_other_half_leaves_the_reported_one_to_the_result(tmp_path: Path) -> None:
+    search = {"grid": GRID, "on_other_half": True}
+    searched = scenario(search=search, task={"name": "clicks", "held_out_half": "first"})
+    (tmp_path / "trials.toml").write_text(scenario_toml(search_scenario(searched)))
+    trials = load_scenario(tmp_path / "trials.toml")
+    assert {trials.of_arm(arm).task.held_out_half for arm in trials.arms} == {"second"}
+    assert choose(searched, results([(1.0, 1.0)] * 15), tmp_path).task.held_out_half == "first"
+    assert json.loads((tmp_path / "search.json").read_text())["chosen_on"] == Naming("other half")
+    with pytest.raises(ConfigError, match="held_out_half"):
+        scenario(search=search)

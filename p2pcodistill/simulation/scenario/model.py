@@ -319,6 +319,8 @@ class ScenarioConfig(StrictModel):
         if self.search is not None:
             if self.synthetic is not None:
                 raise ConfigError("nothing is trained with [synthetic]: remove 'search'")
+            if self.search.on_other_half and self.task.held_out_half is None:
+                raise ConfigError('search.on_other_half needs halves: set task.held_out_half = "first"')
             self.search.check(self.arms, self.seeds)
             for trial, _, _ in trial_arms(self.search, self.arms).values():
                 self._check_arm(trial)

@@ -39,7 +39,9 @@ class SearchConfig(StrictModel):
     grid: Annotated[tuple[GridConfig, ...], Field(min_length=1)]
     """The keys to search, in one table `[[search.grid]]` each."""
     seeds: Annotated[tuple[NonNegativeInt, ...], Field(min_length=1)] = (1_000_000,)
-    """Seeds for comparing the combinations, different from the scenario's. The held-out data is the same."""
+    """Seeds for comparing the combinations, different from the scenario's."""
+    on_other_half: bool = False
+    """Compare them on the half of the held-out data that `task.held_out_half` leaves out; false: on what is reported."""
 
     def check(self, arms: Sequence[ArmConfig], seeds: Sequence[int]) -> None:
         """Raise ConfigError unless the search fits the scenario's arms and seeds."""

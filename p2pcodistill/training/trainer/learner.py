@@ -44,9 +44,9 @@ class Learner:
     @functools.cached_property
     def fit_offers(self) -> Offers:
         """Those with the validation data on which the teachers' weights are fitted."""
-        if (half := self.spec.task.held_out_half) is None:
+        if self.spec.task.held_out_half is None:
             return self.offers
-        other = self.spec.task.model_copy(update={"held_out_half": "second" if half == "first" else "first"})
+        other = self.spec.task.with_other_half()
         with torch.random.fork_rng(devices=[]):
             return Offers.of(self._load_task(self.spec.model_copy(update={"task": other})))
 

@@ -174,6 +174,12 @@ class DataSource(StrictModel):
     def require_fitting(self, tables: Any) -> None:
         """Raise ConfigError if the other `tables` of the file do not suit this task."""
 
+    def with_other_half(self) -> Self:
+        """This task, evaluated on the half that its `held_out_half` leaves out."""
+        return self.model_copy(
+            update={"held_out_half": "second" if self.held_out_half == "first" else "first"}
+        )
+
     def of_member(self, index: int, num_members: int) -> Self:
         """This task for member `index` of `num_members`, which gets its share of the data unless it lists data or shards."""
         if self.data or self.shards:
