@@ -34,12 +34,14 @@ SUMMARIES = FOLDER / "measured/claims"
 ORIGINS_FILE = "origins.json"
 """In a run folder: the commit and the processor of each start that had something left to train."""
 FILES = listed_scenarios(FOLDER)
-WITH_OWN_DATA = ("fig3_photos", "table1_fine_tuning", "table1_banking77")
+WITH_OWN_DATA = ("fig3_photos", "table1_fine_tuning", "table1_banking77", "table1_ratings")
 """Scenarios with claims that only run if they are named: their first lines say which data to download for them."""
+NOT_MEASURED = ("table1_ratings",)
+"""Scenarios whose set-up is fixed, but which have no summary yet. They only run if they are named."""
 CLAIMS = tuple(
     name
     for name, file in FILES.items()
-    if load_scenario_table(file).get("claims") and name not in WITH_OWN_DATA
+    if load_scenario_table(file).get("claims") and name not in (*WITH_OWN_DATA, *NOT_MEASURED)
 )
 """The other scenarios with claims, in the order in which they run."""
 MERGED_INTO = {
@@ -53,8 +55,8 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    known = (*CLAIMS, *WITH_OWN_DATA)
-    about = f"of {', '.join(known)}; default: all that need no data of yours"
+    known = dict.fromkeys((*CLAIMS, *WITH_OWN_DATA, *NOT_MEASURED))
+    about = f"of {', '.join(known)}; default: all that have been measured and need no data of yours"
     parser.add_argument("names", nargs="*", metavar="NAME", help=about)
     parser.add_argument(
         "--arms", nargs="+", default=(), metavar="ARM", help="only these; name their baselines, too"

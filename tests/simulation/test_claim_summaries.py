@@ -36,7 +36,7 @@ def test_the_page_shows_the_summaries() -> None:
 
 def test_no_scenario_has_changed_since_its_summary() -> None:
     summaries = claims.stored()
-    assert summaries.keys() == {*reproduce.CLAIMS, *reproduce.WITH_OWN_DATA}
+    assert summaries.keys() == {*reproduce.CLAIMS, *reproduce.WITH_OWN_DATA} - {*reproduce.NOT_MEASURED}
     stale = [
         name
         for name, runs in summaries.items()
