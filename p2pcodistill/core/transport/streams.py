@@ -28,6 +28,10 @@ _START_BYTES_PER_S = 1e6
 """The rate that is assumed until the first receipt, and for the slow start after a pause."""
 _MAX_ROUND_TRIPS = 2.0
 """How far ahead one of several streams is given work. If it then slows down, the end of the frame waits for it."""
+_TRIAL_S, _TRIAL_ROUND_TRIPS = 3.0, 30
+_TRIAL_GAIN = 1.3
+_MIN_LOSSY_BYTES = 12_000
+"""In a round trip. A stream carries so much even if 2 % of its packets are lost, so a slower link is just thin."""
 _LIMITS_OF_A_STREAM = (Bottleneck.SEND_BUFFER, Bottleneck.RECEIVE_BUFFER, Bottleneck.CONGESTION_CONTROL)
 
 
@@ -58,6 +62,8 @@ class Streams:
         self.greeting_round_trip_s = math.inf
         self.observed_s = -math.inf
         self._finder = BottleneckFinder()
+        self._trial: tuple[float, int] | None = None  # when it began, and what had arrived then
+        self._fewer_bytes_per_s = 0.0
 
     @property
     def round_trip_s(self) -> float:
@@ -82,6 +88,7 @@ class Streams:
     def add(self, number: int) -> None:
         """A further stream has joined."""
         self.by_number[number] = Stream()
+        self._trial = None
         self._finder = BottleneckFinder()
 
     def want(self, num_streams: int) -> None:
@@ -112,6 +119,7 @@ class Streams:
         """A payload was sent on this stream."""
         if not self.deliveries.num_under_way_bytes:
             self._finder.pause()
+            self._trial = None
             for stream in self.by_number.values():
                 if stream.allowed_bytes_per_s is not None:
                     stream.allowed_bytes_per_s = _START_BYTES_PER_S
@@ -142,8 +150,23 @@ class Streams:
                 if state.is_loss_based:
                     window_bytes = state.congestion_window_packets * state.packet_bytes
                     stream.allowed_bytes_per_s = 1e6 * window_bytes / max(state.round_trip_us, 1)
+        elif self.round_trip_s >= LONG_ROUND_TRIP_S and num_streams >= self.num_wanted:
+            self._try_more(now_s)
         if self.round_trip_s >= LONG_ROUND_TRIP_S and (self._are_full() or self._are_held_back()):
             self.want(_GROWTH_FACTOR * num_streams)
+
+    def _try_more(self, now_s: float) -> None:
+        """Losses cannot be seen. So during a long transfer, the streams double for as long as that raises the rate."""
+        num_bytes = self.deliveries.num_sent_bytes - self.deliveries.num_under_way_bytes
+        start_s, num_start_bytes = self._trial = self._trial or (now_s, num_bytes)
+        if now_s - start_s >= max(_TRIAL_S, _TRIAL_ROUND_TRIPS * self.round_trip_s):
+            self._trial = None
+            rate_bytes_per_s = (num_bytes - num_start_bytes) / (now_s - start_s)
+            if rate_bytes_per_s > max(
+                _TRIAL_GAIN * self._fewer_bytes_per_s, _MIN_LOSSY_BYTES / self.round_trip_s
+            ):
+                self._fewer_bytes_per_s = rate_bytes_per_s
+                self.want(2 * len(self.by_number))
 
     def _sees_whole_way(self, state: TcpState) -> bool:
         """Behind a proxy or a forwarded port, TCP only knows the first part."""

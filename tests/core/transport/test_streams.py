@@ -66,6 +66,21 @@ def test_the_connection_to_a_proxy_says_nothing_of_the_link():
     assert streams.bottleneck is None
 
 
+@pytest.mark.parametrize("states", [[], [NEAR]])
+@pytest.mark.parametrize(("link_mbit", "num_streams"), [(0.5, 1), (3, 2), (6, 4), (100, MAX_STREAMS)])
+def test_where_losses_cannot_be_seen_streams_double_while_that_helps(states, link_mbit, num_streams):
+    streams = uploading(0, 0.1)
+    streams.send(1, 10**10, 1.0)
+    num_bytes = 0
+    for now_s in range(2, 60):
+        num_bytes += int(125_000 * min(link_mbit, 3 * len(streams.by_number)))
+        streams.acknowledge(1, num_bytes, now_s)
+        streams.observe(states * len(streams.by_number), now_s)
+        while len(streams.by_number) < streams.num_wanted:
+            streams.add(len(streams.by_number) + 1)
+    assert len(streams.by_number) == num_streams
+
+
 def test_open_files_are_blamed_if_they_forbid_streams_that_would_help():
     streams = uploading(10, 0.1, max_streams=1)
     watch(streams, BACKLOG, num_retransmits=1)
