@@ -37,11 +37,10 @@ def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
     with_baseline = [of["seed"] for of in summary["by_seed"] if of["final_val_loss"]["alone"] is not None]
     for arm in summary["arms"]:
         has_baseline = arm["kind"] == "codistilled" and arm["seed"] in with_baseline and summary["has_steps"]
-        for site, values in arm["sites"].items() if has_baseline else ():
+        for site, values in arm["sites"].items() if has_baseline and "against_alone" not in summary else ():
             if values["finished"] and values["steps_to_baseline_loss_ratio"] is None:
                 name = f"{site} ({arm['name']}{of_seed(arm['seed'], summary)})"
-                best = "its best loss alone" if "against_alone" in summary else "the lone sites' best loss"
-                found.append(f"{name} never reached {best}.")
+                found.append(f"{name} never reached the lone sites' best loss.")
     for seed in seeds_without_gap(summary):
         found.append(
             f"Pooling the data gained nothing over being alone{of_seed(seed, summary)}: "

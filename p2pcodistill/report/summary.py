@@ -247,6 +247,9 @@ def _arm_summary(arm: ArmResult, compared: Sequence[ArmResult], *, is_paired: bo
     baselines = dict.fromkeys(arm.sites, _baseline_curve(others))
     if is_paired:
         baselines = {site: _baseline_curve(_of_sites(of, [site]) for of in others) for site in arm.sites}
+        baselines = {
+            site: curve if len(curve) > 1 else [] for site, curve in baselines.items()
+        }  # a single loss is no curve
     return {
         "name": arm.name,
         "kind": arm.kind,

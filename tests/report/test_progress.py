@@ -174,6 +174,8 @@ def test_a_site_says_why_it_could_not_publish_until_it_can():
 def test_frames_that_are_numbered_past_the_last_step_are_no_steps():
     closing = FramePublished(1, 101, "keyframe", 10, 100)
     assert "step 100/100" in describe(progress_of(NODE_STARTED, TRAINING_STARTED, closing))
+    of_script = progress_of(NODE_STARTED, FramePublished(1, 100, "keyframe", 10, 100), closing)
+    assert "step 100" in describe(of_script)
 
 
 def test_a_key_that_was_refused_matters_until_its_peer_has_connected():

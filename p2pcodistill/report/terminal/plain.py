@@ -160,7 +160,7 @@ class PlainView:
         if now_s - shown.refusal_s >= self._interval_s:
             shown.refusal_s = now_s if self._print_refusals(group, site, shown) else shown.refusal_s
         if self._jobs is not None and now_s - self._jobs_line_s >= self._jobs_interval_s:
-            running = ", ".join(self._jobs.running())
+            running = " | ".join(self._jobs.running())
             self._print_jobs(f"{self._jobs.describe()}; running: {running}")
 
     def show_jobs(self, jobs: RunProgress) -> None:

@@ -52,11 +52,14 @@ def advice(scenario: ScenarioConfig, summary: Summary) -> list[str]:
             elif name == "global_model":
                 needs.append("the table [global_model]")
     best = f"The best way{' with a verdict' if is_open else ''} was {arm.name}"
+    caveat = ""
     if any(of["arm"] == arm.name and of["verdict"].endswith(("worse", "diverged")) for of in ways):
-        best += ", though not every site should take part"
-    return [
-        f"{best}.",
+        caveat = ", though not every site should take part"
+    how = (
         f"In each site's file, write {'; and '.join(needs)}"
         if needs
-        else "The sites' files need no line for it.",
-    ]
+        else "The sites' files need no line for it."
+    )
+    if scenario.of_arm(arm).codistillation.averaging_share == "auto":
+        best += ", which node and new take as --average"
+    return [f"{best}{caveat}.", how]

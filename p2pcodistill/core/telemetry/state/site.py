@@ -235,7 +235,8 @@ class CoreState:
             case FramePublished():  # a user's own script may report nothing else
                 self.state = "training" if self.state == "starting" else self.state
                 # The last checkpoint may be numbered one past the last step.
-                if not self.has_finished and self.numbers_frames_by_steps:
+                may_be_last = not self.num_steps and self.num_published and event.step == self.step + 1
+                if not (self.has_finished or may_be_last) and self.numbers_frames_by_steps:
                     self.step = max(self.step, min(event.step, self.num_steps or event.step))
                 self.num_published += 1
                 self.published_s = self.time_s
