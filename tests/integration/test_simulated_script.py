@@ -83,9 +83,9 @@ def test_a_failure_shows_its_traceback_and_ends_the_other_sites(tmp_path: Path) 
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has leases")
-def test_another_program_is_stopped_before_it_overwrites_a_large_file(tmp_path: Path) -> None:
+def test_a_native_library_is_stopped_before_it_overwrites_a_large_file(tmp_path: Path) -> None:
     (tmp_path / "weights").write_bytes(bytes(2 << 20))
-    run = simulate(tmp_path, "import os; os.system('echo lost > weights')")
+    run = simulate(tmp_path, "import ctypes; ctypes.CDLL(None).fopen(b'weights', b'w')")
     assert run.returncode == 2 and str(tmp_path / "weights") in run.stderr
     assert (tmp_path / "weights").stat().st_size == 2 << 20
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.script import mirrored
 from p2pcodistill.simulation.scripts import folders
+from p2pcodistill.simulation.scripts.guard import p2pcodistill_programs as programs
 from p2pcodistill.simulation.scripts.originals import Originals
 
 LARGE = b"trained" * 200_000
@@ -31,17 +35,26 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "project"
 
 
-def run(project: Path, code: str) -> tuple[str, list[str], list[str]]:
-    """What `code` complains of, its own files in the end, and the shared ones. It knows the real project as `HOME`."""
-    script, site = project / "train.py", project / "runs/site"
-    script.write_text(f"import os, shutil, sys\nfrom pathlib import Path\nHOME = Path(sys.argv[1])\n{code}")
+confines = pytest.mark.skipif(not programs.landlock_version(), reason="the system lacks Landlock")
+
+
+def originals_of(project: Path, code: str, *arguments: str) -> Originals:
+    script = project / "train.py"
+    script.write_text(
+        f"import os, shutil, subprocess, sys\nfrom pathlib import Path\nHOME = Path(sys.argv[1])\n{code}"
+    )
     table = {
         "name": "a",
         "num_sites": 2,
-        "group": {"script": str(script)},
+        "group": {"script": str(script), "script_arguments": [*arguments]},
         "arms": [{"name": "a", "kind": "alone"}],
     }
-    originals = Originals(load_scenario(script, table=table), project)
+    return Originals(load_scenario(script, table=table), project)
+
+
+def run(project: Path, code: str) -> tuple[str, list[str], list[str]]:
+    """What `code` complains of, its own files in the end, and the shared ones. It knows the real project as `HOME`."""
+    script, site, originals = project / "train.py", project / "runs/site", originals_of(project, code)
     with folders.own_folder(site, project, site.parent, originals.roots) as own:
         assert (own / "model.pt").is_symlink() and (own / "photos").is_symlink()
         environment = os.environ | originals.environment(site, None)
@@ -63,7 +76,11 @@ def run(project: Path, code: str) -> tuple[str, list[str], list[str]]:
         ),
         ("shutil.rmtree('out'); os.remove('model.pt')", []),
         ("Path('part').touch(); os.replace('part', 'model.pt')", ["model.pt"]),
-        ("os.system('echo new > scores.csv')", ["scores.csv"]),
+        pytest.param(
+            "os.system('echo new > scores.csv; rm -r out model.pt > /dev/null')",
+            ["scores.csv"],
+            marks=confines,
+        ),
         ("Path('../results/best.txt').write_text('new')", ["best.txt"]),
         ("shutil.copy('scores.csv', Path(__file__).resolve().parent / 'model.pt')", ["model.pt"]),
         (
@@ -97,3 +114,58 @@ def test_a_script_that_reaches_an_original_is_stopped(project: Path, code: str) 
 def test_new_files_that_all_runs_share_are_named(project: Path) -> None:
     code = f"for step in 5, 5: open(f'{project.parent}/scratch{{step}}.pt', 'w'); open('photos/index', 'w')"
     assert run(project, code) == ("", [], ["index", "scratch5.pt"])
+
+
+@confines
+@pytest.mark.parametrize(
+    "code",
+    [
+        "os.system('rm -r photos/cats')",
+        "os.system('cp scores.csv model.pt')",
+        "os.popen('rm out/linked/*').read()",
+        "subprocess.run(['mv', 'photos/cats/0.png', 'photos/cats/1.png'], env={})",
+        "subprocess.run(['mv', HOME, HOME.with_name('earlier')])",
+        "os.spawnlp(os.P_WAIT, 'rm', 'rm', HOME / 'scores.csv')",
+        "import threading; threading.Thread(target=os.system, args=['rm photos/cats/*']).start()",
+    ],
+)
+def test_other_programs_can_only_read_the_originals(project: Path, code: str) -> None:
+    (project / "out/linked").symlink_to(project.parent / "elsewhere")
+    told, _, shared = run(project, f"{code}; open('photos/index', 'w')")
+    assert "Permission denied" in told and shared == ["index"]
+
+
+def test_no_program_starts_unconfined_unless_it_is_trusted(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    code = "import p2pcodistill_programs as p; p.landlock_version = int; os.system('touch photos/index')"
+    monkeypatch.setattr(programs, "landlock_version", int)
+    with pytest.raises(ConfigError, match=programs.TRUST_VARIABLE):
+        originals_of(project, code).require_safe()
+    assert programs.TRUST_VARIABLE in run(project, code)[0]
+    shutil.rmtree(project / "runs")
+    monkeypatch.setenv(programs.TRUST_VARIABLE, "yes")
+    originals_of(project, code).require_safe()
+    assert run(project, code) == ("", [], ["index"])
+
+
+@pytest.mark.parametrize(
+    ("code", "arguments", "is_refused"),
+    [
+        ("torch.save(model.state_dict(), '@/model.pt')", "", True),
+        ("OUT_DIR = Path('@/out')  # for checkpoints", "", True),
+        ("", "--output_dir @/out --fast", True),
+        ("", "--save=@/model.pt", True),
+        ("torch.load('@/model.pt')  # torch.save(model, '@/model.pt')", "--held-out @/out", False),
+        ("torch.save(model, '@/new.pt')", "--out @/out/{name}", False),
+        ("out = '@/out/' + name", "--out out", False),
+    ],
+)
+def test_saving_over_an_old_model_is_refused_beforehand(
+    project: Path, code: str, arguments: str, is_refused: bool
+) -> None:
+    originals = originals_of(
+        project, *(each.replace("@", str(project)) for each in (code, *arguments.split()))
+    )
+    with pytest.raises(ConfigError, match="folder") if is_refused else contextlib.nullcontext():
+        originals.require_safe()

@@ -39,7 +39,7 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.doubts import doubts
 from p2pcodistill.simulation.scripts.first_steps import FirstSteps
 from p2pcodistill.simulation.scripts.gpus import Gpus, only_gpus, visible_gpus
-from p2pcodistill.simulation.scripts.job import ScriptJob, require_result
+from p2pcodistill.simulation.scripts.job import ScriptJob, pass_on_late_warning, require_result
 from p2pcodistill.simulation.scripts.originals import Originals
 
 RUN = Path("runs/latest")
@@ -408,10 +408,24 @@ def test_the_best_way_is_named_and_programs_get_one_verdict_for_each_site() -> N
             teachers = [] if job.arm.kind == "alone" else taught(1, last_version=90)
             write_events(place, teachers + events(losses[job.arm.name], batch=place.site))
     report(scenario, RUN, stream := io.StringIO())
-    for told in ("best way was averaged", '[codistillation]: averaging_share = "auto"', "b taught 0"):
+    for told in (
+        "best way was averaged",
+        '[codistillation]: averaging_share = "auto"',
+        "--average",
+        "b taught 0",
+    ):
         assert told in stream.getvalue()
+    assert "match alone" not in stream.getvalue(), "one loss is no curve"
     summary = json.loads((RUN / "summary.json").read_text())
     assert [entry["arm"] for entry in summary["against_alone"]] == ["codistilled"] * 2
     assert (len(summary["ways"]), summary["best_way"]) == (4, "averaged")
     for setting in ("averaging_share=0.5", "teacher_precision=bfloat16"):
         assert len(prepared("--set", f"codistillation.{setting}").arms) == 2
+
+
+def test_a_program_that_was_refused_is_warned_of() -> None:
+    (place,) = node_files(make_jobs(prepared())[-1], RUN)
+    write_events(place, events(1))
+    (place.run_folder / "group.log").write_text("epoch 1\nrm: cannot remove 'data/a': Permission denied\n")
+    pass_on_late_warning(place)
+    assert "data/a" in place.events.read_text()

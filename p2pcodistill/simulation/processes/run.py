@@ -236,13 +236,15 @@ class _Simulation:
             print(
                 f"warning: {script} has changed, but the runs that have finished are kept", file=self._stream
             )
+        originals = Originals(scenario, self._setup.started_in) if scenario.has_script else None
+        if originals is not None:
+            originals.require_safe()
         note_start(self._folder, self._num_cores)
         with self._show(title) as view:
             watch = JobWatch(scenario, stage, progress=progress, finished=finished, view=view)
             if scenario.mode == "virtual":
                 virtual = VirtualJobs(scenario, folder, watch=watch)
                 return virtual.run(waiting, num_cores=self._num_cores)
-            originals = Originals(scenario, self._setup.started_in) if scenario.has_script else None
             nodes = NodeProcesses(
                 scenario,
                 folder,

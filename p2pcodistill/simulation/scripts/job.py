@@ -164,10 +164,17 @@ def require_result(job: Job, place: NodeFiles) -> None:
 
 
 def pass_on_late_warning(place: NodeFiles) -> None:
-    """Add to the site's events what its script was warned of after it had left the node."""
-    if OTHER_MODEL_TESTED.encode() in RunPaths(place.run_folder).group_log.read_bytes():
+    """Add to the site's events what only its script's output shows. Few scripts notice that a program has failed."""
+    output = RunPaths(place.run_folder).group_log.read_text(errors="replace")
+    warnings = [OTHER_MODEL_TESTED] if OTHER_MODEL_TESTED in output else []
+    if denied := next((line for line in output.splitlines() if line.endswith(": Permission denied")), None):
+        warnings.append(
+            f"a program was refused ({denied[-200:]}). In a simulation, it may only read your files: let it write in "
+            "p2pcodistill.site().folder"
+        )
+    for warning in warnings:
         with closing(EventLog(place.events)) as log:
-            log.write(WorkerWarned(OTHER_MODEL_TESTED))
+            log.write(WorkerWarned(warning))
 
 
 def _where(job: Job, place: NodeFiles) -> str:

@@ -1,7 +1,7 @@
 """The user's files while a simulation runs: the old ones stay as they are, and new ones that all runs share are named.
 
-`guard` sees what Python writes. Other programs and native libraries are stopped by leases: Linux holds up whoever opens
-a leased file for writing, and tells the holder, which has 45 seconds to end that process.
+`guard` sees what Python writes, and confines other programs. Native libraries are stopped by leases: Linux holds up whoever
+opens a leased file for writing, and tells the holder, which has 45 seconds to end that process.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from p2pcodistill.errors import GroupError
+from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.simulation.files import SCENARIO_FILE
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.script import mirrored
+from p2pcodistill.simulation.scripts.guard import p2pcodistill_programs as programs
 from p2pcodistill.simulation.scripts.guard import sitecustomize as guard
 
 MAX_COPIED_FILE_BYTES = 1 << 20
@@ -31,6 +32,13 @@ _MAX_SEARCHED_FILES = 100_000
 _MAX_LEASES = 256
 """Each takes an open file."""
 _OUTER_PATH = re.compile(r"""(?:^|["'=])((?:~|\.\.)?/[\w.][^"'{\n]*)""", re.MULTILINE)
+_OUTPUT_PATH = re.compile(
+    r"""(?:(?:^\s*|--)(?:save|out|output)[-_]?(?:dir|path|file|folder)?(?:\s*=\s*|\n)(?:Path\()?["']?"""
+    r"""|\.save(?:_pretrained|_model|_checkpoint)?\((?:[^"'\n]*,\s*)?["'])(~?/[^"'{\n]+)(?:["']\s*\)?\s*(?:,.*)?)?$""",
+    re.MULTILINE | re.IGNORECASE,
+)
+"""An absolute path after `--out`, `save_dir =` or `torch.save(model,`, and the like."""
+_STARTS_PROGRAM = re.compile(r"\b(os\.(system|popen)|subprocess\.\w+)\(")
 _HARMLESS = re.compile(r"\..*|__pycache__|site-packages|.*\.(log|out|err|py)")
 
 
@@ -53,6 +61,15 @@ class Originals:
             "PYTHONPATH": os.pathsep.join(filter(None, [str(Path(guard.__file__).parent), python_path])),
             "PWD": str(mirrored(site_folder, self.started_in)),
         }
+
+    def require_safe(self) -> None:
+        """Raise ConfigError now if text or arguments show that the guard would stop the script later."""
+        text = re.sub(r"(?m)(^|\s+)#.*", "", _text(self._scenario))
+        if _STARTS_PROGRAM.search(text) and not (programs.landlock_version() or programs.are_trusted()):
+            raise ConfigError(programs.UNCONFINED)
+        for path, _ in _files(Path(named).expanduser() for named in _OUTPUT_PATH.findall(text)):
+            if path.name.endswith(guard.MODEL_SUFFIXES):
+                raise ConfigError(guard.refusal(path))
 
     def lease(self) -> None:
         """Lease the models, and then the project's largest files, as far as the file system allows."""
@@ -89,15 +106,21 @@ class Originals:
         return sorted({str(path) for path, status in files if status.st_mtime > self._since_s})
 
 
-def _roots(scenario: ScenarioConfig, started_in: Path) -> list[Path]:
+def _text(scenario: ScenarioConfig) -> str:
+    """The script, after a line for each argument."""
     texts = [*scenario.group.script_arguments]
     texts += [argument for site in scenario.sites for argument in site.script_arguments]
     texts += [argument for arm in scenario.arms for argument in arm.script_arguments]
+    if (script := scenario.group.script) is not None and script.is_file():
+        texts.append(script.read_text(encoding="utf-8", errors="replace"))
+    return "\n".join(texts)
+
+
+def _roots(scenario: ScenarioConfig, started_in: Path) -> list[Path]:
     roots = [started_in]
     if (script := scenario.group.script) is not None and script.is_file():
         roots += [script.resolve(), script.parent.resolve()]
-        texts.append(script.read_text(encoding="utf-8", errors="replace"))
-    for named in _OUTER_PATH.findall("\n".join(texts)):
+    for named in _OUTER_PATH.findall(_text(scenario)):
         with suppress(OSError):  # a text may only look like a path
             path = (started_in / Path(named).expanduser()).resolve()
             if not path.name or path.parts[1] in ("dev", "proc", "sys") or path == Path("/tmp"):

@@ -7,6 +7,7 @@ in another way, it gets a PermissionError. Only the standard library is imported
 from __future__ import annotations
 
 import functools
+import importlib
 import json
 import os
 import shutil
@@ -71,6 +72,15 @@ class Guard:
         loader.exec_module = execute_and_wrap
         return spec
 
+    def originals(self) -> set[Path]:
+        """The roots, and where the links in their mirrors lead."""
+        roots = {Path(root) for root in self._roots}
+        mirrors = [each for root in roots if self._is_own(each := self._mirror.joinpath(*root.parts[1:]))]
+        targets = {
+            Path(os.path.realpath(path)) for each in mirrors for path in each.rglob("*") if path.is_symlink()
+        }
+        return roots | {path for path in targets if roots.isdisjoint(path.parents)}
+
     def _before_write(self, name: object, *, truncates: bool) -> None:
         if not isinstance(name, str | bytes | os.PathLike):
             return
@@ -109,16 +119,20 @@ class Guard:
 def refusal(original: Path) -> str:
     """Why the script was stopped."""
     return (
-        f"{original} was about to be changed, and a simulation leaves your files as they are: let the script save in "
+        f"{original} would be changed, and a simulation leaves your files as they are: let the script save in "
         "p2pcodistill.site().folder, which is {folder} in its arguments, and open its data for reading only"
     )
 
 
 def _install() -> None:
     if GUARD_VARIABLE in os.environ:
-        guard = Guard(**json.loads(os.environ[GUARD_VARIABLE]))
+        told = json.loads(os.environ[GUARD_VARIABLE])
+        guard = Guard(**told)
         sys.addaudithook(guard.audit)
         sys.meta_path.insert(0, guard)
+        programs = importlib.import_module("p2pcodistill_programs")
+        if not programs.are_trusted():
+            programs.confine(functools.cache(guard.originals), Path(told["mirror"]).parent)
     others = [entry for entry in sys.path if Path(entry) != Path(__file__).parent]
     if (hidden := PathFinder.find_spec(__name__, others)) is not None and hidden.loader is not None:
         hidden.loader.exec_module(module_from_spec(hidden))
