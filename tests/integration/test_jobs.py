@@ -20,6 +20,7 @@ from helpers.wording import Naming
 from integration.conftest import Site, Sites, free_ports
 
 from p2pcodistill.cli import commands as cli
+from p2pcodistill.core.node.workers.group_process import log_tail
 from p2pcodistill.errors import NamespaceError
 from p2pcodistill.simulation.processes.namespaces import SiteNetwork, require_namespaces
 
@@ -134,7 +135,7 @@ async def test_a_job_teaches_and_learns_outlives_its_node_and_admits_no_second_o
 
     assert await pair.statuses(await pair.launch(1)) == [1]
     assert "Traceback" not in pair.output()
-    assert pair.output().splitlines()[-1] == Naming("refuses", "another job", "berlin")
+    assert log_tail(pair.folder / "output", max_lines=1) == Naming("refuses", "another job", "berlin")
 
     await pair.finish(job)
     assert [step[1:] for step in pair.steps(0)] == [step[1:] for step in pair.steps(1)]

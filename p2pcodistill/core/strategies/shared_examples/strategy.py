@@ -32,11 +32,11 @@ class SharedDistillation(Distillation):
     def setup(self, context: Context) -> None:
         super().setup(context)
         self._context = context
-        self._judge = TableJudge(self._own, context.teachers, context.config.gate_margin)
+        self._tables_judge = TableJudge(self._own, context.teachers, context.config.gate_margin)
         self._own.seed(context.ranks.rank)
 
     def _admits(self, teacher: str) -> bool:
-        return self._judge.admits(teacher)
+        return self._tables_judge.admits(teacher)
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
         """The term of some shared examples instead of `batch`. The student only runs on them if somebody teaches."""
@@ -60,7 +60,7 @@ class SharedDistillation(Distillation):
         self._own.renew_alone()
 
     def after_load(self, teacher: str, step: int) -> None:
-        if (verdict := self._judge.judge(teacher)) is not None:
+        if (verdict := self._tables_judge.judge(teacher)) is not None:
             self._context.report(self._context.teachers.event_of(verdict, step))
 
     def state_dict(self) -> dict[str, Any]:
