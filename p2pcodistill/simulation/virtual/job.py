@@ -6,6 +6,7 @@ are virtual seconds from the start of the job.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import gc
 import importlib
@@ -52,6 +53,8 @@ def main(arguments: Sequence[str]) -> int:
     if scenario.synthetic is None and sys.platform == "linux":  # elsewhere, torch may not outlive a fork
         _import_libraries(scenario)
     gc.freeze()
+    if "triton" in sys.modules:  # it would report its frozen objects as leaks
+        atexit.register(gc.unfreeze)
     gc.enable()
     worker_pid = os.getpid()
     for request in sys.stdin:
