@@ -24,6 +24,8 @@ VARIANTS = {
     "fine_tuning_random_start",
     "fine_tuning_unlike",
     "large_batch",
+    "large_batch_lag",
+    "large_batch_long",
     "private_data_alone",
     "private_data_outer",
     "private_data_shrunk",

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import io
 import json
+import random
 from pathlib import Path
 
 import pytest
+import tomli_w
 from helpers.jobs_here import in_process
 
 from p2pcodistill.simulation.processes.run import simulate
+from p2pcodistill.simulation.scenario.file import load_scenario_table
 from p2pcodistill.simulation.scenario.groups import listed_scenarios
 from p2pcodistill.simulation.scenario.loading import load_scenario
 
@@ -67,6 +70,31 @@ def test_scenarios_of_claims_run_for_a_few_steps(
     assert of_arm["name"] == arm
     assert of_arm["num_steps"] == 6
     assert of_arm["final_loss"]["mean"] > 0
+
+
+@pytest.mark.parametrize("name", ["fig3_cifar100", "large_batch_long"])
+def test_long_trials_give_a_figure_for_every_claim(name: str, tmp_path: Path) -> None:
+    table = load_scenario_table(FILES[name]) | {"seeds": [7], "report": {}}
+    for training in (table["training"], *(arm.get("training", {}) for arm in table["arms"])):
+        training |= {"num_steps": 4, "batch_size": 4, "warmup_steps": 0, "report_interval_steps": 2}
+        for key in training.keys() & {"learning_rate_drops", "weight_decay_changes"}:
+            training[key] = [[step, value] for step, (_, value) in enumerate(training[key], start=1)]
+    table["codistillation"] |= {"burn_in_steps": 1, "exchange_interval_steps": 1}
+    table["claims"] = [claim | {"beyond_spread": False} for claim in table["claims"]]  # with one seed
+    if name == "fig3_cifar100":
+        table["data"] |= {"paths": ["train.bin"], "held_out": ["test.bin"]}
+        for file in ("train.bin", "test.bin"):
+            records = (bytes([0, label]) + random.Random(label).randbytes(3072) for label in range(20))
+            (tmp_path / file).write_bytes(b"".join(records))
+    else:
+        table["data"] = {"max_bytes_per_site": 2000, "max_held_out_bytes": 2000}
+        del table["search"]["grid"][0]["values"][1:]
+    (tmp_path / "short.toml").write_text(tomli_w.dumps(table))
+    assert in_process(simulate, tmp_path / "short.toml", run_root=tmp_path, stream=io.StringIO()) == 0
+    claims = json.loads((tmp_path / "latest/summary.json").read_text())["comparison"]["claims"]
+    assert [claim["text"] for claim in claims if claim["figure"]] == [
+        claim["text"] for claim in table["claims"]
+    ]
 
 
 def without_claims(text: str, arm: str) -> str:
