@@ -1,5 +1,6 @@
 """Settings for all tests. Several processes share two cores, so torch gets one thread, and Hypothesis has no deadlines."""
 
+import atexit
 import gc
 import os
 import sys
@@ -38,6 +39,8 @@ def pytest_collection() -> Iterator[None]:
         return (yield)
     finally:
         gc.freeze()
+        if "triton" in sys.modules:  # it would report its frozen objects as leaks
+            atexit.register(gc.unfreeze)
         gc.set_threshold(10_000, 10)
         gc.enable()
 

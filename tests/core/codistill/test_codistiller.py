@@ -146,7 +146,7 @@ def returns_a_tuple(model: nn.Module, inputs: Any, state: Any) -> tuple[Any, Any
 @pytest.mark.parametrize(
     ("forward", "inputs", "sentence"),
     [
-        (None, torch.ones(2, 7), "RuntimeError: mat1 and mat2"),
+        (None, torch.ones(2, 7), "RuntimeError: .*mat1 and mat2"),
         (lambda model, inputs, state: model(inputs), torch.ones(3, 3), "too many values to unpack"),
         (returns_a_tuple, torch.ones(2, 3), "'tuple' object has no attribute"),
         (

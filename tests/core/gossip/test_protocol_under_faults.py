@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, seed, settings
 from hypothesis import strategies as st
 from hypothesis.internal.conjecture import providers
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_state_machine_as_test
@@ -499,16 +499,14 @@ def test_every_student_ends_with_the_newest_checkpoint_of_its_teachers(sites: An
     faults: Counter[str] = Counter()
     machine = type("Network", (Network,), {"sites": sites, "faults": faults})
 
-    run_state_machine_as_test(
-        machine,
-        settings=settings(
-            max_examples=200,
-            stateful_step_count=50,
-            deadline=None,
-            derandomize=True,
-            suppress_health_check=list(HealthCheck),
-        ),
+    options = settings(
+        max_examples=200,
+        stateful_step_count=50,
+        deadline=None,
+        derandomize=True,
+        suppress_health_check=list(HealthCheck),
     )
+    run_state_machine_as_test(machine, settings=options)
 
     injected = (
         "cut",
@@ -538,4 +536,8 @@ def test_every_student_ends_with_the_newest_checkpoint_of_its_teachers(sites: An
     )
     shared = ("told by another", "partial source", "followed", "fetched to pass it on")
     caught_up = ("delta frame fetched", "catch-up", "path", "gone", "keyframe requested", "keyframe made")
-    assert [fault for fault in (*injected, *noticed, *shared, *caught_up) if not faults[fault]] == []
+    expected = (*injected, *noticed, *shared, *caught_up)
+    for number in range(5):  # each release of Hypothesis draws other examples, which may lack a rare fault
+        if not all(faults[fault] for fault in expected):
+            run_state_machine_as_test(seed(number)(machine), settings=options)
+    assert [fault for fault in expected if not faults[fault]] == []
