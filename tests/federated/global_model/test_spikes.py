@@ -23,6 +23,7 @@ from p2pcodistill.core.node.prometheus import metrics_of, render
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.federated.global_model.contribution_sum import Sum
 from p2pcodistill.federated.global_model.events import (
     ContributionLeftOut,
     GlobalModelFinished,
@@ -32,6 +33,7 @@ from p2pcodistill.federated.global_model.guards import spikes
 from p2pcodistill.federated.global_model.guards.intervals import Judgement
 from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, Verdict, _floor
 from p2pcodistill.federated.global_model.guards.waste import Waste
+from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.status import GlobalModelStatus, shortfalls_of, state_in_words
 from p2pcodistill.federated.global_model.training.optimizer_state import clear_states
 from p2pcodistill.federated.global_model.work import Interval, Work
@@ -350,3 +352,18 @@ def test_an_interval_that_a_slow_link_has_stretched_counts_as_one_drop() -> None
         waste.count(Interval(80, 800), [0], Judgement(verdict, 1.0, {0: 1.0}, 1.0))
         stops.append(bool(waste.why_stop))
     assert stops == [False] * 31 + [True]
+
+
+def test_the_first_rows_of_a_wide_matrix_do_not_speak_for_all() -> None:
+    """Those of a model of bytes are control characters, which only decay."""
+    weights_VD, change_VD = torch.randn(2, 256, 280, generator=torch.Generator().manual_seed(0))
+    change_VD[:32] = -0.01 * weights_VD[:32]
+    size = weights_VD.numel()
+    held = SimpleNamespace(places={"head": slice(0, size)}, shapes={"head": weights_VD.shape})
+
+    def cosine(of_VD: torch.Tensor) -> float:
+        return spikes._cosines(
+            Owners([size]), held, Sum(weights_VD.flatten(), {}), of_VD.flatten(), 0, "head"
+        )["head"]
+
+    assert abs(cosine(change_VD)) < 0.05 and cosine(change_VD - weights_VD) < -0.6

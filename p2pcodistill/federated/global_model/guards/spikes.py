@@ -45,7 +45,8 @@ _MIN_WATCHED_SHARE = 0.01
 _MIN_WATCHED_WEIGHTS = 2048
 """The cosines of smaller matrices are mostly noise."""
 _SAMPLE = 8192
-"""So many numbers of each piece of a matrix go into its cosine."""
+"""About so many numbers of each piece of a matrix go into its cosine. They come from all rows: the first ones of a wide
+embedding may be a few rare tokens, whose weights do little but decay."""
 
 
 class Verdict(NamedTuple):
@@ -219,9 +220,11 @@ def _cosines(
         if is_watched and owners.turns[turn].start <= place.start < owners.turns[turn].stop:
             own = product = of_weights = 0.0
             for piece in pieces(place):
-                sample = slice(piece.start, min(piece.stop, piece.start + _SAMPLE))
-                gradient_S = pseudo_gradient_N[sample].double()
-                weights_S = model.of(sample).double()
+                sample = slice(
+                    None, None, (piece.stop - piece.start) // _SAMPLE | 1
+                )  # odd, to vary the columns
+                gradient_S = pseudo_gradient_N[piece][sample].double()
+                weights_S = model.at(piece, sample).double()
                 own += float(gradient_S.dot(gradient_S))
                 product += float(gradient_S.dot(weights_S))
                 of_weights += float(weights_S.dot(weights_S))
