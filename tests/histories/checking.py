@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 
 import numpy as np
+from histories.drawing import CUTS, History
 from histories.playing import INTERVAL_STEPS, MAX_UPDATES, Play
 
 _ROUNDING = 0.15
@@ -20,6 +21,14 @@ CONCESSIONS = {"estimate": "estimates it", "unreverted": "stay in the model", "p
 
 def concessions(play: Play) -> set[str]:
     return {kind for kind, words in CONCESSIONS.items() if any(words in text for _, text in play.record.said)}
+
+
+def _excused(history: History) -> set[str]:
+    """A concession turns checks off, so it only passes where the manual says that it can happen."""
+    if history.steps != "dense":
+        return set() if history.has_budget else {"pruned"}
+    has_restarted = any(fault.kind not in CUTS for fault in history.faults)
+    return {"unreverted", "estimate"} if has_restarted else {"unreverted"}
 
 
 def broken(play: Play) -> dict[str, str]:
@@ -37,7 +46,7 @@ class _Audit:
         self._play = play
         self._history = history = play.history
         self._conceded = concessions(play)
-        _, self._finished, self._tally = play.ends[play.stayers[0]]
+        _, self._finished, self._tally, _ = play.ends[play.stayers[0]]
         self._steps = steps = play.record.steps
         self._of_site = {name: np.array([step.site == name for step in steps]) for name in history.names}
         self._kept = self._shares_in(self._tally)
@@ -66,6 +75,8 @@ class _Audit:
         )
 
     def failures(self) -> Iterator[tuple[str, str]]:
+        if unfounded := self._conceded - _excused(self._history):
+            yield "conceded", f"no fault accounts for the warning: {sorted(unfounded)}"
         if not -_ROUNDING < self._tally.min() <= self._tally.max() < 1 + _ROUNDING:
             yield "once", f"updates count {self._tally.min():.2f} to {self._tally.max():.2f} times"
         can_tell = np.array([step.site not in self._mute for step in self._steps])
@@ -119,6 +130,7 @@ class _Audit:
             lost = self._most_of_a_site((self._shares_in(tally) > 1 - _ROUNDING) & ~self._is_whole)
             if is_exact and lost > _LATE_STEPS * (history.steps == "dense" or bool(self._mute)):
                 yield "confirmed", f"{lost:g} steps of a site have left a confirmed model"
+        # Steps that a loser has made on its side's model pass for late ones if they are few, like any others.
         lacked = self._has_seen & (self._kept < _ROUNDING)
         is_orphan = np.array([self._most_of_a_site(row) > _PARALLEL_STEPS for row in lacked])
         if (

@@ -33,12 +33,11 @@ INTERVAL_STEPS = 3
 STEP_S = 2.0
 ROUND_S = INTERVAL_STEPS * STEP_S
 WAIT_S = 15.0
+"""So short that waits run out, also for a backlog that is still coming. From the second advice on, the default holds."""
 MAX_UPDATES = 1024
 _ONE = 2.0**-6
 _PATIENCE_S = 120.0
 _BACKUP_AGE = 4
-_NUM_ATTEMPTS = 8
-"""Over a slow link, a dense backlog takes several times `WAIT_S`, and each attempt fetches a part of it."""
 
 
 class Update(NamedTuple):
@@ -60,6 +59,7 @@ class End(NamedTuple):
     fault: str
     finished: GlobalModelFinished | None = None
     tally: np.ndarray | None = None
+    remarks: str = ""
 
 
 @dataclass
@@ -126,6 +126,8 @@ class Play:
         self.followed: list[str] = []
         """The advice that it took to end well."""
         self.active_s = 0.0
+        self._patience_s = _PATIENCE_S
+        self._num_rollbacks = 0
         self._scripts: dict[str, _Script] = {}
         self._num_holds: Counter[object] = Counter()
         self._copies = copies.Copies(
@@ -184,11 +186,14 @@ class Play:
             self._at(0, self._release, name)
         self.clock.run(ROUND_S * max((fault.at + fault.length for fault in self.history.faults), default=0))
         self._settle()
-        while not self.has_agreed and len(self.followed) < _NUM_ATTEMPTS and (advice := self._advice()):
+        while not self.has_agreed and (advice := self._advice()) and advice not in self.followed[1:]:
             self._say("", f"all follow the advice: {advice}")
             self.followed.append(advice)
             for node in self._nodes.values():
                 node.kill()
+            if len(self.followed) > 1:
+                self._patience_s = _PATIENCE_S + 2 * GlobalModelConfig().wait_s
+                self._configure(wait_s=GlobalModelConfig().wait_s)
             if advice == "retire":
                 self._copies.revoke(*self.leavers, keeps_contribution=True)
             elif advice == "roll back":
@@ -210,12 +215,13 @@ class Play:
             return "roll back"
         if self.followed and not self.history.has_budget and "by training on" in said:
             return "train on"
-        return "run again" if self.ends else None
+        said += " ".join(end.remarks for end in self.ends.values())
+        return "run again" if "command again" in said else None
 
     def _settle(self) -> None:
         self.active_s = self.clock.now_s
         self.clock.run(self.active_s + STEP_S)
-        while self.stayers - self.ends.keys() and self.clock.now_s < self.active_s + _PATIENCE_S:
+        while self.stayers - self.ends.keys() and self.clock.now_s < self.active_s + self._patience_s:
             self.clock.run(self.clock.now_s + STEP_S)
 
     # --- what the sites do and say -------------------------------------------------------------------------------------
@@ -229,7 +235,10 @@ class Play:
         if isinstance(event, GlobalModelFinished):
             found = shortfalls_of(GlobalModelState(GlobalModelJoined([], 1.0, False), finished=event), name)
             tally = self._scripts[name].tally()
-            self._end(name, End("; ".join(text for text, is_fault in found if is_fault), event, tally))
+            fault = "; ".join(text for text, is_fault in found if is_fault)
+            self._end(
+                name, End(fault, event, tally, "; ".join(text for text, is_fault in found if not is_fault))
+            )
             if not event.lacks_majority:
                 self.record.confirmed.append(tally)
         elif event.name in ("worker-warned", "teacher-refused", "refused"):
@@ -319,6 +328,9 @@ class Play:
     def _roll_back(self) -> None:
         """To the initial weights, while all nodes are down."""
         self.record = Record()
+        self._num_rollbacks += 1
+        self._configure(rollback=self._num_rollbacks)
+
+    def _configure(self, **keys: Any) -> None:
         for ranks in self._copies._ranks.values():
-            table = ranks._global_model
-            ranks._global_model = table.model_copy(update={"rollback": table.rollback + 1})
+            ranks._global_model = ranks._global_model.model_copy(update=keys)

@@ -29,6 +29,20 @@ KNOWN = {
         7,
         latency_ms=200,
     ),
+    "two-backlogs-that-trickle-in": History(
+        ((8, 1.45), (8, 1.01), (4, 1.17)),
+        (Fault("requeue", "b", 4.6, 6.6), Fault("cut", "c", 5.3, 1.9), Fault("cut", "a", 5.4, 6.1)),
+        num_rounds=12,
+        num_fragments=2,
+        latency_ms=600,
+    ),
+    "backlog-that-trickles-around-a-ring": History(
+        ((8, 1.21), (16, 1.01), (12, 1.43), (12, 1.0)),
+        (Fault("cut", "cd", 2.5, 4.5), Fault("cut", "ac", 4.8, 7.1), Fault("requeue", "a", 14.4, 7.3)),
+        num_rounds=12,
+        is_ring=True,
+        latency_ms=600,
+    ),
     "stale-peer": STALE_PEER,
     "sparse-stale-peer": STALE_PEER._replace(steps="sparse"),
     "sum-that-goes-offline": History(
@@ -59,7 +73,23 @@ def test_the_winners_agree_while_a_loser_with_few_steps_is_away() -> None:
     assert broken(play) == {} and play.followed == []
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize(
+    ("steps", "cut_off", "words"),
+    [("dense", "a", "discards"), ("unserved", "a", "discards"), ("dense", "c", "take their mean")],
+)
+def test_beside_an_earlier_release_only_a_small_side_gives_way(
+    steps: str, cut_off: str, words: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trained_on = forks.trained_on
+    monkeypatch.setattr(forks, "trained_on", lambda *told: trained_on(*told).with_history(heard_tokens={}))
+    play = Play(History(SITES, (Fault("cut", cut_off, 3, 6),), steps, 14))
+
+    said = " ".join(text for name, text in play.record.said if name == cut_off)
+    assert play.has_agreed and words in said and "update all sites" in said
+    assert ("once" in broken(play)) == (cut_off == "c")
+
+
+@pytest.mark.parametrize("seed", [*range(40), pytest.param(20640, id="own-frames-fetched-twice")])
 def test_a_random_history(seed: int) -> None:
     assert broken(Play(draw(seed))) == {}
 

@@ -19,6 +19,7 @@ from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.forks import Versions
 from p2pcodistill.federated.global_model.history import Apart
+from p2pcodistill.federated.global_model.latecomers import without_time_apart
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts, empty_halves, pieces
 
@@ -108,7 +109,9 @@ class Partitions:
         is_guess = 0 < num_parallel < own.metadata.num_exchanges and name not in self.before
         if weights and is_guess and own.metadata.is_final and self.needs_amounts:
             return None  # no training would follow to mend a guess, so the site stays `unsettled`
+        tokens_apart = dict(history.tokens_apart)
         if weights and num_parallel < known.num_open:
+            tokens_apart.pop(name, None)
             known = known._replace(num_open=num_parallel)
             self.before[name] = self._nearest(own, own.metadata.num_exchanges - num_parallel, 0)
         followed = history.followed
@@ -132,8 +135,19 @@ class Partitions:
             known = known._replace(num_met=num_met)
         known = known._replace(num_settled=known.num_settled + num_new)
         metadata = own.metadata.with_history(
-            apart=dict(sorted((history.apart | {name: known}).items())), followed=followed
+            apart=dict(sorted((history.apart | {name: known}).items())),
+            followed=followed,
+            tokens_apart=tokens_apart,
         )
+        return replace(own, metadata=metadata, amounts=amounts)
+
+    def discard(self, own: Contribution, name: str) -> Contribution:
+        """`own` without all that it has learnt apart from the member `name`; see `latecomers`."""
+        amounts = self._scaled_back(own, name, own.metadata.history.apart[name].num_open, 0.0)
+        metadata = without_time_apart(own.metadata, name)
+        still_apart = {each for each, known in metadata.history.apart.items() if known.num_open}
+        self.before = {each: mark for each, mark in self.before.items() if each in still_apart}
+        self._shared.clear()
         return replace(own, metadata=metadata, amounts=amounts)
 
     def revert(self, own: Contribution, num_exchanges: int, max_late: int) -> Mark:

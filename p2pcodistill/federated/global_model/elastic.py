@@ -6,6 +6,7 @@ frames, and goes on from there. The run ends at all sites when the tokens of all
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -110,17 +111,56 @@ class BudgetPace(Pace):
         return 0 < self._round_of(offer.teacher, offer.step) - self._rounds.own <= self._num_turns
 
     def defers(self, offer: Offer, metadata: Metadata) -> bool:
-        """The backlog of a member that has trained without this site's steps counts all at once, unless it stops coming.
-        Only its end shows whether the two have forked."""
+        """The backlog of a member that has trained apart counts all at once, unless it stops coming.
+        Only its end shows whether it has forked. What a latecomer is going to discard does not count at all."""
         member = self._member
         name = offer.teacher
-        num_unheard = member.own.metadata.num_exchanges - num_heard(metadata, member.roster.site)
-        if not self._apart(name).num_open or num_unheard <= member.sides.max_late:
+        is_latecomer = member.sides.is_latecomer(name, metadata, member.roster.site, member.own.metadata)
+        if is_latecomer and not self._is_needed(name):
+            return True
+        if not self._may_have_forked(name, metadata):
             return False
         patience_s = max(_UNNAMED_SILENCE_S, self.silent_rounds_s)
         if name in member.deferred and member.clock() - self._heard_s[name] > patience_s:
             return False
-        return self._round_of(name, offer.step) < self._rounds.announced.get(name, 0) - self._num_turns
+        is_outdated = self._round_of(name, offer.step) < self._rounds.announced.get(name, 0) - self._num_turns
+        return is_outdated or self._may_be_trickling(name, metadata)
+
+    def _may_be_trickling(self, name: str, metadata: Metadata) -> bool:
+        """A member that passes a backlog on only announces what it has so far. Each part would pass for late steps."""
+        member = self._member
+        own = member.own.metadata
+        if member.state is not State.TRAINING or member.sides.takes_mean or own.is_final or metadata.is_final:
+            return False
+        num_new = metadata.num_exchanges - num_heard(own, name)
+        return 0 < num_new <= member.sides.max_late and _lacks(metadata, member.roster.site, own)
+
+    def _may_have_forked(self, name: str, metadata: Metadata) -> bool:
+        """From this site, or from a third member. A site that trained on two such backlogs as they trickle in would never
+        be far from either, and so would add up both sides."""
+        member = self._member
+        num_unheard = member.own.metadata.num_exchanges - num_heard(metadata, member.roster.site)
+        if self._apart(name).num_open and num_unheard > member.sides.max_late:
+            return True
+        return member.state is State.TRAINING and any(
+            _lacks(metadata, other, told) and _lacks(told, name, metadata)
+            for other, told in member.others.items()
+        )
+
+    def _is_needed(self, name: str) -> bool:
+        """Whether training that will stay in the model rests on frames of `name` that do not count yet. Unless that is this
+        site's own, the member has until it falls silent to give way."""
+        member = self._member
+        witnesses = member.vetting.lost().get(name, ())
+        if member.roster.site in witnesses:
+            return True
+        patience_s = self.silent_rounds_s
+        settled = [member.others[each].history.apart.get(name, Apart()).num_settled for each in witnesses]
+        if max(settled, default=0) <= self._apart(name).num_settled:  # none of them has taken the mean
+            patience_s = max(_UNNAMED_SILENCE_S, patience_s)
+        if name not in member.deferred or member.clock() - self._heard_s[name] <= patience_s:
+            return False
+        return any(member.others[each].is_final or not self._apart(each).num_open for each in witnesses)
 
     @property
     def silent_rounds_s(self) -> float:
@@ -184,7 +224,8 @@ class BudgetPace(Pace):
                 needed = max(self._needed_rounds.setdefault(name, announced), announced - rounds.max_missed)
                 if taken < needed:
                     unheard.add(name)
-        return unheard
+        pairs = itertools.permutations(self._member.others.items(), 2)
+        return unheard | {one[0] for one, other in pairs if self._member.sides.is_latecomer(*one, *other)}
 
     @property
     def is_far_behind(self) -> bool:
@@ -330,3 +371,8 @@ class BudgetPace(Pace):
             num_tokens = 0
         self._progress = 1.0 if is_spent else max(self._progress, min(1.0, num_tokens / self._budget_tokens))
         return self._progress
+
+
+def _lacks(own: Metadata, other: str, told: Metadata) -> bool:
+    """Whether a member trains apart from the `other`, and without some steps of which that has `told`."""
+    return own.history.apart.get(other, Apart()).num_open > 0 and num_heard(own, other) < told.num_exchanges

@@ -64,6 +64,14 @@ class Apart(NamedTuple):
     """Those of the other's for which it has scaled back since they last trained together."""
 
 
+class TokensApart(NamedTuple):
+    """With a budget: what a member's model has learnt since it last trained together with another member."""
+
+    num_own: _Tokens = 0
+    num_of_side: _Tokens = 0
+    """With those of the members that it has reached meanwhile."""
+
+
 class Revert(NamedTuple):
     """The exchange with this `number` has set a contribution back to the version that is `kept`; see `forks`."""
 
@@ -106,6 +114,10 @@ class History:
     """The digest of the checkpoint to which it was last rolled back; empty for the initial weights."""
     rebalanced: Annotated[dict[_Word, _Rates], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
     """How far it has moved towards each other contribution, by turn; see `rebalancing`."""
+    tokens_apart: Annotated[dict[_Word, TokensApart], Field(max_length=_MAX_NAMES)] = field(
+        default_factory=dict
+    )
+    """For the members from which it is `apart` now, any of which may be of an earlier release; see `latecomers`."""
     heard_tokens: Annotated[dict[_Word, _Tokens], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
     """With a budget: the tokens of this stage in what it has `heard`, by name. Releases before 0.6.0 do not tell."""
     reverts: Annotated[dict[_Word, _Reverts], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
@@ -117,10 +129,8 @@ class History:
 
     def encode(self) -> bytes:
         """As JSON."""
-        unused = {
-            key for key in ("heard_tokens", "reverts", "followed", "scales_rate") if not getattr(self, key)
-        }
-        return _ADAPTER.dump_json(self, exclude=unused)
+        optional = "tokens_apart", "heard_tokens", "reverts", "followed", "scales_rate"
+        return _ADAPTER.dump_json(self, exclude={key for key in optional if not getattr(self, key)})
 
     @classmethod
     def decode(cls, data: bytes) -> History:

@@ -17,7 +17,7 @@ from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
 from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
-from p2pcodistill.federated.global_model import forks, resuming
+from p2pcodistill.federated.global_model import forks, latecomers, resuming
 from p2pcodistill.federated.global_model.absence import unsettled
 from p2pcodistill.federated.global_model.arrivals import (
     RETRY_S,
@@ -174,9 +174,15 @@ class Member:
         Raises BeginAgainError if this site's training cannot go on from where it is.
         """
         inbox = self._exchange.inbox()
-        if inbox.has_recovered:
-            raise BeginAgainError("this site has fetched its contribution from the other members")
         self._stored = inbox.offers.get(self.roster.site)
+        if inbox.has_recovered:
+            # A node gives up at the same reason twice, but another member may bring a still later copy.
+            at = (
+                ""
+                if self._stored is None
+                else f"at its frame {self._stored.incarnation}.{self._stored.step}, "
+            )
+            raise BeginAgainError(f"{at}this site has fetched its contribution from the other members")
         if self._stored is None and self.state is State.READING:
             self.fire(Trigger.OWN_FRAMES_READ)
         self.arrivals.remember(inbox)
@@ -443,10 +449,18 @@ class Member:
             self._compare_settings(name, arrived.metadata.work)
         self.pace.on_counted(name)
         self.report(TeacherSwapped(step, name, *version))
+        if self.sides.is_latecomer(self.roster.site, self.own.metadata, name, arrived.metadata):
+            history = self.own.metadata.history
+            self.sides.warn_of_discarding(
+                name, history.apart[name].num_open, history.tokens_apart[name].num_own
+            )
+            self._go_on_from(self.partitions.discard(self.own, name))
+            changed.add(self.roster.site)
         weights = self.known.weights if self.sides.takes_mean else None
         if (own := self.partitions.meet(self.own, name, arrived.metadata, weights)) is not None:
             self.own = own
             if turns := self.steps.apply(self.roster.site, own):
+                self.sides.warn_of_mean(own.metadata, name)
                 self.pace.returned_s.setdefault(name, now_s)
                 self.news |= turns
                 changed.add(self.roster.site)
@@ -655,6 +669,8 @@ class Member:
             )
             self.report(WorkerWarned(warning))
         metadata = self.partitions.count(self.own, absent, level)
+        if metadata.work.budget_tokens and self.config.max_share is None:
+            metadata = latecomers.count_tokens(metadata, self.others, absent, interval.num_tokens)
         own = replace(self.own, metadata=metadata)
         self.own = self._stepper.step(own, gradient, judgement, Peers(counted, present, gone))
         if self.known.is_separable and (advice := age_warning(self.own, self.owners)):
