@@ -679,9 +679,8 @@ class GlobalModel(Collaboration):
         if not self._ranks.broadcast_object(result is not None):
             return None
         if (keeper := self._keeper()) is not None:
-            if self._ending is not None and result is not None and self._ending.has_majority(result):
-                keeper.keep_final()
-            keeper.save(is_final=True)
+            assert self._ending is not None and result is not None, "rank 0 has both"
+            keeper.save_final(is_confirmed=self._ending.has_majority(result))
         harmful = {} if evaluate is unmeasured else self._find_harmful(evaluate, result)
         self._adopt(result)
         if self._ending is not None and result is not None:

@@ -53,7 +53,7 @@ class GlobalModelConfig(StrictModel):
     """This multiplies the learning rates of the site's optimizers."""
     max_checkpoints_gb: NonNegativeFloat | None = None
     """The cap on the disk space for checkpoints of the global model. none: a fifth of what would be free
-    without them. 0: write none."""
+    without them. 0: write only that of a model which most members have confirmed."""
     serves_checkpoints: bool = False
     """Whether this site sends the checkpoint of a rollback, which reveals the initial weights, to members that lack it.
     Otherwise, it only sends one that a command at this site has chosen. With `density`, it also sends the sum of all steps

@@ -369,11 +369,31 @@ def test_a_loaded_scheduler_goes_back(kind: str) -> None:
         assert loaded.optimizer.param_groups[0]["lr"] == pytest.approx(fresh.optimizer.param_groups[0]["lr"])
 
 
-def test_the_checkpoint_of_a_confirmed_model_outlasts_further_training(tmp_path: Path) -> None:
-    run = Labs(tmp_path, max_checkpoints_gb=1e-9)
+@pytest.mark.parametrize("max_gb", [1e-9, 0])
+def test_the_checkpoint_of_a_confirmed_model_outlasts_further_training(tmp_path: Path, max_gb: float) -> None:
+    run = Labs(tmp_path, max_checkpoints_gb=max_gb)
     run.start("abc", 6.0, num_tokens=BUDGET // 4)
     confirmed = run.newest().digest
-    assert run.of(GlobalModelFinished, "a")[-1].confirmed
+    assert run.of(GlobalModelFinished, "a")[-1].confirmed and run.holds("a", confirmed)
     run.start("abc", 6.0, num_tokens=BUDGET // 2)
 
     assert run.newest().digest != confirmed and run.stores["a"].has(confirmed)
+    assert max_gb or (len(run.stores["a"].listed()) == 2 and not run.of(WorkerWarned, "a"))
+
+
+@pytest.mark.parametrize("max_share", [None, 0.5])
+def test_a_site_says_where_the_confirmed_model_is_if_a_mean_changes_it(
+    tmp_path: Path, max_share: float | None
+) -> None:
+    run = Labs(tmp_path, max_checkpoints_gb=0, max_share=max_share)
+    run.start("c", 9.0)
+    run.nodes["c"].kill()
+    run.start("ab", 20.0)
+    confirmed = run.newest().digest
+    assert run.holds("a", confirmed)
+    for _ in range(2):
+        run.start("abc", 10.0)
+
+    said = " ".join(event.why for event in run.of(WorkerWarned, "a"))
+    assert not run.differ() and run.holds("a", confirmed) == (max_share is None)
+    assert (f"--from {confirmed}" in said) == ("take their mean" in said) == (max_share is not None)

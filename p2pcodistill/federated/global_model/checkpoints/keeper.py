@@ -113,7 +113,7 @@ class Keeper:
         metadata_of = member.vetting.metadata_of
         is_trained = any(metadata.num_exchanges for metadata in metadata_of.values())
         if (
-            member.config.max_checkpoints_gb == 0
+            (member.config.max_checkpoints_gb == 0 and not (is_final and self._is_confirmed))
             or not is_trained
             or member.vetting.lost()
             or member.unsettled
@@ -138,9 +138,27 @@ class Keeper:
         if not is_large(member.owners.num_weights):
             wait(self._jobs, PATIENCE_S)
 
-    def keep_final(self) -> None:
-        """Before the final checkpoint: most members have confirmed its model. It stays, whatever later launches do."""
-        self._is_confirmed = True
+    def save_final(self, *, is_confirmed: bool) -> None:
+        """Write the model with which the site ends. If most members have confirmed it, it stays, whatever the cap and
+        whatever later launches do."""
+        self._is_confirmed = is_confirmed
+        if replaced := self._replaced():
+            self._warn(
+                "the members had confirmed another model, which work from elsewhere has changed since. If that one was "
+                f"better, go back to it with `p2pcodistill continue FILE --from {replaced}`"
+            )
+        self.save(is_final=True)
+
+    def _replaced(self) -> str | None:
+        """The last confirmed checkpoint of this stage, if the model has become another without this site's training."""
+        now = self._manifest()
+        alias = self._member.roster.alias(self._member.roster.site)
+        for each in reversed(self._store.listed()):
+            then = each.manifest
+            if each.is_pinned and then.position[:3] == now.position[:3] and alias in then.members:
+                has_trained = then.members[alias].step != now.members[alias].step
+                return None if has_trained or _work_in(then) == _work_in(now) else each.digest
+        return None
 
     def close(self) -> None:
         """Wait until all is written. From now on, `save` waits for the disk."""
@@ -211,6 +229,8 @@ class Keeper:
         if found != self._setback:
             self._setback = found
             self._report(found)
+        if max_gb == 0:  # this stops the writing, and erases nothing
+            return
         for each in surplus(listed, max_bytes):
             self._store.remove(each.digest)
             if each.notes.val_loss is not None:
@@ -259,3 +279,8 @@ class Keeper:
         for name, metadata in metadata_of.items():
             members[roster.alias(name)] = MemberVersion(metadata.step, metadata.num_exchanges)
         return members
+
+
+def _work_in(manifest: Manifest) -> int:
+    """Steps stand in for tokens only where none are counted, since they include those that have been discarded."""
+    return manifest.num_tokens or manifest.position.num_steps
