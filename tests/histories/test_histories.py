@@ -89,7 +89,14 @@ def test_beside_an_earlier_release_only_a_small_side_gives_way(
     assert ("once" in broken(play)) == (cut_off == "c")
 
 
-@pytest.mark.parametrize("seed", [*range(40), pytest.param(20640, id="own-frames-fetched-twice")])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        *range(40),
+        pytest.param(20640, id="own-frames-fetched-twice"),
+        pytest.param(20829, id="leaver-with-another-model"),
+    ],
+)
 def test_a_random_history(seed: int) -> None:
     assert broken(Play(draw(seed))) == {}
 

@@ -324,7 +324,10 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
     if state.setback is not None and (told := event_in_words(state.setback, site)):
         found.append((f"it {told}", False))
     if end.differing:
-        advice = "run the same command again there while this site's node runs, and then here"
+        advice = (
+            "run the same command again there while this site's node runs, and then here. List a member that has left "
+            "for good under `retired`"
+        )
         found.append((f"{_listed(end.differing)} ended with another global model; {advice}", True))
     for name, (loss, without) in end.harmful.items():
         advice = "if other members name it too, check its labels, or revoke it and run the same command again"
