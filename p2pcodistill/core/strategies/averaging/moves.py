@@ -32,6 +32,23 @@ MAX_HEARD = 64
 
 
 @dataclass(frozen=True, slots=True)
+class Origin:
+    """The student's weights at a `position` from 0 to 1 between two snapshots. None stands for its present weights."""
+
+    earlier: Mapping[str, Tensor] | None = None
+    later: Mapping[str, Tensor] | None = None
+    position: float = 0.0
+
+    def tensor(self, name: str, present: Mapping[str, Tensor]) -> Tensor:
+        """One of these weights. It may be the snapshot's own tensor."""
+        earlier = (self.earlier or present)[name]
+        if not self.position:
+            return earlier
+        earlier = earlier.to(torch.promote_types(earlier.dtype, torch.float32))
+        return earlier.lerp((self.later or present)[name].to(earlier), self.position)
+
+
+@dataclass(frozen=True, slots=True)
 class WeightDelta:
     """What a student adds to its weights to move towards a teacher's. Buffers, such as codebooks, could leave their range by
     a difference: they move by `share` of the way to `buffers`. All of it is on the host."""
@@ -39,6 +56,8 @@ class WeightDelta:
     differences: dict[str, Tensor]
     buffers: dict[str, Tensor]
     share: float
+    origin: Origin = Origin()
+    """From which weights the `differences` were taken."""
 
     def amounts(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """By how much each tensor of `state` moves now."""
@@ -48,7 +67,7 @@ class WeightDelta:
         return moved
 
     def scaled(self, factor: float, *, but: Container[str]) -> WeightDelta:
-        """A part of this move, which is used up by that."""
+        """A part of this move, which is used up by that. The part holds on to no snapshot."""
         differences = {name: each.mul_(factor) for name, each in self.differences.items() if name not in but}
         return WeightDelta(differences, self.buffers, self.share * factor)
 
@@ -139,29 +158,21 @@ class WeightAveraging:
     ) -> WeightDelta | None:
         """What to add for this version, whose tensors are `theirs`, after `step` updates. None if it is too late."""
         own = self._find_own(name, version, step)
-        return None if own is None else self._move(*own, theirs, self._shares[name], self._statistics)
+        return None if own is None else self._move(own, theirs, self._shares[name], self._statistics)
 
     def move_again(self, name: str, theirs: Mapping[str, Tensor]) -> WeightDelta:
         """The move towards the last weights of a teacher, which are never late."""
-        own = floats_of(self._student)
-        return self._move(own, own, 0.0, theirs, self._shares[name], self._statistics)
+        return self._move(Origin(), theirs, self._shares[name], self._statistics)
 
     def move_onto(self, theirs: Mapping[str, Tensor]) -> WeightDelta:
         """What replaces the student's weights and statistics with these."""
-        own = floats_of(self._student)
-        return self._move(own, own, 0.0, theirs, 1.0, ())
+        return self._move(Origin(), theirs, 1.0, ())
 
     def _move(
-        self,
-        earlier: Mapping[str, Tensor],
-        later: Mapping[str, Tensor],
-        position: float,
-        theirs: Mapping[str, Tensor],
-        share: float,
-        left_out: Container[str],
+        self, origin: Origin, theirs: Mapping[str, Tensor], share: float, left_out: Container[str]
     ) -> WeightDelta:
-        move = WeightDelta({}, {}, share)
-        for tensor_name, ours in earlier.items():
+        move, present = WeightDelta({}, {}, share, origin), floats_of(self._student)
+        for tensor_name, ours in (origin.earlier or present).items():
             if tensor_name in left_out:
                 continue
             wide = torch.promote_types(ours.dtype, torch.float32)
@@ -169,9 +180,7 @@ class WeightAveraging:
             if tensor_name in self._buffers:
                 move.buffers[tensor_name] = target
             else:
-                target.sub_(ours.to(target), alpha=1 - position)
-                if position:
-                    target.sub_(later[tensor_name].to(target), alpha=position)
+                target.sub_(origin.tensor(tensor_name, present).to(target))
                 move.differences[tensor_name] = target.mul_(share)
         return move
 
@@ -189,11 +198,8 @@ class WeightAveraging:
         self._snapshots = {at: own for at, own in self._snapshots.items() if at >= of_use and at != step}
         return moved
 
-    def _find_own(
-        self, name: str, version: Version, step: int
-    ) -> tuple[Mapping[str, Tensor], Mapping[str, Tensor], float] | None:
-        """The student's weights to compare with this version: two snapshots, and a position from 0 to 1 between them. The
-        present weights count as a snapshot, too. None if this version is too late."""
+    def _find_own(self, name: str, version: Version, step: int) -> Origin | None:
+        """The student's weights to compare with this version. None if that is too late."""
         # If a newer version was known, this one could have been known too.
         since = [at for known, at in self._heard.get(name, {}).items() if not is_overtaken(known, version)]
         if not since:
@@ -204,14 +210,13 @@ class WeightAveraging:
         if version.step in of_use and abs(heard - version.step) <= self._interval_steps:
             heard = version.step  # the sites are as fast as each other
         by_distance = [*sorted(of_use, key=lambda at: abs(heard - at)), step]
-        of_use.setdefault(step, floats_of(self._student))
         for at in by_distance:
             if abs(heard - at) <= self._interval_steps / 2:
-                return of_use[at], of_use[at], 0.0
-        if not min(of_use) < heard < step:
+                return Origin(of_use.get(at))
+        if not min(by_distance) < heard < step:
             return None
-        earlier, later = max(at for at in of_use if at < heard), min(at for at in of_use if at > heard)
-        return of_use[earlier], of_use[later], (heard - earlier) / (later - earlier)
+        earlier, later = max(at for at in of_use if at < heard), min(at for at in by_distance if at > heard)
+        return Origin(of_use[earlier], of_use.get(later), (heard - earlier) / (later - earlier))
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data. Snapshots are left out: after a resume, the next ones will do."""

@@ -2,6 +2,9 @@
 
 A backtracking line search finds that, and leaves the last layer out if it does harm (FedPer, Arivazhagan et al. 2019).
 The result stands for the teacher's next versions, until there is time for another search.
+
+It compares the site's checkpoint with means of that and the teacher's. The present weights would mislead: a late difference
+brings back noise that their updates have already removed, so that even the best teacher would seem to do harm.
 """
 
 from __future__ import annotations
@@ -158,16 +161,17 @@ class Shares:
 
     @contextlib.contextmanager
     def _trying(self, teacher: str, move: WeightDelta) -> Iterator[Callable[[Share], float]]:
-        """The student's own weights wait in the model that the gate has for trials."""
+        """The student's own weights wait in the model that the gate has for trials. A share of None puts them back."""
         student = self._bank.student
 
-        def put(share: Share) -> None:
-            left_out = self.left_out(share)
+        def put(share: Share | None) -> None:
+            left_out = frozenset() if share is None else self.left_out(share)
             with in_training_mode(student.module), self._bank.opened(MEAN) as own:
                 state = floats_of(student)
                 for name, amount in move.amounts(own).items():
-                    state[name].copy_(own[name])
-                    if share.factor and name not in left_out:
+                    is_past = share is not None and name in move.differences
+                    state[name].copy_(move.origin.tensor(name, own) if is_past else own[name])
+                    if share is not None and share.factor and name not in left_out:
                         state[name].add_(amount.to(state[name]), alpha=share.factor)
 
         def loss_of(share: Share) -> float:
@@ -180,4 +184,4 @@ class Shares:
         try:
             yield loss_of
         finally:
-            put(Share(0.0))
+            put(None)

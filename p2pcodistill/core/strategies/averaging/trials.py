@@ -195,8 +195,7 @@ class MeanTrials:
         step: int,
         margin: float | None = None,
     ) -> None:
-        if self._shares is not None:
-            move = move.scaled(share.factor, but=self._shares.left_out(share))
+        move = move.scaled(share.factor, but=() if self._shares is None else self._shares.left_out(share))
         told = self._bank.teachers[name].start
         trial = _Trial(name, version, told, move, share, step, margin)
         if share.loss is not None:
