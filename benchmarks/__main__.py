@@ -17,6 +17,7 @@ from benchmarks import summary
 
 _MODULES = (
     "learning.photos",
+    "learning.photo_graphs",
     "learning.unlike_sites",
     "learning.written_text",
     "learning.skewed_labels",
@@ -41,6 +42,7 @@ _MODULES = (
     "large_models.fragment_owners",
     "large_models.training_checkpoint",
     "large_models.teacher_fragments",
+    "large_models.averaging_memory",
     "large_models.large_fine_tuning",
     "large_models.exchange_vs_hivemind",
     "survival.resent",
@@ -54,9 +56,11 @@ _MODULES = (
 )
 BENCHMARKS = {module.rpartition(".")[2]: f"benchmarks.{module}" for module in _MODULES}
 """The module of each benchmark, by its name."""
-_ONLY_IF_NAMED = ("head_membership", "fragment_turns", "large_fine_tuning", "privacy")
+_ONLY_IF_NAMED = ("photo_graphs", "head_membership", "fragment_turns", "large_fine_tuning", "privacy")
 _WITH_ARGUMENTS = (
     "photos",
+    "photo_graphs",
+    "averaging_memory",
     "slow_links",
     "wan_goodput",
     "unlike_sites",

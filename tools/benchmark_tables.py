@@ -29,6 +29,7 @@ TABLES = tomllib.loads(PAGE.with_name("rows.toml").read_text(encoding="utf-8"))
 NOT_MEASURED = "not measured yet"
 _PLACEHOLDER = re.compile(r"\{(?P<figure>[^.:}]+)(?:\.(?P<field>[\w.]+))?:(?P<format>[^}]+)\}")
 _UNTIMED = {
+    "averaging_memory",
     "codec_quality",
     "departures",
     "disjoint_labels",
@@ -40,6 +41,7 @@ _UNTIMED = {
     "model_sizes",
     "newcomer",
     "outer_optimizer",
+    "photo_graphs",
     "skewed_labels",
     "slow_links",
     "sparse_steps",

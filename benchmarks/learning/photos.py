@@ -49,6 +49,8 @@ JOBS = {
     "like": Job(),
     "often": Job(interval_steps=5),
     "scarce": Job(num_photos=250),
+    "unseeded": Job(has_own_seeds=True),
+    "slow": Job(slowness=3),
     "unequal": Job(slowness=3, has_own_seeds=True),
     "skewed": Job(skew=0.6),
     "apart": Job(skew=0.9),
