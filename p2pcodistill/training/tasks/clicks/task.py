@@ -49,7 +49,7 @@ class SmeLU(nn.Module):
 
     def forward(self, inputs: Tensor) -> Tensor:
         """`inputs` can have any shape."""
-        return (inputs + 1).clamp(0, 2).square() / 4 + functional.relu(inputs - 1)
+        return inputs.where(inputs >= 1, (inputs + 1).clamp(0, 2).square() / 4)
 
 
 _ACTIVATIONS = {"relu": nn.ReLU, "gelu": nn.GELU, "smelu": SmeLU}
