@@ -216,6 +216,28 @@ def test_a_checkpoint_that_is_many_exchanges_late_counts_and_two_snapshots_do() 
     assert move is not None and float(move.differences["weight"]) == pytest.approx(2.0)
 
 
+def test_a_late_checkpoint_is_judged_with_the_sites_own_of_that_time_and_undoes_no_step() -> None:
+    seen: list[Tensor] = []
+
+    def validate(model: Any) -> float:
+        seen.append(model[0].weight.clone())
+        return 1 / len(seen)
+
+    board = MemoryBoard()
+    site, other = Site(board, "a", "b", validate=validate), Site(board, "b", "")
+    twin = Site(MemoryBoard(), "a", "")
+    train(10, site, twin)
+    own = site.model[0].weight.detach().clone()
+    train(3, site, twin)
+    train(10, other)
+    while not site.told(WeightsAveraged):
+        assert site.num_steps < 19
+        train(1, site, twin)
+    move = (other.model[0].weight - own) / 2
+    torch.testing.assert_close(seen[-2:], [own, own + move], rtol=0, atol=3e-4)
+    torch.testing.assert_close(site.model[0].weight, twin.model[0].weight + move, rtol=0, atol=3e-4)
+
+
 def test_it_needs_no_burn_in_unless_the_file_asks_for_one() -> None:
     assert CodistillationConfig(averaging_share="auto").burn_in_steps == 0
     assert CodistillationConfig(averaging_share="auto", burn_in_steps=7).burn_in_steps == 7
