@@ -95,6 +95,7 @@ def test_beside_an_earlier_release_only_a_small_side_gives_way(
         *range(40),
         pytest.param(20640, id="own-frames-fetched-twice"),
         pytest.param(20829, id="leaver-with-another-model"),
+        pytest.param(21070, id="loser-without-its-folder"),
     ],
 )
 def test_a_random_history(seed: int) -> None:

@@ -108,6 +108,13 @@ class Sides:
         self._doubt_s = max(MIN_DOUBT_S, silent_rounds_s)
         self._losing_s = min(self._losing_s, self._clock()) if self.is_losing else math.inf
 
+    def preview(self, own: Metadata, max_merged: float) -> None:
+        """Like `review` at a site that has no model yet. The verdict only stands if the site has to give way."""
+        self.review(own, max_merged, silent_rounds_s=0.0)
+        if not self.gives_way:
+            self._vetting.verdict = self.verdict = forks.Verdict()
+            self._told = {}
+
     # --- what follows from the verdict ---------------------------------------------------------------------------------
 
     @property

@@ -42,6 +42,7 @@ class Gaps:
         self.needed: dict[str, int] = {}
         """While the site waits for a checkpoint: the step to which that has to reach in each log."""
         self._logs: dict[str, Logged] = {}
+        self._lacks_own_sum = False
         self._given_up: set[str] = set()
         self._storing = Storing(member, steps, exchange)
 
@@ -100,6 +101,10 @@ class Gaps:
             return Route()
         target = _entry_of(entries, kept)
         found = Link() if target is None else route(entries, cursor.tip, target)
+        if (
+            not self._member.has_greeted
+        ):  # a stored sum may have steps that the site made before it had its log back
+            return found
         return Route() if isinstance(found, Link) and self._sides.fits(name, cursor.metadata) else found
 
     def winners_version(self, name: str) -> Logged | None:
@@ -217,8 +222,11 @@ class Gaps:
             published = self._steps.contribution_at(cursor)
         else:
             return published
+        if self._lacks_own_sum:  # nobody has one with these steps if they have lost a fork
+            self._sides.preview(published.metadata, self.max_merged)
         self.needed = self._needs({})
         restored = self._take_or_ask(published)
+        self._lacks_own_sum |= bool(self.needed.get(self._site))
         if self.needed.get(self._site) and not self._member.trusted:
             raise GroupError(
                 "the stored sum of this site's steps is lost, and no other member is left to serve one: go on from the "
