@@ -417,6 +417,7 @@ class CoreCodistiller:
                     inputs = (inputs, targets)
                 given = logits if self._are_logits_left_as_given else gather_logits(logits, keeps_head=False)
                 batch = Batch(given, inputs, targets, mask)
+                self.context.judge.shown.note_training()
                 terms = [strategy.loss(batch, self._num_steps) for strategy in self._strategies]
         elif self._needs_judge and logits is not None:
             inputs = (inputs, targets) if self._passes_targets else inputs

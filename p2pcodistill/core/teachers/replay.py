@@ -43,9 +43,8 @@ class ReplayCheck:
             self.seen[batch] = self._some_logits(batch), rewind
 
     def compare(self) -> Replay:
-        """Run the batches that are still kept, and forget them. A last layer of zeros tells nothing."""
+        """Run the batches that are still kept. A last layer of zeros tells nothing."""
         seen = [*self.seen.items()]
-        self.seen.clear()
         if self._bank.versions.get(self._name) != self._version:
             return Replay.UNKNOWN
         differs = tells = False

@@ -48,6 +48,7 @@ class ShownBatches:
         self._losses: list[Tensor] = []
         self._num_batches = 0
         self._stride = 1
+        self._has_moved_on = self._is_check_due = False
 
     def add(self, batch: Batch) -> None:
         """Validation data may be sorted, so the sample is spread over them, unless a state is carried through them."""
@@ -74,6 +75,7 @@ class ShownBatches:
         ):
             return
         self.kept.append(batch)
+        self._has_moved_on, self._is_check_due = False, True
         with self._trying():
             if self.check is not None:
                 self.check.note(batch)
@@ -81,13 +83,19 @@ class ShownBatches:
                 with same_random_numbers(self._bank.device), self._as_teacher():
                     self._run(batch, *self.at_once, self._states)
 
+    def note_training(self) -> None:
+        """A training batch has come, so that the loop's variables are no longer those of this validation."""
+        self._has_moved_on = self._is_check_due = True
+
     def end_check(self) -> None:
-        """Call this once the loop has moved on, and before teachers are swapped."""
-        if self.check is not None and self.check.seen:
-            found = Replay.OTHER
+        """Call this before a replay, and before teachers are swapped. Until the loop has moved on, its finding is not final."""
+        if self.check is not None and self.check.seen and self._is_check_due:
+            found, self._is_check_due = Replay.OTHER, False
             with self._trying():
                 found = self.check.compare()
             self.replay = max(self.replay, found)
+            if self._has_moved_on:
+                self.check.seen.clear()
 
     @contextlib.contextmanager
     def _trying(self) -> Iterator[None]:

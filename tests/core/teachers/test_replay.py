@@ -45,6 +45,16 @@ def test_each_validation_weighs_the_teachers_as_the_loop_has_seen_them(signs, nu
     assert all("no validation batch had come" in each.why for each in loop.all(WorkerWarned))
 
 
+def test_a_loop_may_validate_before_it_calls_step():
+    loop = Loop()
+    for step in range(1, 81):
+        loop.loss(*loop.draw(64))
+        if step % 10 == 0:
+            loop.validate([-1])
+        loop.codistiller.step()
+    assert len(loop.validated) > 1 and all(each == RIGHT for each in loop.validated)
+
+
 def test_a_function_may_show_such_batches():
     def validate(_):
         loop.validate([-1, -1, -1, 1])
