@@ -61,5 +61,5 @@ def advice(scenario: ScenarioConfig, summary: Summary) -> list[str]:
         else "The sites' files need no line for it."
     )
     if scenario.of_arm(arm).codistillation.averaging_share == "auto":
-        best += ", which node and new take as --average"
+        best += ", which p2pcodistill node --average selects"
     return [f"{best}{caveat}.", how]
