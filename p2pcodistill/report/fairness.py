@@ -12,12 +12,15 @@ from p2pcodistill.report.history import SiteHistory
 
 MIN_STEPS_RATIO = 0.9
 """Two numbers of steps are alike if the smaller is this share of the larger."""
+PROGRAM_REFUSED = "a program of the script was refused"
+"""How a warning begins after which the script may have gone on with an old file."""
 _SEED = "p2pcodistill.site().seed"
 
 
 def obstacles(site: str, together: ArmResult, alone: ArmResult, outcome: str) -> Iterator[str]:
     """Why the runs of `site`, which have finished, do not bear out the `outcome` that their losses suggest."""
     ours, lone = together.sites[site], alone.sites[site]
+    yield from (why for run in (ours, lone) for why in run.state.warnings if why.startswith(PROGRAM_REFUSED))
     if ours.start and lone.start:
         yield from unlike_starts(ours.start, lone.start)
     yield from _of_global_model(site, ours) if together.has_global_model else _of_teachers(ours, outcome)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -101,6 +100,10 @@ def test_what_a_run_writes_is_its_own(project: Path, code: str, own: list[str]) 
         "shutil.rmtree(HOME / 'out', ignore_errors=True)",
         "os.rename(HOME / 'out', HOME / 'earlier')",
         "os.remove('photos/cats/0.png')",
+        pytest.param("os.system('touch -c model.pt'); os.remove(HOME / 'model.pt')", marks=confines),
+        pytest.param(
+            "os.system('chmod u+w model.pt'); os.replace('scores.csv', HOME / 'model.pt')", marks=confines
+        ),
         "open(HOME.parent / 'elsewhere/old.ckpt', 'r+')",
         "import safetensors; safetensors.serialize_file({}, HOME / 'out/last.safetensors')",
         "(file := HOME / 'out/last.safetensors').touch(); open(file, 'w')",
@@ -121,6 +124,7 @@ def test_new_files_that_all_runs_share_are_named(project: Path) -> None:
     "code",
     [
         "os.system('rm -r photos/cats')",
+        "assert os.system('mkdir photos/dogs || ln -s cats photos/dogs')",
         "os.system('cp scores.csv model.pt')",
         "os.popen('rm out/linked/*').read()",
         "subprocess.run(['mv', 'photos/cats/0.png', 'photos/cats/1.png'], env={})",
@@ -135,26 +139,62 @@ def test_other_programs_can_only_read_the_originals(project: Path, code: str) ->
     assert "Permission denied" in told and shared == ["index"]
 
 
-def test_no_program_starts_unconfined_unless_it_is_trusted(
-    project: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    code = "import p2pcodistill_programs as p; p.landlock_version = int; os.system('touch photos/index')"
-    monkeypatch.setattr(programs, "landlock_version", int)
-    with pytest.raises(ConfigError, match=programs.TRUST_VARIABLE):
-        originals_of(project, code).require_safe()
-    assert programs.TRUST_VARIABLE in run(project, code)[0]
-    shutil.rmtree(project / "runs")
-    monkeypatch.setenv(programs.TRUST_VARIABLE, "yes")
+NO_LANDLOCK = "import p2pcodistill_programs as p; p.landlock_version = int\n"
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "os.system('rm photos/cats/*')",
+        "subprocess.run(['sh', '-c', 'echo >model.pt'])",
+        "subprocess.run(args=['rm', 'scores.csv'], cwd=HOME)",
+        "os.execlp('rm', 'rm', HOME / 'scores.csv')",
+    ],
+)
+def test_no_unconfined_program_is_handed_an_original(project: Path, code: str) -> None:
+    assert programs.TRUST_VARIABLE in run(project, NO_LANDLOCK + code)[0]
+
+
+@pytest.mark.parametrize(
+    ("code", "is_warned_of"),
+    [
+        ("os.system('uname -a; cat scores.csv > /dev/null')", True),
+        ("import ctypes.util, platform; platform.processor(); assert ctypes.util.find_library('m')", False),
+    ],
+)
+def test_harmless_programs_need_no_landlock(project: Path, code: str, is_warned_of: bool) -> None:
     originals_of(project, code).require_safe()
-    assert run(project, code) == ("", [], ["index"])
+    assert run(project, NO_LANDLOCK + code) == ("", [], [])
+    assert (project / "runs/site" / programs.UNCONFINED_FILE).exists() == is_warned_of
+
+
+def test_trusted_programs_are_free(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(programs.TRUST_VARIABLE, "yes")
+    assert run(project, "os.system('cp model.pt photos/index')") == ("", [], ["index"])
+
+
+@confines
+@pytest.mark.parametrize(
+    "code",
+    [
+        "os.environ['TMPDIR'] = str(HOME.parent); os.system('mktemp'); subprocess.run('mktemp', env=os.environ)",
+        "cache = '@/.cache/hub'; os.system(f'touch {cache}/.lock')",
+        "import ctypes; subprocess.check_call(['sleep', '.2'], preexec_fn=lambda: ctypes.CDLL(None).prctl(1, 15))",
+        "import atexit; atexit.register(os.system, 'rm photos/cats/0.png 2> /dev/null')",
+    ],
+)
+def test_harmless_programs_work_when_confined(project: Path, code: str) -> None:
+    (project.parent / ".cache/hub").mkdir(parents=True)
+    assert run(project, code.replace("@", str(project.parent))) == ("", [], [])
+    assert (project / "runs/site" / programs.CONFINED_FILE).exists()
 
 
 @pytest.mark.parametrize(
     ("code", "arguments", "is_refused"),
     [
         ("torch.save(model.state_dict(), '@/model.pt')", "", True),
-        ("OUT_DIR = Path('@/out')  # for checkpoints", "", True),
-        ("", "--output_dir @/out --fast", True),
+        ("OUT_DIR = Path('@/out')  # for checkpoints", "", False),
+        ("", "--output_dir @/out --fast", False),
         ("", "--save=@/model.pt", True),
         ("torch.load('@/model.pt')  # torch.save(model, '@/model.pt')", "--held-out @/out", False),
         ("torch.save(model, '@/new.pt')", "--out @/out/{name}", False),

@@ -39,6 +39,7 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.doubts import doubts
 from p2pcodistill.simulation.scripts.first_steps import FirstSteps
 from p2pcodistill.simulation.scripts.gpus import Gpus, only_gpus, visible_gpus
+from p2pcodistill.simulation.scripts.guard import p2pcodistill_programs as programs
 from p2pcodistill.simulation.scripts.job import ScriptJob, pass_on_late_warning, require_result
 from p2pcodistill.simulation.scripts.originals import Originals
 
@@ -423,9 +424,23 @@ def test_the_best_way_is_named_and_programs_get_one_verdict_for_each_site() -> N
         assert len(prepared("--set", f"codistillation.{setting}").arms) == 2
 
 
-def test_a_program_that_was_refused_is_warned_of() -> None:
-    (place,) = node_files(make_jobs(prepared())[-1], RUN)
-    write_events(place, events(1))
-    (place.run_folder / "group.log").write_text("epoch 1\nrm: cannot remove 'data/a': Permission denied\n")
-    pass_on_late_warning(place)
-    assert "data/a" in place.events.read_text()
+@pytest.mark.parametrize(
+    ("mark", "line", "verdict"),
+    [
+        (programs.CONFINED_FILE, "rm: cannot remove 'data/a': Permission denied", "unknown"),
+        (programs.CONFINED_FILE, "PermissionError: [Errno 13] Permission denied: 'data/a'", "unknown"),
+        (programs.UNCONFINED_FILE, "dmesg: Permission denied", "better"),
+    ],
+)
+def test_a_program_that_was_refused_withholds_the_verdict(mark: str, line: str, verdict: str) -> None:
+    scenario = prepared()
+    for job in make_jobs(scenario):
+        for place in node_files(job, RUN):
+            teachers = [] if job.arm.kind == "alone" else taught(1, last_version=90)
+            write_events(place, teachers + events(0.5 if teachers else 1, batch=place.site))
+            (place.run_folder / "group.log").write_text(f"epoch 1\n{line}\n")
+            (place.run_folder / mark).touch()
+            pass_on_late_warning(place)
+    report(scenario, RUN, stream := io.StringIO())
+    assert programs.TRUST_VARIABLE in stream.getvalue()
+    assert {way["verdict"] for way in json.loads((RUN / "summary.json").read_text())["ways"]} == {verdict}

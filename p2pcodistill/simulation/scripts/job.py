@@ -24,6 +24,7 @@ from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.own_model.events import OTHER_MODEL_TESTED, StartFingerprinted
+from p2pcodistill.report.fairness import PROGRAM_REFUSED
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.simulation.faults import joiners
 from p2pcodistill.simulation.files import NodeFiles, node_files
@@ -32,6 +33,7 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.script import mirrored
 from p2pcodistill.simulation.scripts.folders import own_folder
 from p2pcodistill.simulation.scripts.gpus import only_gpus
+from p2pcodistill.simulation.scripts.guard import p2pcodistill_programs as programs
 from p2pcodistill.simulation.scripts.originals import Originals
 
 _CONNECT_S = 10.0
@@ -139,7 +141,11 @@ def script_failure(job: Job, place: NodeFiles, exited: GroupExited) -> str:
     first = next((index for index, line in enumerate(lines) if _TRACEBACK in line), -12)
     how = exited.signal or f"status {exited.exit_status}"
     return "\n".join(
-        [f"the script at {_where(job, place)} failed ({how}); its output is in {log}", *lines[first:]]
+        [
+            f"the script at {_where(job, place)} failed ({how}); its output is in {log}",
+            *lines[first:],
+            *_refusal(place, lines),
+        ]
     )
 
 
@@ -167,14 +173,26 @@ def pass_on_late_warning(place: NodeFiles) -> None:
     """Add to the site's events what only its script's output shows. Few scripts notice that a program has failed."""
     output = RunPaths(place.run_folder).group_log.read_text(errors="replace")
     warnings = [OTHER_MODEL_TESTED] if OTHER_MODEL_TESTED in output else []
-    if denied := next((line for line in output.splitlines() if line.endswith(": Permission denied")), None):
+    warnings += _refusal(place, output.splitlines())
+    if (place.run_folder / programs.UNCONFINED_FILE).exists():
         warnings.append(
-            f"a program was refused ({denied[-200:]}). In a simulation, it may only read your files: let it write in "
-            "p2pcodistill.site().folder"
+            "the script started programs, which only Linux with Landlock can keep from changing your files: set "
+            f"{programs.TRUST_VARIABLE}=yes if they change none"
         )
     for warning in warnings:
         with closing(EventLog(place.events)) as log:
             log.write(WorkerWarned(warning))
+
+
+def _refusal(place: NodeFiles, lines: list[str]) -> list[str]:
+    """What to say of the first of the script's `lines` that tells of a confined program's denial, if any does."""
+    denied = next((line for line in lines if "permission denied" in line.lower()), None)
+    if denied is None or not (place.run_folder / programs.CONFINED_FILE).exists():
+        return []
+    return [
+        f"{PROGRAM_REFUSED} ({denied[-200:]}): let it write in p2pcodistill.site().folder, or set "
+        f"{programs.TRUST_VARIABLE}=yes, which lets programs change your files"
+    ]
 
 
 def _where(job: Job, place: NodeFiles) -> str:

@@ -11,9 +11,12 @@ import itertools
 import json
 import os
 import re
+import shutil
 import signal
 import sys
+import tempfile
 import time
+import weakref
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -23,7 +26,6 @@ from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.simulation.files import SCENARIO_FILE
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.script import mirrored
-from p2pcodistill.simulation.scripts.guard import p2pcodistill_programs as programs
 from p2pcodistill.simulation.scripts.guard import sitecustomize as guard
 
 MAX_COPIED_FILE_BYTES = 1 << 20
@@ -38,7 +40,6 @@ _OUTPUT_PATH = re.compile(
     re.MULTILINE | re.IGNORECASE,
 )
 """An absolute path after `--out`, `save_dir =` or `torch.save(model,`, and the like."""
-_STARTS_PROGRAM = re.compile(r"\b(os\.(system|popen)|subprocess\.\w+)\(")
 _HARMLESS = re.compile(r"\..*|__pycache__|site-packages|.*\.(log|out|err|py)")
 
 
@@ -52,12 +53,14 @@ class Originals:
         self.roots = _roots(scenario, self.started_in)
         self._since_s = time.time()
         self._leases: dict[Path, int] = {}
+        self._temporary = tempfile.mkdtemp(prefix="p2p")  # short, as the paths of sockets have to be
+        self._remove_temporary = weakref.finalize(self, shutil.rmtree, self._temporary, ignore_errors=True)
 
     def environment(self, site_folder: Path, python_path: str | None) -> dict[str, str]:
         """The variables that put the guard into the processes of a site."""
         told = {"mirror": mirrored(site_folder, Path("/")), "roots": self.roots, "since_s": self._since_s}
         return {
-            guard.GUARD_VARIABLE: json.dumps(told, default=str),
+            guard.GUARD_VARIABLE: json.dumps({**told, "temporary": self._temporary}, default=str),
             "PYTHONPATH": os.pathsep.join(filter(None, [str(Path(guard.__file__).parent), python_path])),
             "PWD": str(mirrored(site_folder, self.started_in)),
         }
@@ -65,10 +68,8 @@ class Originals:
     def require_safe(self) -> None:
         """Raise ConfigError now if text or arguments show that the guard would stop the script later."""
         text = re.sub(r"(?m)(^|\s+)#.*", "", _text(self._scenario))
-        if _STARTS_PROGRAM.search(text) and not (programs.landlock_version() or programs.are_trusted()):
-            raise ConfigError(programs.UNCONFINED)
-        for path, _ in _files(Path(named).expanduser() for named in _OUTPUT_PATH.findall(text)):
-            if path.name.endswith(guard.MODEL_SUFFIXES):
+        for path in (Path(named).expanduser() for named in _OUTPUT_PATH.findall(text)):
+            if path.name.endswith(guard.MODEL_SUFFIXES) and os.path.isfile(path):  # noqa: PTH113
                 raise ConfigError(guard.refusal(path))
 
     def lease(self) -> None:
@@ -96,7 +97,8 @@ class Originals:
                 raise GroupError(guard.refusal(path))
 
     def release(self) -> None:
-        """Give up the leases."""
+        """Give up the leases, and remove the programs' temporary files."""
+        self._remove_temporary()
         while self._leases:
             os.close(self._leases.popitem()[1])
 

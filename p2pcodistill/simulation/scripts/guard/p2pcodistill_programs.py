@@ -10,29 +10,32 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import functools
+import glob
 import os
+import re
+import shlex
 import struct
 import subprocess
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
 TRUST_VARIABLE = "P2PCODISTILL_TRUST_PROGRAMS"
-UNCONFINED = (
-    "the script starts other programs, which only Linux with Landlock can keep from changing your files: let Python do "
-    f"their work, or set {TRUST_VARIABLE}=yes if they change none"
-)
+CONFINED_FILE, UNCONFINED_FILE = "programs-confined", "programs-unconfined"
+"""Empty files in a site's folder, which tell that its script has started a program, and how."""
+_HARMLESS_CALLERS = ("ctypes.util", "platform", "uuid")
 # From linux/landlock.h and linux/prctl.h.
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
 _ASK_VERSION = _PATH_BENEATH = 1
-_WRITE_FILE, _REMOVE_DIR, _REMOVE_FILE, _MAKE_REG, _REFER, _TRUNCATE = (
-    1 << bit for bit in (1, 4, 5, 8, 13, 14)
+_WRITE_FILE, _REMOVE_DIR, _REMOVE_FILE, _MAKE_DIR, _MAKE_REG, _MAKE_SYM, _REFER, _TRUNCATE = (
+    1 << bit for bit in (1, 4, 5, 7, 8, 12, 13, 14)
 )
 _SET_NO_NEW_PRIVS = 38
+_this_thread = threading.local()
 
 
 def are_trusted() -> bool:
@@ -48,46 +51,120 @@ def landlock_version() -> int:
     return 0
 
 
-def confine(guarded: Callable[[], Collection[Path]], own: Path) -> None:
-    """From now on, the user's programs can only read what is `guarded`, except for the folder `own`."""
+def confine(
+    guarded: Callable[[], Collection[Path]], caches: Callable[[], Collection[Path]], own: Path, temporary: str
+) -> None:
+    """From now on, the user's programs can only read what is `guarded`, except for `caches` and the folder `own`.
 
-    def confined(start: Callable[..., Any]) -> Callable[..., Any]:
+    They get the folder `temporary` if they could make no files in the usual one."""
+
+    def restrict() -> None:
+        (own / CONFINED_FILE).touch()
+        _restrict_thread(guarded(), [own, Path(temporary), *caches()])
+        _this_thread.is_confined = True
+
+    def needs_temporary(environment: Mapping[str, str]) -> bool:
+        usual = Path(environment.get("TMPDIR") or "/tmp").resolve()
+        return any(path.is_relative_to(usual) or usual.is_relative_to(path) for path in guarded())
+
+    def confined(start: Callable[..., Any], command_index: int) -> Callable[..., Any]:
         @functools.wraps(start)
-        def start_in_thread(*arguments: Any, **options: Any) -> Any:
-            if not _is_called_by_user():
+        def start_confined(*arguments: Any, **options: Any) -> Any:
+            if hasattr(_this_thread, "is_confined") or not _is_called_by_user():
                 return start(*arguments, **options)
-            result: Future[Any] = Future()
+            if not landlock_version():
+                command = next(
+                    iter(arguments[command_index:]), options.get("args", options.get("command", ""))
+                )
+                _admit_unconfined(command, options.get("cwd"), guarded(), own)
+                return start(*arguments, **options)
+            if needs_temporary(os.environ):
+                os.putenv("TMPDIR", temporary)  # the script's own os.environ stays as it is
+            if options.get("env") is not None and needs_temporary(options["env"]):
+                options["env"] = {**options["env"], "TMPDIR": temporary}
+            return _start_in_thread(functools.partial(start, *arguments, **options), restrict)
 
-            def run() -> None:
-                try:
-                    _restrict_thread(guarded(), own)
-                    result.set_result(start(*arguments, **options))
-                except Exception as error:
-                    result.set_exception(error)
+        return start_confined
 
-            threading.Thread(target=run, daemon=True).start()
-            return result.result()
+    def audit(event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "os.exec" and not hasattr(_this_thread, "is_confined") and _is_called_by_user():
+            if landlock_version():
+                restrict()
+            else:
+                _admit_unconfined(arguments[1], None, guarded(), own)
 
-        return start_in_thread
-
-    def audit(event: str, _: object) -> None:
-        if event == "os.exec" and _is_called_by_user():
-            _restrict_thread(guarded(), own)
-
-    for owner, name in (
-        (subprocess.Popen, "__init__"),
-        (os, "system"),
-        (os, "posix_spawn"),
-        (os, "posix_spawnp"),
+    for owner, name, command_index in (
+        (subprocess.Popen, "__init__", 1),
+        (os, "system", 0),
+        (os, "posix_spawn", 1),
+        (os, "posix_spawnp", 1),
     ):
-        setattr(owner, name, confined(getattr(owner, name)))
+        setattr(owner, name, confined(getattr(owner, name), command_index))
     sys.addaudithook(audit)
+
+
+def _start_in_thread(start: functools.partial[Any], restrict: Callable[[], None]) -> Any:
+    """The thread lasts as long as the program, which may have asked to die with it (PR_SET_PDEATHSIG)."""
+    result: Future[Any] = Future()
+
+    def run() -> None:
+        nonlocal start
+        try:
+            restrict()
+            answer = start()
+        except Exception as error:
+            result.set_exception(error)
+            return
+        pid = None if start.func.__name__ == "system" else answer or start.args[0].pid
+        del start  # a Popen that the script drops has to close its pipes
+        result.set_result(answer)
+        if pid and sys.platform == "linux":
+            with contextlib.suppress(ChildProcessError):
+                os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+
+    try:
+        threading.Thread(target=run, daemon=True).start()
+    except RuntimeError:
+        if threading.main_thread().is_alive():
+            raise
+        restrict()  # Python 3.12 starts no threads while it exits
+        return start()
+    return result.result()
+
+
+def _admit_unconfined(command: Any, cwd: Any, guarded: Collection[Path], own: Path) -> None:
+    """Raise PermissionError if an argument of `command` leads to something `guarded`."""
+    folder = Path(os.fsdecode(cwd or "."))
+    for word in _arguments(command):
+        pattern = os.path.expanduser(os.path.expandvars(word))  # noqa: PTH111
+        for name in glob.iglob(pattern, root_dir=folder):  # noqa: PTH207
+            path = (folder / name).resolve()
+            if not path.is_relative_to(own.resolve()) and any(map(path.is_relative_to, guarded)):
+                raise PermissionError(
+                    f"the script hands {path} to a program, which only Linux with Landlock can keep from changing it: "
+                    f"let Python do that work, or set {TRUST_VARIABLE}=yes if the programs change none of your files"
+                )
+    (own / UNCONFINED_FILE).touch()
+
+
+def _arguments(command: Any) -> Iterator[str]:
+    """Each argument, whole and in the parts that a shell or an option may make of it."""
+    texts = [*map(os.fsdecode, command if isinstance(command, list | tuple) else [command])]
+    if len(texts) == 1:
+        try:
+            texts = shlex.split(texts[0])
+        except ValueError:
+            texts = texts[0].split()
+    for text in texts[1:]:
+        yield from {text, *re.findall(r"""[^\s"'=<>|&;()]+""", text)}
 
 
 def _is_called_by_user() -> bool:
     """Whether the nearest caller outside the standard library is no installed package."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
-        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if (module := frame.f_globals.get("__name__", "")) in _HARMLESS_CALLERS:
+            return False
+        package = module.partition(".")[0]
         if package != __name__ and package not in sys.stdlib_module_names:
             path = Path(frame.f_code.co_filename)
             starts_ranks = package == "torch" or path.is_relative_to(Path(__file__).parents[3])
@@ -95,20 +172,21 @@ def _is_called_by_user() -> bool:
     return True  # as in `pool.map(os.system, commands)`
 
 
-def _restrict_thread(guarded: Collection[Path], own: Path) -> None:
-    if not (version := landlock_version()):
-        raise PermissionError(UNCONFINED)
+def _restrict_thread(guarded: Collection[Path], writable: Collection[Path]) -> None:
+    version = landlock_version()
     rights = (
         _WRITE_FILE
         | _REMOVE_DIR
         | _REMOVE_FILE
+        | _MAKE_DIR
         | _MAKE_REG
+        | _MAKE_SYM
         | _REFER * (version > 1)
         | _TRUNCATE * (version > 2)
     )
     ruleset = _call("syscall", _CREATE_RULESET, struct.pack("=Q", rights), 8, 0)
     try:
-        for path in (own, *_all_but(guarded, Path("/"))):
+        for path in (*writable, *_all_but(guarded, Path("/"))):
             with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
                 stack.callback(os.close, descriptor := os.open(path, os.O_PATH))
                 allowed = rights if path.is_dir() else rights & (_WRITE_FILE | _TRUNCATE)

@@ -6,11 +6,13 @@ in another way, it gets a PermissionError. Only the standard library is imported
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import importlib
 import json
 import os
 import shutil
+import struct
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
@@ -20,12 +22,15 @@ from types import ModuleType
 from typing import Any
 
 GUARD_VARIABLE = "P2PCODISTILL_GUARD"
-"""The arguments of `Guard`, as JSON."""
+"""The arguments of `Guard`, and a `temporary` folder for programs, as JSON."""
 MODEL_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".pth.tar", ".h5", ".onnx")
 MAX_COPIED_BYTES = 64 << 20
 _CACHES = {".cache", "__pycache__"}
 _RENEWING = ("os.utime", "os.chmod", "os.chown", "os.link")
-"""These change a file's status, after which it would pass for a new one."""
+"""These change a file's status, after which it would pass for a new one where birth times are not kept."""
+_AT_FDCWD, _STATX_BTIME = -100, 0x800
+_STATX = struct.Struct("=I76xqI164x")
+"""`stx_mask` and `stx_btime`, from linux/stat.h."""
 _NATIVE_WRITERS = {"torch.serialization": ("save", "f"), "safetensors": ("serialize_file", "filename")}
 """By module: a function that writes without an audit event, and the name of its second argument, the path."""
 
@@ -81,6 +86,16 @@ class Guard:
         }
         return roots | {path for path in targets if roots.isdisjoint(path.parents)}
 
+    def caches(self) -> list[Path]:
+        """The folders of caches among the roots and directly in them. The first root, the working folder, is no cache."""
+        project = Path(self._roots[0])
+        paths = (Path(root, name) for root in self._roots for name in ("", *_CACHES))
+        return [
+            path
+            for path in filter(os.path.isdir, paths)
+            if _CACHES.intersection(Path(os.path.relpath(path, project)).parts)
+        ]
+
     def _before_write(self, name: object, *, truncates: bool) -> None:
         if not isinstance(name, str | bytes | os.PathLike):
             return
@@ -104,7 +119,7 @@ class Guard:
 
     def _is_guarded(self, path: Path) -> bool:
         try:
-            if not path.is_file() or path.stat().st_ctime > self._since_s or self._is_own(path):
+            if not path.is_file() or self._is_own(path) or _birth_s(path) > self._since_s:
                 return False
         except OSError:  # another process has just removed it
             return False
@@ -114,6 +129,17 @@ class Guard:
             return False
         roots = (str(self._mirror), *self._roots)
         return any(each.is_relative_to(root) for each in (path, path.resolve()) for root in roots)
+
+
+def _birth_s(path: Path) -> float:
+    """When the file was made, or, if the file system does not tell, when its status last changed."""
+    statx, answer = getattr(ctypes.CDLL(None), "statx", None), ctypes.create_string_buffer(_STATX.size)
+    if statx is not None and statx(_AT_FDCWD, bytes(path), 0, _STATX_BTIME, answer) == 0:
+        mask, seconds, nanoseconds = _STATX.unpack(answer.raw)
+        if mask & _STATX_BTIME and seconds:
+            return float(seconds + nanoseconds / 1e9)
+    status = path.stat()
+    return getattr(status, "st_birthtime", status.st_ctime)
 
 
 def refusal(original: Path) -> str:
@@ -127,12 +153,15 @@ def refusal(original: Path) -> str:
 def _install() -> None:
     if GUARD_VARIABLE in os.environ:
         told = json.loads(os.environ[GUARD_VARIABLE])
+        temporary = told.pop("temporary")
         guard = Guard(**told)
         sys.addaudithook(guard.audit)
         sys.meta_path.insert(0, guard)
         programs = importlib.import_module("p2pcodistill_programs")
         if not programs.are_trusted():
-            programs.confine(functools.cache(guard.originals), Path(told["mirror"]).parent)
+            programs.confine(
+                functools.cache(guard.originals), guard.caches, Path(told["mirror"]).parent, temporary
+            )
     others = [entry for entry in sys.path if Path(entry) != Path(__file__).parent]
     if (hidden := PathFinder.find_spec(__name__, others)) is not None and hidden.loader is not None:
         hidden.loader.exec_module(module_from_spec(hidden))
