@@ -130,12 +130,13 @@ class _Audit:
             lost = self._most_of_a_site((self._shares_in(tally) > 1 - _ROUNDING) & ~self._is_whole)
             if is_exact and lost > _LATE_STEPS * (history.steps == "dense" or bool(self._mute)):
                 yield "confirmed", f"{lost:g} steps of a site have left a confirmed model"
-        # Steps that a loser has made on its side's model pass for late ones if they are few, like any others.
         lacked = self._has_seen & (self._kept < _ROUNDING)
         is_orphan = np.array([self._most_of_a_site(row) > _PARALLEL_STEPS for row in lacked])
+        # Only a member itself can take dense steps back, so the late ones of one that has left may stay.
+        max_orphans = _LATE_STEPS * (history.steps == "dense" and bool(play.leavers))
         if (
             not self._conceded
-            and (num_orphans := self._most_of_a_site(is_orphan & self._is_whole)) > _LATE_STEPS
+            and (num_orphans := self._most_of_a_site(is_orphan & self._is_whole)) > max_orphans
         ):
             yield "whole", f"a site keeps {num_orphans:g} steps that it has made on a model that was given up"
 
