@@ -55,6 +55,7 @@ class Site:
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
         self.events: list[Event] = []
         self.num_steps = self.num_validations = 0
+        self.validated_steps: set[int] = set()
         self.codistiller = Codistiller(
             self.model,
             CodistillationConfig(averaging_share="auto", exchange_interval_steps=10, weight=weight),
@@ -67,6 +68,7 @@ class Site:
     @torch.no_grad()
     def validate(self, model: nn.Module | None = None) -> Tensor:
         self.num_validations += 1
+        self.validated_steps.add(self.num_steps)
         return functional.cross_entropy((model or self.model)(self.inputs[32:]), self.labels[32:])
 
     def update(self) -> None:
@@ -113,6 +115,15 @@ def test_a_site_that_numbers_its_classes_differently_is_not_harmed() -> None:
     train(120, odd, other)
     assert odd.validate() < 1.02 * alone("a", 1).validate()
     assert other.validate() < 1.02 * alone("b").validate()
+
+
+def test_a_mean_without_the_last_layer_is_only_taken_when_it_has_just_been_validated() -> None:
+    board = MemoryBoard()
+    odd = Site(board, "a", "b", shift=1, validation_steps=4)
+    train(120, odd, Site(board, "b", "a"))
+    taken = {each.step for each in odd.told(WeightsAveraged) if each.keeps_last_layer}
+    assert taken and taken <= odd.validated_steps
+    assert any("its task differs" in each.why for each in odd.told(WeightsKept))
 
 
 @pytest.mark.parametrize("seed", [0, 1], ids=["same seed", "own seed"])

@@ -5,6 +5,9 @@ The result stands for the teacher's next versions, until there is time for anoth
 
 It compares the site's checkpoint with means of that and the teacher's. The present weights would mislead: a late difference
 brings back noise that their updates have already removed, so that even the best teacher would seem to do harm.
+
+That test is too mild for a teacher whose last layer does harm. Its task differs, so each mean dilutes the site's own work,
+and hides that by removing noise. Such a move has to pass on the present weights, too, and does not stand.
 """
 
 from __future__ import annotations
@@ -12,10 +15,11 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from p2pcodistill.core.strategies.averaging.batch_norm import FreshStatistics
-from p2pcodistill.core.strategies.averaging.moves import WeightDelta, floats_of
+from p2pcodistill.core.strategies.averaging.moves import Origin, WeightDelta, floats_of
 from p2pcodistill.core.strategies.base import Batch, Context
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.gate import MEAN
@@ -116,10 +120,16 @@ class Shares:
             self._searched_steps[teacher] = step
             credit = self._credits.pop(teacher, 0.0)
             if (found := self._search(teacher, move, FACTORS, FIRST_MARGIN / step + credit)) is not None:
-                if found[:2] == (1.0, False) and found.loss is not None and found.own_loss:
+                if found.keeps_last_layer:
+                    self._standing[teacher] = incarnation, Share(0.0, keeps_last_layer=True)
+                    if move.origin.earlier is None:
+                        return found
+                    late = replace(move, origin=Origin())
+                    return self._search(teacher, late, FACTORS, FIRST_MARGIN / step) or Share(0.0)
+                if found.factor == 1 and found.loss is not None and found.own_loss:
                     gain = (found.own_loss - found.loss) / abs(found.own_loss)
                     self._credits[teacher] = min(max(0.0, credit / 2 + gain), MAX_CREDIT)
-                self._standing[teacher] = incarnation, Share(found.factor, found.keeps_last_layer)
+                self._standing[teacher] = incarnation, Share(found.factor)
                 return found
             self._standing[teacher] = incarnation, self._standing.get(teacher, (0, UNVALIDATED))[1]
         known, share = self._standing.get(teacher, (incarnation, UNVALIDATED))

@@ -183,6 +183,8 @@ class MeanTrials:
         share = Share(1.0) if self._shares is None else self._shares.of_mean(name, move, step)
         if share.factor:
             self._begin(name, version, move, share, step)
+        elif share.keeps_last_layer:
+            self._refuse(name, version, step, "its task differs, and there was no time to validate the mean")
         else:
             self._refuse(name, version, step, "no share of its weights has lowered the validation loss")
 
