@@ -96,6 +96,7 @@ def test_beside_an_earlier_release_only_a_small_side_gives_way(
         pytest.param(20640, id="own-frames-fetched-twice"),
         pytest.param(20829, id="leaver-with-another-model"),
         pytest.param(21070, id="loser-without-its-folder"),
+        pytest.param(21789, id="checkpoint-before-the-last-turn"),
     ],
 )
 def test_a_random_history(seed: int) -> None:

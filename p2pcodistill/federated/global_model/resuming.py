@@ -142,6 +142,8 @@ def resume(
         saved is not None
         and published is not None
         and _place(saved.own.metadata) == _place(published.metadata)
+        # A stop, the end and a launch contribute the open turns without a further step.
+        and saved.own.metadata.num_exchanges >= published.metadata.num_exchanges
     ):
         unpublished = saved.unpublished
     if own is None:

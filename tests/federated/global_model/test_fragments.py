@@ -189,6 +189,19 @@ def test_a_checkpoint_between_two_turns_holds_as_much_as_a_stop_then_publishes()
     assert (ends[0] - ends[1]).norm() < 0.02 * (ends[0] - start).norm()
 
 
+def test_a_checkpoint_between_two_turns_counts_once_however_often_it_is_loaded() -> None:
+    members = Members()
+    members.train("b")
+    saved = copy.deepcopy(updated(members.launch("a"), 2 * INTERVAL_STEPS).codistiller.state_dict())
+    ends = []
+    for _ in range(2):
+        student = members.resume("a", copy.deepcopy(saved))
+        student.codistiller.wait()
+        ends.append(weights_of(student))
+    start = weights_of(members.launch("c"))
+    assert (ends[0] - ends[1]).norm() < 0.02 * (ends[0] - start).norm()
+
+
 def test_a_stored_chain_of_series_still_decodes() -> None:
     """Version 0.3.0 wrote it for the member b, with 12 steps. The comment of the archive is the digest of its amounts."""
     members = Members()
