@@ -97,6 +97,7 @@ def test_beside_an_earlier_release_only_a_small_side_gives_way(
         pytest.param(20829, id="leaver-with-another-model"),
         pytest.param(21070, id="loser-without-its-folder"),
         pytest.param(21789, id="checkpoint-before-the-last-turn"),
+        pytest.param(21946, id="loser-that-has-missed-nobody"),
     ],
 )
 def test_a_random_history(seed: int) -> None:

@@ -49,9 +49,14 @@ class Partitions:
         self._in_memory: set[str] = set()  # those for whom the last exchange has put amounts there
 
     def resume(self, saved: Contribution, own: Contribution) -> None:
-        """For a time apart that began after the training checkpoint, what that has `saved` is the nearest version."""
+        """For a time apart that began after the training checkpoint, what that has `saved` is the nearest version.
+        A site that has finished may also have forked without missing anybody at its end."""
+        if not own.metadata.work.budget_tokens:
+            return
+        if own.metadata.is_final and saved.metadata.num_exchanges < own.metadata.num_exchanges:
+            self._shared[self._site] = self._mark(saved)
         for name, known in own.metadata.history.apart.items():
-            if known.num_open and name not in self.before and own.metadata.work.budget_tokens:
+            if known.num_open and name not in self.before:
                 self._shared[name] = self._mark(saved)
 
     def free_memory(self, arriving: str) -> None:
