@@ -41,7 +41,6 @@ _UNTIMED = {
     "model_sizes",
     "newcomer",
     "outer_optimizer",
-    "photo_graphs",
     "skewed_labels",
     "slow_links",
     "sparse_steps",
