@@ -88,7 +88,7 @@ class ShownBatches:
         self._has_moved_on = self._is_check_due = True
 
     def end_check(self) -> None:
-        """Call this before a replay, and before teachers are swapped. Until the loop has moved on, its finding is not final."""
+        """Call this before a replay, and before teachers are swapped. It is repeated once the loop has trained."""
         if self.check is not None and self.check.seen and self._is_check_due:
             found, self._is_check_due = Replay.OTHER, False
             with self._trying():
