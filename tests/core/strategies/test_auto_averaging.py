@@ -209,6 +209,13 @@ def test_the_search_backs_off_and_leaves_a_harmful_last_layer_out() -> None:
     assert search(lambda share: math.nan if share.factor else -1.0, FACTORS, 0.5).factor == 0
 
 
+def test_a_slight_harm_of_the_last_layer_is_not_taken_for_another_task() -> None:
+    def loss_of(share: Share) -> float:
+        return 1 + share.factor * (0.001 if share.keeps_last_layer else 0.002)
+
+    assert search(loss_of, FACTORS, 0.0015)[:2] == (0.5, False)
+
+
 def test_the_last_layer_is_found_wherever_it_was_registered() -> None:
     model = nn.ModuleDict({"head": nn.Linear(8, 3), "body": nn.Linear(5, 8)})
     assert last_layer(ModelPart.of(model), 3) == {"head.weight", "head.bias"}

@@ -31,6 +31,8 @@ FIRST_MARGIN = 0.5
 """Divided by the steps so far, this is the share by which a move may raise the loss: about what a few updates win back."""
 MAX_CREDIT = 0.03
 """One validation is noisy. So a teacher may cost what its full share has lately gained, up to this share of the loss."""
+LAST_LAYER_HARM = 0.005
+"""A share of the loss. Less than this is chance, and no sign of another task."""
 _START_MARGIN = 0.1
 OUTDATED_RATIO = 4
 """A search is repeated once the steps have grown by this factor, however long it takes."""
@@ -61,7 +63,7 @@ def search(loss_of: Callable[[Share], float], factors: tuple[float, ...], margin
     limit = own + margin * abs(own)
     loss = whole = loss_of(Share(factors[0]))
     keeps_last_layer = False
-    if not whole < limit and (body := loss_of(Share(factors[0], True))) < whole:
+    if not whole < limit and (body := loss_of(Share(factors[0], True))) < whole - LAST_LAYER_HARM * abs(own):
         loss, keeps_last_layer = body, True
     if whole == loss == own:
         return None
