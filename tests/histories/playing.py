@@ -19,6 +19,7 @@ from histories.drawing import CUTS, Fault, History
 
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
+from p2pcodistill.core.codistill.erased_writes import ErasedWrites
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
@@ -166,6 +167,7 @@ class Play:
         with (
             in_fragments(MAX_UPDATES),
             mock.patch.multiple(Stepper, step=recorded, _share=lambda *_: (1.0, 1.0)),
+            mock.patch.object(ErasedWrites, "after_update", lambda _self: None),  # there is no optimizer
             mock.patch.multiple(copies, random_states=lambda *_: {}, restore_random_states=lambda *_: None),
             mock.patch.object(
                 torch, "manual_seed", lambda _seed: None

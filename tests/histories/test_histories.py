@@ -98,6 +98,8 @@ def test_beside_an_earlier_release_only_a_small_side_gives_way(
         pytest.param(21070, id="loser-without-its-folder"),
         pytest.param(21789, id="checkpoint-before-the-last-turn"),
         pytest.param(21946, id="loser-that-has-missed-nobody"),
+        pytest.param(21950, id="open-interval-on-the-losing-model"),
+        pytest.param(30010, id="restart-behind-a-cut-without-a-budget"),
     ],
 )
 def test_a_random_history(seed: int) -> None:

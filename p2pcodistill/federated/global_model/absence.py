@@ -195,6 +195,14 @@ class Partitions:
         return self._owners.make(_between, self.before[name].amounts, own.amounts, kept_share)
 
 
+def has_rejoined(site: str, own: Metadata, name: str, told: Metadata) -> bool:
+    """Whether the member `name` has `told` that it knows of any time that `site` is training apart from it. Its earlier
+    versions may be of any age: a new launch finds them on its disk, and a backlog begins with them."""
+    ours = own.history.apart.get(name, Apart())
+    num_known = told.history.apart.get(site, Apart()).num_settled
+    return not ours.num_open or num_known > ours.num_own - ours.num_open
+
+
 def _num_parallel(ours: Apart, theirs: Apart, num_followed: int) -> int:
     """How many of the site's last exchanges a member lacked when it trained by itself. Its counts show that, too, while
     it is in its first time apart, which is all that earlier releases tell."""

@@ -225,8 +225,11 @@ class Member:
 
     def _review(self) -> None:
         before = self.sides.verdict.losers
+        has_left = self.sides.holds_lost_steps
         max_merged = math.inf if self._gaps is None else self._gaps.max_merged
         self.sides.review(self.own.metadata, max_merged, self.pace.silent_rounds_s)
+        if self.sides.holds_lost_steps and not has_left:
+            self._leave_model()
         if self._gaps is not None:  # what has counted of a new loser can be taken back
             counting = (
                 self.sides.verdict.losers - before - {self.roster.site, *self.deferred, *self._unjudged}
@@ -473,14 +476,18 @@ class Member:
         """Like `_take`, if only the first steps of a log may have been added to what was `held`."""
         return set() if self.others.get(name) is held else {name}
 
-    def _go_on_from(self, own: Contribution) -> None:
-        """The global model has become one that the site has not trained on, in which this is its `own` contribution."""
-        self.own = own
+    def _leave_model(self) -> None:
+        """The model in the weights has lost a fork, so what the site has learnt on it since its last exchange is void."""
         self.unpublished = None
         self.guard.forget()
         self.pace.on_giving_way()
         self.correction.replace()
         self.steps.skip(math.inf)
+
+    def _go_on_from(self, own: Contribution) -> None:
+        """The global model has become one that the site has not trained on, in which this is its `own` contribution."""
+        self.own = own
+        self._leave_model()
         self.steps.apply(self.roster.site, self.own)
         self.news = self.owners.all_turns
         self.repeat("")

@@ -8,6 +8,7 @@ from typing import Literal, TypeAlias
 
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.federated.global_model.absence import has_rejoined
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import MembersAwaited, MembersGivenUp
 from p2pcodistill.federated.global_model.member_view import MemberView
@@ -115,7 +116,7 @@ class Pace:
         """The site begins to rest."""
 
     def on_giving_way(self) -> None:
-        """The site has discarded what it has learnt apart from other members."""
+        """The site has discarded what it has learnt on a model that has lost a fork."""
 
     def on_caught_up(self) -> None:
         """The last exchange has contributed steps that an earlier launch had made."""
@@ -233,7 +234,8 @@ class Pace:
         if (told := member.known.counted[name].metadata).is_final:
             return told.done_share >= MIN_DONE_SHARE
         has_left = name not in self._answered and self.waiting.has_left(name, member.clock())
-        return name in member.trusted and not has_left
+        is_back = has_rejoined(member.roster.site, member.own.metadata, name, told)
+        return name in member.trusted and is_back and not has_left
 
     def trouble_of(self, name: str) -> str | None:
         """What keeps an unfinished member, or this site, from contributing; see `TroublesChanged`."""

@@ -161,6 +161,18 @@ class Sides:
         )
 
     @property
+    def holds_lost_steps(self) -> bool:
+        """Whether the site's sum is on a side that has lost, although none of its own outer steps is. It has then come
+        upon a fork, and heard of the losers first."""
+        verdict = self.verdict
+        if self.is_losing or not (verdict.losers or verdict.versions.reverts):
+            return False
+        counted = self._vetting.metadata_of
+        judged = {*verdict.winners, *verdict.losers} - {self._site}
+        held = {name: counted[name].num_exchanges for name in counted.keys() & judged}
+        return verdict.versions.lead(held, verdict.model) > self.max_late
+
+    @property
     def gives_way(self) -> bool:
         """Whether the site is losing for good, and the winners' frames are here."""
         if not self.is_losing:

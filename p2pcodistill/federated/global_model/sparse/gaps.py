@@ -14,6 +14,7 @@ from p2pcodistill.core.checkpoint.log import Index
 from p2pcodistill.core.group.receiving import NotDeliveredError
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import GroupError, RefusedError
+from p2pcodistill.federated.global_model.absence import has_rejoined
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.forks import num_heard
 from p2pcodistill.federated.global_model.guards.vetting import told_in_stage
@@ -86,10 +87,8 @@ class Gaps:
         ours = member.own.metadata.history.apart.get(name, Apart())
         if not (self._sides.takes_mean and 2 * ours.num_open > self.max_merged):
             return False
-        has_rejoined = told.history.apart.get(self._site, Apart()).num_settled > ours.num_own - ours.num_open
-        return (
-            member.arrivals.is_newer_coming(name) and not has_rejoined and name not in member.vetting.lost()
-        )
+        is_back = has_rejoined(self._site, member.own.metadata, name, told)
+        return member.arrivals.is_newer_coming(name) and not is_back and name not in member.vetting.lost()
 
     def _route(self, name: str, cursor: Cursor) -> Route | Link:
         """From this `cursor` to the version of a member that has to count; see `route`."""
