@@ -28,6 +28,7 @@ TRUST_VARIABLE = "P2PCODISTILL_TRUST_PROGRAMS"
 CONFINED_FILE, UNCONFINED_FILE = "programs-confined", "programs-unconfined"
 """Empty files in a site's folder, which tell that its script has started a program, and how."""
 _HARMLESS_CALLERS = ("ctypes.util", "platform", "uuid")
+_WORD = re.compile(r"""[^\s\0"'=<>|&;()]+""")
 # From linux/landlock.h and linux/prctl.h.
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
 _ASK_VERSION = _PATH_BENEATH = 1
@@ -135,7 +136,7 @@ def _start_in_thread(start: functools.partial[Any], restrict: Callable[[], None]
 def _admit_unconfined(command: Any, cwd: Any, guarded: Collection[Path], own: Path) -> None:
     """Raise PermissionError if an argument of `command` leads to something `guarded`."""
     folder = Path(os.fsdecode(cwd or "."))
-    for word in _arguments(command):
+    for word in _arguments(command, folder):
         pattern = os.path.expanduser(os.path.expandvars(word))  # noqa: PTH111
         for name in glob.iglob(pattern, root_dir=folder):  # noqa: PTH207
             path = (folder / name).resolve()
@@ -147,8 +148,8 @@ def _admit_unconfined(command: Any, cwd: Any, guarded: Collection[Path], own: Pa
     (own / UNCONFINED_FILE).touch()
 
 
-def _arguments(command: Any) -> Iterator[str]:
-    """Each argument, whole and in the parts that a shell or an option may make of it."""
+def _arguments(command: Any, folder: Path) -> Iterator[str]:
+    """Each argument, whole and in the parts that a shell or an option may make of it, and the words of shell scripts."""
     texts = [*map(os.fsdecode, command if isinstance(command, list | tuple) else [command])]
     if len(texts) == 1:
         try:
@@ -156,7 +157,12 @@ def _arguments(command: Any) -> Iterator[str]:
         except ValueError:
             texts = texts[0].split()
     for text in texts[1:]:
-        yield from {text, *re.findall(r"""[^\s"'=<>|&;()]+""", text)}
+        yield from {text, *_WORD.findall(text)}
+    for word in _WORD.findall(" ".join(texts)):
+        if word.endswith(".sh"):
+            with contextlib.suppress(OSError):
+                code = (folder / word).read_text(errors="replace")
+                yield from _WORD.findall(re.sub(r"(?m)(^|\s)#.*", "", code))
 
 
 def _is_called_by_user() -> bool:

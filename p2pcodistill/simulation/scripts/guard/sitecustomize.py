@@ -6,6 +6,7 @@ in another way, it gets a PermissionError. Only the standard library is imported
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import importlib
@@ -31,7 +32,14 @@ _RENEWING = ("os.utime", "os.chmod", "os.chown", "os.link")
 _AT_FDCWD, _STATX_BTIME = -100, 0x800
 _STATX = struct.Struct("=I76xqI164x")
 """`stx_mask` and `stx_btime`, from linux/stat.h."""
-_NATIVE_WRITERS = {"torch.serialization": ("save", "f"), "safetensors": ("serialize_file", "filename")}
+_NATIVE_WRITERS = {
+    "torch.serialization": ("save", "f"),
+    "safetensors": ("serialize_file", "filename"),
+    "torch.jit._script": ("torch._C.ScriptModule.save", "filename"),
+    "torch.export": ("save", "f"),
+    "tokenizers": ("Tokenizer.save", "path"),
+    "pyarrow.parquet.core": ("ParquetWriter.__init__", "where"),
+}
 """By module: a function that writes without an audit event, and the name of its second argument, the path."""
 
 
@@ -59,11 +67,15 @@ class Guard:
         if name not in _NATIVE_WRITERS or (spec := PathFinder.find_spec(name, path)) is None:
             return None
         loader: Any = spec.loader
-        execute, (function, keyword) = loader.exec_module, _NATIVE_WRITERS[name]
+        execute, (dotted, keyword) = loader.exec_module, _NATIVE_WRITERS[name]
 
         def execute_and_wrap(module: ModuleType) -> None:
             execute(module)
-            write = getattr(module, function)
+            *owners, function = dotted.split(".")
+            try:
+                write = getattr(owner := functools.reduce(getattr, owners, module), function)
+            except AttributeError:  # in another release
+                return
 
             @functools.wraps(write)
             def guarded(*arguments: Any, **options: Any) -> Any:
@@ -72,7 +84,8 @@ class Guard:
                 )
                 return write(*arguments, **options)
 
-            setattr(module, function, guarded)
+            with contextlib.suppress(TypeError):  # a native class may be immutable
+                setattr(owner, function, guarded)
 
         loader.exec_module = execute_and_wrap
         return spec
