@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from statistics import fmean, stdev
-from typing import Any
+from typing import Any, TypeAlias
 
 from p2pcodistill.consortium.cards.overview import metric_in_words
 from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
@@ -18,10 +18,11 @@ from p2pcodistill.report.fairness import obstacles
 from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.report.history import SiteHistory
 
+_Pairs: TypeAlias = list[tuple[ArmResult, ArmResult]]
+"""An arm and its baseline, for each seed."""
 _MIN_CHANGE_RATIO = 0.001
-_CLEAR_CHANGE_RATIO = 0.01
-"""Under a single seed, a smaller change may well reverse on other held-out rows."""
 _LARGE_CHANGE_RATIO = 0.05
+"""Under a single seed, a smaller change may well reverse on other held-out rows."""
 _CONFIDENCE = 0.95
 _OUTCOMES = {
     "worse": "ended worse than alone",
@@ -39,8 +40,13 @@ def against_alone(arms: Sequence[ArmResult], baseline: str | None) -> list[dict[
     Its figures are means over the seeds under which the site has finished in both. If the verdict is `unknown`, the
     entry says `why`.
     """
+    pairs = _paired(arms, baseline)
+    return [{"arm": name, "site": site, **_compare(site, of_site)} for (name, site), of_site in pairs.items()]
+
+
+def _paired(arms: Sequence[ArmResult], baseline: str | None) -> dict[tuple[str, str], _Pairs]:
     lone = {arm.seed: arm for arm in arms if arm.name == baseline}
-    pairs: dict[tuple[str, str], list[tuple[ArmResult, ArmResult]]] = {}
+    pairs: dict[tuple[str, str], _Pairs] = {}
     for arm in arms:
         if arm.kind != "codistilled" or arm.seed not in lone:
             continue
@@ -49,12 +55,18 @@ def against_alone(arms: Sequence[ArmResult], baseline: str | None) -> list[dict[
             both = history, lone[arm.seed].sites.get(site, SiteHistory())
             if all(each.reached_end and each.evaluations for each in both):
                 of_site.append((arm, lone[arm.seed]))
-    return [{"arm": name, "site": site, **_compare(site, of_site)} for (name, site), of_site in pairs.items()]
+    return pairs
 
 
-def _compare(site: str, pairs: Sequence[tuple[ArmResult, ArmResult]]) -> dict[str, Any]:
+def _losses(site: str, pairs: _Pairs) -> list[tuple[float, float]]:
+    return [
+        (one.sites[site].evaluations[-1][1], other.sites[site].evaluations[-1][1]) for one, other in pairs
+    ]
+
+
+def _compare(site: str, pairs: _Pairs) -> dict[str, Any]:
     runs = [(together.sites[site], alone.sites[site]) for together, alone in pairs]
-    losses = [(ours.evaluations[-1][1], alone.evaluations[-1][1]) for ours, alone in runs]
+    losses = _losses(site, pairs)
     outcome, why = verdict(losses), None
     if outcome == "unknown":
         why = "training alone has diverged" if runs else "one of the two runs has not finished"
@@ -90,7 +102,7 @@ def verdict(losses: Sequence[tuple[float, float]]) -> str:
     if len(losses) > 1:
         margin = stdtrit(len(losses) - 1, _CONFIDENCE) * stdev(differences) / math.sqrt(len(losses))
     direction = "better" if mean < 0 else "worse"
-    if len(losses) == 1 and tiny < abs(mean) < _CLEAR_CHANGE_RATIO * scale:
+    if len(losses) == 1 and tiny < abs(mean) < _LARGE_CHANGE_RATIO * scale:
         return f"probably {direction}"
     if abs(mean) > max(tiny, margin):
         return direction
@@ -118,6 +130,8 @@ def verdict_lines(entries: Sequence[Mapping[str, Any]]) -> list[str]:
                 told.append(f"{sites_in_words(sites)} {words}")
         where = f" in the arm {arm}" if len(arms) > 1 else ""
         sentences = [f"By the validation loss{where}, {'; '.join(told)}."] if told else []
+        if any(of["arm"] == arm and of["num_seeds"] == 1 and "probably" in of["verdict"] for of in entries):
+            sentences.append(f"With one seed, a change of under {_LARGE_CHANGE_RATIO:.0%} may be chance.")
         untold = [of for of in entries if of["arm"] == arm and of["verdict"] == "unknown"]
         for why in dict.fromkeys(of["why"] for of in untold):
             named = sites_in_words([of["site"] for of in untold if of["why"] == why])
@@ -142,6 +156,15 @@ def best_arm(entries: Sequence[Mapping[str, Any]]) -> str | None:
             sum((ours - alone) / max(abs(ours), abs(alone)) for ours, alone in losses) / len(own),
         )
     return min(ranks, key=ranks.__getitem__, default=None)
+
+
+def is_clearly_ahead(arms: Sequence[ArmResult], name: str, other: str) -> bool:
+    """Whether a site ended `better` in the arm `name` than in the arm `other`."""
+    return any(
+        verdict(_losses(site, pairs)) == "better"
+        for (arm, site), pairs in _paired(arms, other).items()
+        if arm == name
+    )
 
 
 def sites_in_words(names: Sequence[str]) -> str:

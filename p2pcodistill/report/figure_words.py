@@ -18,7 +18,7 @@ def is_smaller(ratio: float) -> bool:
 
 def against_fp16(ratio: float) -> str:
     """Compares checkpoints that are `ratio` times smaller than raw fp16 with it, in words."""
-    size = f"{ratio:.1f} times smaller than" if is_smaller(ratio) else no_smaller(ratio)
+    size = f"compressed to {100 / ratio:.2g}% of the size of" if is_smaller(ratio) else no_smaller(ratio)
     return f"checkpoints {size} 16-bit weights"
 
 

@@ -30,7 +30,8 @@ def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
                 found += [f"{site}: {fact}." for fact in history.state.facts]
             name = f"{site} ({arm.name}{of_seed(arm.seed, summary)})" if summary["is_compared"] else site
             found += [f"{told}." for told in tell_endings(name, history.state)]
-            found += [f"{told}." for told in tell_teaching(name, history.state)]
+            if "against_alone" not in summary or arm.seed != arms[0].seed:  # else `simulate` tells it
+                found += [f"{told}." for told in tell_teaching(name, history.state)]
             found += [f"{name} {told}" for told in _on_training(history, summary["num_steps"])]
             found += [f"{name} {told}" for told in _on_exchange(history)]
     found += convergence_of_arms(arms, is_simulated=summary["is_compared"])

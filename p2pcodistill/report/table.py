@@ -80,14 +80,15 @@ def _details(summary: Summary, *, with_time: bool) -> list[str]:
         seconds = _with_spread(summary, "seconds_ratio_vs_alone", 1, 2)
         sentences.append(f"Training took {seconds} times as long as alone.")
     if (ratio := summary["bytes_vs_fp16_ratio"]) is not None:
-        which = "Checkpoints"
-        if len({entry["arm"] for entry in summary.get("ways", ())}) > 1:
-            which += f" in the arm {summary['compared_arms']['codistilled']}"
-        if is_smaller(ratio):
+        if "against_alone" in summary:
+            sentences.append(
+                '"vs fp16" is the size of plain 16-bit weights, divided by that of the checkpoints received.'
+            )
+        elif is_smaller(ratio):
             shown = _with_spread(summary, "bytes_vs_fp16_ratio", 1, 1)
-            sentences.append(f"{which} were {shown} times smaller than plain 16-bit weights.")
+            sentences.append(f"Checkpoints were {shown} times smaller than plain 16-bit weights.")
         else:
-            sentences.append(f"{which} were {no_smaller(ratio)} plain 16-bit weights.")
+            sentences.append(f"Checkpoints were {no_smaller(ratio)} plain 16-bit weights.")
     if (num_seeds := len(summary["by_seed"])) > 1:
         sentences.append(f"Each figure is the mean of {num_seeds} seeds, ± half their range.")
     return sentences

@@ -13,7 +13,7 @@ from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.topology.build import build_topology
-from p2pcodistill.errors import GroupError, RunFolderError
+from p2pcodistill.errors import GroupError, RunFolderError, escaped
 from p2pcodistill.report.against_alone import verdict_table
 from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms
 from p2pcodistill.report.columns import FittedTable
@@ -38,6 +38,7 @@ from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE as SYNTHETIC_RESULT_FILE
 from p2pcodistill.simulation.scripts.doubts import doubts
+from p2pcodistill.simulation.scripts.folders import saved_by
 from p2pcodistill.simulation.scripts.ways import advice, teaching
 from p2pcodistill.simulation.search import describe_choice
 
@@ -98,7 +99,7 @@ def _report_training(
     if scenario.has_script:
         remarks += teaching(arms)
         warnings = doubts(arms, summary["compared_arms"].get("alone"), read_shared_files(folder))
-    best = [] if missing else advice(scenario, summary)
+    best = [] if missing else advice(scenario, summary, arms)
     summary["notes"] = [
         *best,
         *warnings,
@@ -145,6 +146,11 @@ def _report_training(
     tell(
         tables, [*missing, *remarks, *convergence_of_arms(arms)], out, stream, story=[*told, *best, *warnings]
     )
+    if scenario.has_script:
+        jobs = sorted(make_jobs(scenario), key=lambda job: job.arm.name != summary.get("best_way"))
+        saved = (saved_by(place.run_folder) for job in jobs for place in node_files(job, folder))
+        if path := next(filter(None, saved), None):
+            print(escaped(f"saved:   {path} (each arm and site has its own folder)"), file=stream)
 
 
 def _first_codistilled(scenario: ScenarioConfig, arms: Sequence[ArmResult]) -> ArmConfig | None:

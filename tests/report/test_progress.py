@@ -145,7 +145,7 @@ def test_what_was_learnt_from_is_compared_with_fp16_as_in_the_report():
 
 
 def test_checkpoints_that_took_more_than_fp16_are_not_called_smaller():
-    assert against_fp16(20.04) == "checkpoints 20.0 times smaller than 16-bit weights"
+    assert against_fp16(20.04) == "checkpoints compressed to 5% of the size of 16-bit weights"
     assert against_fp16(1 / 1.2) == "checkpoints 20% larger than 16-bit weights"
     assert against_fp16(1.04) == "checkpoints as large as 16-bit weights"
 
@@ -226,7 +226,7 @@ def test_teachers_that_are_kept_from_teaching_are_named_until_they_teach_again()
     resumed = replace(TRAINING_STARTED, start_step=60)
     assert progress_of(GATED, resumed).resting_teachers == {"tokyo": GATED.why}
     line = describe(progress_of(NODE_STARTED, swapped, GATED))
-    assert "teacher tokyo is 0 steps stale and not teaching" in line
+    assert "teacher tokyo is of no help for now" in line
 
 
 def test_unknown_records_change_nothing():
@@ -249,8 +249,9 @@ def test_describe_says_what_is_known_and_nothing_else():
         Evaluated(60, 1.5, 0.1),
     )
     assert describe(progress) == (
-        "training, step 60/100, loss 1.250, held-out 1.500, teacher tokyo is 0 steps stale, 1/1 peers, "
-        "sent 1.6 MB, received 800.0 kB, checkpoints 18.0 times smaller than 16-bit weights, 10.0 steps/s, 0:04 left"
+        "training, step 60/100, loss 1.250, held-out 1.500, teacher tokyo is loaded, 1/1 peers, "
+        "sent 1.6 MB, received 800.0 kB, checkpoints compressed to 5.6% of the size of 16-bit weights, "
+        "10.0 steps/s, 0:04 left"
     )
 
 

@@ -134,7 +134,7 @@ def test_what_came_of_averaging_weights_is_told(tmp_path):
     )
     text = shown(write(tmp_path, *TRAINING, *averaged))
     assert text == Naming("averaged", "tokyo", "1 of 2", "its loss is 3.1")
-    assert text == Naming("mean", "tokyo", "0.900", "instead of 1.000")
+    assert text == Naming("tokyo after the last step", "from 1.000 to 0.900")
 
 
 def test_a_site_says_for_whose_last_weights_it_waits(tmp_path):

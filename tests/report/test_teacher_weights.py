@@ -43,7 +43,7 @@ def test_who_taught_and_how_much() -> None:
         "tokyo taught berlin in 200 of 300 steps, with a mean weight of 1.00"
     ]
     assert _weight_lines({"run": {"berlin": state}})[0].plain.endswith("tokyo is 1.00 █_▄")
-    assert "with weight 1.00" in describe(state)
+    assert "has weight 1.00" in describe(state)
 
 
 def test_that_nobody_could_teach_is_told_and_is_no_fault() -> None:
@@ -95,7 +95,7 @@ def test_a_resting_teacher_that_writes_has_taught() -> None:
     state = taught_with(0.0, 0.0)
     state.learning.update(TeacherWrites(0, "tokyo"))
     assert "text that the model of tokyo wrote" in tell_teaching("berlin", state)[0]
-    assert "only writing" in _others_in_words(state)[0]
+    assert "only writes" in _others_in_words(state)[0]
 
 
 def test_a_long_run_keeps_the_shape_of_its_weights_in_bounded_memory() -> None:

@@ -19,7 +19,7 @@ from p2pcodistill.simulation.scripts.originals import Originals
 
 LARGE = b"trained" * 200_000
 FILES = {
-    **dict.fromkeys(["model.pt", "out/last.safetensors", "out/big.csv"], LARGE),
+    **dict.fromkeys(["model.pt", "out/last.safetensors", "out/a.pt2", "out/big.csv"], LARGE),
     **dict.fromkeys(["scores.csv", "../results/best.txt", "../elsewhere/old.ckpt"], b"old"),
     **{f"photos/cats/{number}.png": b"cat" for number in range(9)},
 }
@@ -86,6 +86,17 @@ def run(project: Path, code: str) -> tuple[str, list[str], list[str]]:
             "import torch, safetensors.torch as st; torch.save(1, f='model.pt'); st.save_file({}, 'out/last.safetensors')",
             ["last.safetensors", "model.pt"],
         ),
+        (
+            "import torch, warnings; warnings.simplefilter('ignore'); given = torch.nn.Linear(1, 1), (torch.ones(1),)\n"
+            "torch.jit.save(torch.jit.trace(*given), 'model.pt')\n"
+            "torch.export.save(torch.export.export(*given), 'out/a.pt2')",
+            ["a.pt2", "model.pt"],
+        ),
+        ("import tokenizers as t; t.Tokenizer(t.models.BPE()).save('out/big.csv')", ["big.csv"]),
+        (
+            "import pyarrow as a, pyarrow.parquet as p; p.write_table(a.table({'x': [1]}), 'out/big.csv')",
+            ["big.csv"],
+        ),
     ],
 )
 def test_what_a_run_writes_is_its_own(project: Path, code: str, own: list[str]) -> None:
@@ -112,6 +123,20 @@ def test_what_a_run_writes_is_its_own(project: Path, code: str, own: list[str]) 
 )
 def test_a_script_that_reaches_an_original_is_stopped(project: Path, code: str) -> None:
     assert "site().folder" in run(project, code)[0].splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+    ("names", "shown"),
+    [
+        ([], None),
+        (["model.pt", "log.txt"], "work/project/model.pt"),
+        (["out/net.pt", "out/optimizer.pt"], "work/project/out"),
+        (["net.pkl"], "work"),
+    ],
+)
+def test_what_a_run_has_saved_is_found(project: Path, names: list[str], shown: str | None) -> None:
+    run(project, f"for name in {names}: Path(name).write_text('new')")
+    assert folders.saved_by(site := project / "runs/site") == (shown and site / shown)
 
 
 def test_new_files_that_all_runs_share_are_named(project: Path) -> None:
@@ -148,6 +173,7 @@ NO_LANDLOCK = "import p2pcodistill_programs as p; p.landlock_version = int\n"
         "os.system('rm photos/cats/*')",
         "subprocess.run(['sh', '-c', 'echo >model.pt'])",
         "subprocess.run(args=['rm', 'scores.csv'], cwd=HOME)",
+        "Path('tidy.sh').write_text('rm photos/cats/*'); os.system('sh tidy.sh')",
         "os.execlp('rm', 'rm', HOME / 'scores.csv')",
     ],
 )

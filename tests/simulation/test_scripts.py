@@ -242,6 +242,7 @@ def test_a_script_without_a_result_is_told_what_to_add(logged: list[Any], named:
         ([(0.9, 1.0)], "better"),
         ([(-0.9, -1.0)], "worse"),
         ([(2.801, 2.810)], "probably better"),
+        ([(0.3164, 0.3221)], "probably better"),
         ([(1.0001, 1.0)], "tie"),
         ([(0.0, 0.0)] * 2, "tie"),
         ([(0.9, 1.0), (1.05, 1.0), (0.9, 1.0)], "tie"),
@@ -401,22 +402,57 @@ def test_the_best_way_harms_the_fewest_sites() -> None:
     assert best(idle=(1, 1), harmful=(1, 2)) is None
 
 
-def test_the_best_way_is_named_and_programs_get_one_verdict_for_each_site() -> None:
-    scenario = prepared()
-    losses = {"codistilled": 0.9, "averaged": 0.5, "alone": 1.0}
+def reported(codistilled: float, averaged: float, teaching: list[Any], *arguments: str) -> str:
+    """The output for these losses, against 1 alone."""
+    scenario = prepared(*arguments)
+    losses = {"codistilled": codistilled, "averaged": averaged, "alone": 1.0}
     for job in make_jobs(scenario):
         for place in node_files(job, RUN):
-            teachers = [] if job.arm.kind == "alone" else taught(1, last_version=90)
+            teachers = [] if job.arm.kind == "alone" else teaching
             write_events(place, teachers + events(losses[job.arm.name], batch=place.site))
+            (place.run_folder / "mine.pt").touch()
     report(scenario, RUN, stream := io.StringIO())
+    return stream.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("losses", "seeds", "named"),
+    [
+        ((1, 0.982), "0", "No way was clearly better"),
+        ((0.5, 0.495), "0", "too close to tell apart"),
+        ((1, 0.982), "012", "best way was averaged"),
+    ],
+)
+def test_a_lead_that_may_be_chance_makes_no_best_way(
+    losses: tuple[float, float], seeds: str, named: str
+) -> None:
+    output = reported(*losses, taught(1, last_version=90), "--seeds", *seeds)
+    assert named in output and ("best way" in output) == ("best way" in named)
+
+
+def test_advice_for_several_sites_is_given_once() -> None:
+    for text in (reported(1, 1, taught(0)), (RUN / "report.html").read_text()):
+        assert (text.count("as if alone"), text.count("That is normal")) == (4, 1)
+
+
+def test_a_site_that_has_overtaken_its_teacher_learns_what_may_have_harmed_it() -> None:
+    fits = [TeachersWeighed(step, {"b": 0}, "validation") for step in (62, 86)]
+    output = reported(1.1, 0.9, taught(2) + fits)
+    assert "no longer helped at step 62" in output
+    assert "sites 0 (codistilled) and 1 (codistilled): it has overtaken" in output
+
+
+def test_the_best_way_is_named_and_programs_get_one_verdict_for_each_site() -> None:
+    output = reported(0.9, 0.5, taught(1, last_version=90))
     for told in (
         "best way was averaged",
         '[codistillation]: averaging_share = "auto"',
         "--average",
-        "b taught 0",
+        "b taught site 0",
+        "saved:   runs/latest/averaged-seed0/0/mine.pt",
     ):
-        assert told in stream.getvalue()
-    assert "match alone" not in stream.getvalue(), "one loss is no curve"
+        assert told in output
+    assert "match alone" not in output, "one loss is no curve"
     summary = json.loads((RUN / "summary.json").read_text())
     assert [entry["arm"] for entry in summary["against_alone"]] == ["codistilled"] * 2
     assert (len(summary["ways"]), summary["best_way"]) == (4, "averaged")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from p2pcodistill.core.telemetry.state.ending import named
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.telemetry.training_events import FinalMeanAwaited, FinalMeanTried
 
@@ -9,7 +10,7 @@ from p2pcodistill.core.telemetry.training_events import FinalMeanAwaited, FinalM
 def wait_in_words(awaited: FinalMeanAwaited) -> str:
     """For whose last weights a site waits."""
     return printable(
-        f"waits up to {awaited.wait_s:g} s for the last weights of {', '.join(awaited.teachers)}"
+        f"waits up to {awaited.wait_s:g} s for the last weights of {', '.join(map(named, awaited.teachers))}"
     )
 
 
@@ -17,8 +18,9 @@ def final_mean_in_words(tried: FinalMeanTried) -> str:
     """Whether a site ended with the mean of several sites' weights, and why."""
     if tried.loss is None or tried.own_loss is None:
         why = printable(tried.why) or "no teacher's weights could be averaged with them"
-        return f"ended with its own weights: {why}"
-    whose = f"the mean of its own weights and those of {', '.join(tried.teachers)}"
+        return f"did not average its weights after the last step: {'site ' if tried.why else ''}{why}"
+    how = f"with {', '.join(map(named, tried.teachers))} after the last step"
+    losses = f"from {tried.own_loss:.3f} to {tried.loss:.3f}"
     if tried.is_kept:
-        return f"ended with {whose}: held-out loss {tried.loss:.3f} instead of {tried.own_loss:.3f}"
-    return f"ended with its own weights: held-out loss {tried.own_loss:.3f}; of {whose}, {tried.loss:.3f}"
+        return f"averaged its weights {how}, which took its held-out loss {losses}"
+    return f"did not average its weights {how}: that would have taken its held-out loss {losses}"

@@ -36,6 +36,7 @@ from p2pcodistill.core.telemetry.node_events import (
     TeacherRelayed,
 )
 from p2pcodistill.core.telemetry.records import Record
+from p2pcodistill.core.telemetry.state.ending import named
 from p2pcodistill.core.telemetry.state.refusals import ABSENCES
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.telemetry.training_events import (
@@ -272,15 +273,13 @@ def _news(event: Event, progress: SiteState) -> str | None:
         case WorkerWarned():
             return f"warning: {event.why}"
         case TeacherGated(teacher=teacher) | TeacherExpired(teacher=teacher):
-            return f"does not learn from {teacher} for now: {progress.resting_teachers[teacher]}"
+            return f"does not learn from {named(teacher)} for now: {progress.resting_teachers[teacher]}"
         case TeacherReadmitted():
-            return f"learns from {event.teacher} again"
+            return f"learns from {named(event.teacher)} again"
         case WeightsKept() if progress.learning.of(event.teacher).num_unmoved == 1:
-            return f"does not average its weights with {event.teacher} for now: {event.why}"
+            return f"does not average its weights with {named(event.teacher)} for now: {event.why}"
         case WeightsAdopted():
-            return (
-                f"replaces its weights with those of {event.teacher}, to catch up or to have the same start"
-            )
+            return f"replaces its weights with those of {named(event.teacher)}, to catch up or to have the same start"
         case FinalMeanAwaited():
             return wait_in_words(event)
         case FinalMeanTried():

@@ -12,6 +12,7 @@ from p2pcodistill.consortium.cards.overview import Member, metric_in_words
 from p2pcodistill.core.telemetry.node_events import ConfigReloaded, GroupStalled, Refused
 from p2pcodistill.core.telemetry.state.scores import LOSS
 from p2pcodistill.core.telemetry.state.site import ENDED, printable
+from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.metrics.scores import few_rows_caveat, show
 from p2pcodistill.report.figure_words import ABSENT, against_fp16, byte_count, reasons_in_words, speed
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
@@ -70,17 +71,21 @@ def _others_in_words(progress: SiteState) -> list[str]:
         named = " and ".join(filter(None, [", ".join(held[:-1]), *held[-1:]]))
         told = named if len(held) <= _MAX_NAMED_PEERS else f"{len(held)} members"
         return [f"with the contributions of {told}"] if held else []
-    how = {
-        name: f" with weight {of.weight:.2f}" for name, of in progress.learning.teachers.items() if of.weight
-    }
-    how |= dict.fromkeys(progress.resting_teachers, " and not teaching")
-    for name, teacher in progress.learning.teachers.items():
-        if teacher.has_written and teacher.resting and not (teacher.expired or teacher.is_ruined):
-            how[name] = " and only writing text"
     return [
-        f"teacher {teacher} is {steps} step{'' if steps == 1 else 's'} stale{how.get(teacher, '')}"
-        for teacher, steps in progress.staleness_steps.items()
+        f"teacher {name} {_role(progress.learning.of(name))}"
+        + (f" (its copy here is {steps} step{'' if steps == 1 else 's'} behind)" if steps else "")
+        for name, steps in progress.staleness_steps.items()
     ]
+
+
+def _role(teacher: TeacherState) -> str:
+    if not teacher.resting:
+        return f"has weight {teacher.weight:.2f}" if teacher.weight else "is loaded"
+    if teacher.expired:
+        return "has expired"
+    if teacher.has_written and not teacher.is_ruined:
+        return "only writes text"
+    return "has yet to be measured" if teacher.is_unmeasured else "is of no help for now"
 
 
 def describe(progress: SiteState) -> str:

@@ -12,8 +12,9 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.simulation.scenario.script import mirrored
-from p2pcodistill.simulation.scripts.guard.sitecustomize import MAX_COPIED_BYTES
+from p2pcodistill.simulation.scripts.guard.sitecustomize import MAX_COPIED_BYTES, MODEL_SUFFIXES
 from p2pcodistill.simulation.scripts.originals import MAX_COPIED_FILE_BYTES, entries
 
 _WORK_FOLDER = "work"
@@ -46,6 +47,25 @@ def own_folder(
         yield own
     finally:
         mirror.remove_unchanged()
+
+
+def saved_by(site_folder: Path) -> Path | None:
+    """The model that a site's script has saved last, or the folder of several such files.
+
+    Without one, this is its working folder, if it has left anything there."""
+    work, node = site_folder / _WORK_FOLDER, RunPaths(site_folder)
+    others = (node.store, node.outbox, node.training, mirrored(site_folder, Path("/")))
+    files = [
+        path
+        for entry in entries(site_folder)
+        if entry not in others
+        for path in (entry, *entry.rglob("*"))
+        if path.is_file() and not path.is_symlink() and path.suffix != ".pyc"
+    ]
+    if models := [path for path in files if path.name.endswith(MODEL_SUFFIXES)]:
+        last = max(models, key=lambda path: path.stat().st_mtime)
+        return last if sum(path.parent == last.parent for path in models) == 1 else last.parent
+    return work if any(path.is_relative_to(work) for path in files) else None
 
 
 class _Mirror:

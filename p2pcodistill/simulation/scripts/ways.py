@@ -5,31 +5,39 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
-from p2pcodistill.core.telemetry.state.ending import tell_averaging, tell_teaching
+from p2pcodistill.core.telemetry.state.ending import named, tell_averaging, tell_teaching
+from p2pcodistill.report.against_alone import is_clearly_ahead
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 
 
 def teaching(arms: Sequence[ArmResult]) -> list[str]:
-    """What the nodes say of their teachers in the end, under the first seed: a line for each site."""
-    lines = []
+    """What the nodes say of their teachers in the end, under the first seed: a line for each site.
+
+    Advice, which follows the first sentence of a finding, is only given once."""
+    lines: list[str] = []
     for arm in arms:
         if arm.seed != arms[0].seed or arm.has_global_model:
             continue
         for site, history in arm.sites.items():
             learning = history.state.learning
             told = tell_teaching(site, history.state) + tell_averaging(site, history.state) or [
-                f"{name} taught {site} in {num_steps} steps"
+                f"{name} taught {named(site)} in {num_steps} steps"
                 for name, teacher in learning.teachers.items()
                 if (num_steps := learning.num_taught_steps(teacher))
             ]
-            if told:
-                lines.append(f"{arm.name}, seed {arm.seed}: site {'; site '.join(told)}.")
+            line = ""
+            for finding in told:
+                fact, _, remedy = finding.partition(". ")
+                is_repeated = any(remedy in earlier for earlier in (*lines, line))
+                line += f" Site {fact if is_repeated else finding}."
+            if line:
+                lines.append(f"{arm.name}, seed {arm.seed}:{line}")
     return lines
 
 
-def advice(scenario: ScenarioConfig, summary: Summary) -> list[str]:
+def advice(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult]) -> list[str]:
     """Which of several ways was best, and what the sites' files need for it."""
     ways = summary.get("ways", ())
     left_out = set(scenario.report.extra_arms) - {arm.name for arm in scenario.arms}
@@ -41,6 +49,10 @@ def advice(scenario: ScenarioConfig, summary: Summary) -> list[str]:
     if summary["best_way"] is None:
         return [] if is_open else ["No way was better than training alone."]
     arm = next(arm for arm in scenario.arms if arm.name == summary["best_way"])
+    if not any(of["arm"] == arm.name and of["verdict"] == "better" for of in ways):
+        return [
+            f"No way was clearly better than training alone. More --seeds can tell whether {arm.name} is."
+        ]
     needs = []
     for name in ("codistillation", "frames", "global_model"):
         if getattr(scenario.of_arm(arm), name) is not None:
@@ -52,6 +64,11 @@ def advice(scenario: ScenarioConfig, summary: Summary) -> list[str]:
             elif name == "global_model":
                 needs.append("the table [global_model]")
     best = f"The best way{' with a verdict' if is_open else ''} was {arm.name}"
+    others = dict.fromkeys(
+        of["arm"] for of in ways if of["arm"] != arm.name and of["verdict"].endswith("better")
+    )
+    if close := [other for other in others if not is_clearly_ahead(arms, arm.name, other)]:
+        best = f"The ways {', '.join(close)} and {arm.name} were too close to tell apart. Just ahead was {arm.name}"
     caveat = ""
     if any(of["arm"] == arm.name and of["verdict"].endswith(("worse", "diverged")) for of in ways):
         caveat = ", though not every site should take part"

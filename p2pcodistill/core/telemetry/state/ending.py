@@ -32,6 +32,11 @@ class Ending:
     is_fault: bool = False
 
 
+def named(site: str) -> str:
+    """A site's name within a sentence, where a bare number would pass for a figure."""
+    return f"site {site}" if site.isdigit() else site
+
+
 def tell_endings(site: str, state: CoreState) -> list[str]:
     """A sentence for each thing that did not come about at `site`."""
     return [f"{site} has finished, but {shortfall}" for shortfall in ending_of(state).shortfalls]
@@ -43,20 +48,21 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
     told = []
     for name, teacher in learning.teachers.items():
         if _has_written(state, name):
-            told.append(f"{site} has learnt from text that the model of {name} wrote")
+            told.append(f"{site} has learnt from text that the model of {named(name)} wrote")
         if _has_rested(state, name) and teacher.doubt:
             told.append(
-                f"{site} cannot tell whether {name} would have helped, which has hardly taught it: {teacher.doubt}. "
+                f"{site} cannot tell whether {named(name)} would have helped, which has hardly taught it: {teacher.doubt}. "
                 "Give it a short validation (in a script, validate= of join), or set codistillation.weight"
             )
         elif _has_rested(state, name):
             told.append(
-                f"{site} had next to nothing to learn from the predictions of {name}: they did not help on its data"
+                f"{site} had next to nothing to learn from the predictions of {named(name)}: they did not help on its data"
             )
         elif teacher.weights:
             told.append(
-                f"{name} taught {site} in {learning.num_taught_steps(teacher)} of {learning.num_usable_steps(teacher)} "
-                f"steps, with a mean weight of {teacher.mean_weight(learning.step):.2f}"
+                f"{name} taught {named(site)} in {learning.num_taught_steps(teacher)} of "
+                f"{learning.num_usable_steps(teacher)} steps, with a mean weight of {teacher.mean_weight(learning.step):.2f}"
+                + (f", and no longer helped at step {teacher.dropped_step}" if teacher.dropped_step else "")
             )
     names = state.teachers
     if names and all(
@@ -67,8 +73,9 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
         for name in names
     ):
         told = [
-            f"{site} has trained as if alone, because nobody could teach it: the predictions of {', '.join(names)} did not "
-            "help on its data. That is normal for a site with plenty of data, or with few validation rows of what the "
+            f"{site} has trained as if alone, because nobody could teach it: the predictions of "
+            f"{', '.join(map(named, names))} did not help on its data. "
+            "That is normal for a site with plenty of data, or with few validation rows of what the "
             "others know. Otherwise, check that the sites' outputs mean the same. To learn from them anyway, perhaps at a "
             "cost on its own data, set codistillation.weight to a number such as 0.3"
         ]
@@ -77,7 +84,7 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
 
 def averaging_in_words(name: str, teacher: TeacherState) -> str:
     """What a site has taken of the weights of the teacher `name`; empty if it was never to."""
-    told = []
+    told, name = [], named(name)
     if teacher.adopted_step is not None:
         told.append(f"replaced its weights with those of {name} at step {teacher.adopted_step}")
     if count := teacher.num_averaged:
@@ -85,7 +92,7 @@ def averaging_in_words(name: str, teacher: TeacherState) -> str:
         words += f", with a mean share of {teacher.total_share / count:.2f}" if teacher.total_share else ""
         if teacher.num_without_last_layer:
             words += f" ({teacher.num_without_last_layer} of them without the last layer)"
-        told.append(words + (f"; the last time not, as {teacher.unmoved}" if teacher.unmoved else ""))
+        told.append(words + (f"; it left out the last one, as {teacher.unmoved}" if teacher.unmoved else ""))
     elif teacher.unmoved:
         told.append(f"never averaged its weights with {name}, as {teacher.unmoved}")
     return _whole(", and ".join(told))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import TypeAlias
 
 from p2pcodistill.core.telemetry.event import Event
@@ -102,6 +103,13 @@ class TeacherState:
     def weight(self) -> float | None:
         """Its present fitted weight."""
         return self.weights[-1][1] if self.weights else None
+
+    @property
+    def dropped_step(self) -> int | None:
+        """Since when its fitted weight has been 0, if it had another before."""
+        if self.weight != 0:
+            return None
+        return max((step for (_, before), (step, _) in pairwise(self.weights) if before), default=None)
 
     def weigh(self, step: int, weight: float) -> None:
         """It has `weight` from `step` on, whatever it had there before a restart."""
