@@ -36,6 +36,7 @@ _UNTIMED = {
     "faults",
     "fragment_turns",
     "fused_loss",
+    "photo_graphs",
     "global_model_delay",
     "head_membership",
     "model_sizes",
