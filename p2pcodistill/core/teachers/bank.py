@@ -137,12 +137,13 @@ class TeacherBank:
         self.carries_state = False
         """Whether any model has returned a state in its `dry_run`."""
         self.student = student = ModelPart.of(student)
-        self._device = _device_of(student.module)
+        self.device = device_of(student.module)
+        """The device of the teachers: that of the student when the bank was created."""
         self._kind = Kind.of(student) if names else None
         self.teachers: dict[str, Teacher] = {}
         for name in names:
             part, packed = copy_packed(
-                models.get(name, student), precision, self._device if name in models else None
+                models.get(name, student), precision, self.device if name in models else None
             )
             kind = Kind.of(models[name]) if name in models else self._kind
             assert kind is not None, "there is a teacher"
@@ -151,11 +152,6 @@ class TeacherBank:
         if tries_means and self._kind is not None:
             part, _ = copy_packed(student, "float32", None)
             self._slots[MEAN] = Teacher(part, self._kind, {})
-
-    @property
-    def device(self) -> torch.device:
-        """The device of the teachers: that of the student when the bank was created."""
-        return self._device
 
     @property
     def versions(self) -> dict[str, Version]:
@@ -182,7 +178,7 @@ class TeacherBank:
     def fits_student(self) -> bool:
         """Whether the student still has the tensors and the device that it had when the bank was created."""
         is_same = self._kind is not None and self.student.schema() == self._kind.schema
-        return is_same and _device_of(self.student.module) == self._device
+        return is_same and device_of(self.student.module) == self.device
 
     def is_like_student(self, name: str) -> bool:
         """Whether the student could have the weights of the teacher `name`."""
@@ -290,10 +286,9 @@ class TeacherBank:
             for tensor_name, target in self.student.state().items():
                 target.copy_(kept[tensor_name])
 
-    def dry_run(self, inputs: Any, name: str | None = None) -> Tensor:
-        """The logits of one slot, by default the first, whatever its weights are, starting without a state. Its own carried
-        state stays."""
-        teacher = self.teachers[name or next(iter(self.teachers))]
+    def dry_run(self, inputs: Any, name: str) -> Tensor:
+        """The logits of a teacher, whatever its weights are, starting without a state. Its own carried state stays."""
+        teacher = self.teachers[name]
         logits, state = self._forward(teacher.module, own_containers(inputs), None)
         self.carries_state |= state is not None
         return full_tensor(logits)
@@ -338,7 +333,7 @@ class TeacherBank:
         """Restore the carried states of those that are still teachers. Their weights have to be loaded again."""
         for name, teacher in self.teachers.items():
             if name in saved:
-                teacher.state = map_tensors(lambda tensor: tensor.to(self._device), saved[name]["state"])
+                teacher.state = map_tensors(lambda tensor: tensor.to(self.device), saved[name]["state"])
 
 
 def own_containers(inputs: Any) -> Any:
@@ -348,7 +343,8 @@ def own_containers(inputs: Any) -> Any:
     return copy.copy(inputs) if isinstance(inputs, MutableMapping | list) else inputs
 
 
-def _device_of(model: nn.Module) -> torch.device:
+def device_of(model: nn.Module) -> torch.device:
+    """That of its first parameter."""
     return next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
 
 

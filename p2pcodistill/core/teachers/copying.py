@@ -89,17 +89,18 @@ def merged_by_eval(model: nn.Module) -> list[nn.Parameter]:
         return []
     modes = {module: module.training for module in model.modules()}
     model.train()
-    before = [_some_of(parameter) for parameter in suspects]
+    before = [sample_of(parameter) for parameter in suspects]
     model.eval()
-    after = [_some_of(parameter) for parameter in suspects]
+    after = [sample_of(parameter) for parameter in suspects]
     restore_modes(modes)
     return [
         parameter for parameter, *both in zip(suspects, before, after, strict=True) if not torch.equal(*both)
     ]
 
 
-def _some_of(parameter: nn.Parameter) -> Tensor:
-    flat = parameter.detach().reshape(-1)
+def sample_of(tensor: Tensor) -> Tensor:
+    """A copy of some of its numbers, always from the same places."""
+    flat = tensor.detach().reshape(-1)
     return flat[sample_places(len(flat), NUM_SAMPLES).to(flat.device)]
 
 

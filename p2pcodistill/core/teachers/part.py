@@ -201,13 +201,7 @@ class ModelPart:
         matrices in `shard_dtype`."""
         reshard(self.module)
         if self.make_copy is not None:
-            return ModelPart(
-                make_like(self.module, self.make_copy),
-                self.names,
-                self.digest,
-                marks=self.marks,
-                base_tag=self.base_tag,
-            )
+            return self._in(make_like(self.module, self.make_copy))
         if any(isinstance(module, torch.jit.ScriptModule) for module in self.module.modules()):
             raise ConfigError(
                 "the model is a TorchScript module, which cannot be copied for teachers: use the Python module"
@@ -218,9 +212,10 @@ class ModelPart:
             if isinstance(tensor, nn.Parameter) or tensor.nbytes >= _SMALL_BUFFER_BYTES
         ]
         if self.is_sharded:
-            copied = copy_sharded(self.module, shared=shared, dtype=shard_dtype)
-        else:
-            copied = copy_frozen(self.module, shared=shared)
+            return self._in(copy_sharded(self.module, shared=shared, dtype=shard_dtype))
+        return self._in(copy_frozen(self.module, shared=shared))
+
+    def _in(self, copied: nn.Module) -> ModelPart:
         return ModelPart(copied, self.names, self.digest, marks=self.marks, base_tag=self.base_tag)
 
     def check_frozen(self) -> None:

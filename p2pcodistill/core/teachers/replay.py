@@ -12,11 +12,10 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.codec.rate import NUM_SAMPLES, sample_places
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.batch import KeptBatch
-from p2pcodistill.core.teachers.copying import same_random_numbers
+from p2pcodistill.core.teachers.copying import same_random_numbers, sample_of
 from p2pcodistill.core.teachers.predictions import ROUNDING
 
 
@@ -61,5 +60,4 @@ class ReplayCheck:
     def _some_logits(self, batch: KeptBatch) -> Tensor:
         with batch.opened() as (inputs, _, _):
             logits = self._bank.dry_run(inputs, self._name)
-        flat = full_tensor(getattr(logits, "hidden", logits)).flatten()
-        return flat[sample_places(len(flat), NUM_SAMPLES).to(flat.device)].nan_to_num(0, 0, 0)
+        return sample_of(full_tensor(getattr(logits, "hidden", logits))).nan_to_num(0, 0, 0)

@@ -331,7 +331,7 @@ def test_a_hook_may_belong_to_what_cannot_be_copied(tmp_path: Path) -> None:
         student = nn.Linear(3, 4)
         student.register_forward_hook(lambda *_: None)
         student.register_forward_hook(Recorder(log).record)
-        TeacherBank(student, ["a"], forward_stateless).dry_run(torch.ones(2, 3))
+        TeacherBank(student, ["a"], forward_stateless).dry_run(torch.ones(2, 3), "a")
         assert log.tell() == 0, "nor is a teacher recorded"
         student(torch.ones(2, 3))
         assert log.tell() > 0
@@ -342,7 +342,7 @@ def test_a_hook_may_belong_to_a_module_around_the_model() -> None:
     trainer.lock, trainer.net, trainer.seen = threading.Lock(), nn.Linear(3, 4), []
     trainer.keep = types.MethodType(lambda trainer, *_: trainer.seen.append(1), trainer)
     trainer.net.register_forward_hook(trainer.keep)
-    TeacherBank(trainer.net, ["a"], forward_stateless).dry_run(torch.ones(2, 3))
+    TeacherBank(trainer.net, ["a"], forward_stateless).dry_run(torch.ones(2, 3), "a")
     assert not trainer.seen
     trainer.net(torch.ones(2, 3))
     assert trainer.seen
@@ -388,7 +388,7 @@ def test_a_frozen_part_that_two_modules_share_stays_frozen() -> None:
 def test_weights_that_are_merged_in_eval_mode_are_loaded_and_copied_unmerged() -> None:
     student, peer, inputs = Merged(), Merged(), torch.ones(2, 3)
     bank = TeacherBank(student, ["a"], forward_stateless)
-    bank.dry_run(inputs)
+    bank.dry_run(inputs, "a")
     bank.load("a", reference_of(peer), (0, 1))
     expected = peer(inputs)
     torch.testing.assert_close(bank.predict(inputs, ["a"])["a"], expected, rtol=1e-2, atol=1e-2)

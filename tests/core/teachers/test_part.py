@@ -180,5 +180,5 @@ def test_teachers_share_a_base_that_bitsandbytes_has_quantised(bits: int, has_ru
     assert part.state().keys() == {"down.weight", "up.weight"}
     bank = TeacherBank(part, ["a"], forward_stateless)
     assert bank.num_bytes == student.down.weight.nbytes + student.up.weight.nbytes
-    theirs = bank.dry_run(inputs)
+    theirs = bank.dry_run(inputs, "a")
     assert torch.equal(student.eval()(inputs), theirs)

@@ -73,7 +73,7 @@ def dry_run(
         if may_pass(error):
             raise
         raise ConfigError(
-            f"the gate cannot compute a loss from the logits and targets ({_in_one_line(error)}): pass the outputs= that "
+            f"the gate cannot compute a loss from the logits and targets ({in_one_line(error)}): pass the outputs= that "
             f"they mean, or a criterion= that takes exactly these two, {WHERE}"
         ) from error
 
@@ -105,11 +105,11 @@ def _run_teacher(
             raise
         if not bank.is_like_student(name):
             raise ConfigError(
-                f"the model given for {name} cannot teach this one on this batch ({_in_one_line(error)}): it has to take "
+                f"the model given for {name} cannot teach this one on this batch ({in_one_line(error)}): it has to take "
                 "the same inputs, and to know the same classes"
             ) from error
         raise ConfigError(
-            f"the model cannot be run as a teacher on this batch ({_in_one_line(error)}): give p2pcodistill.join a forward= "
+            f"the model cannot be run as a teacher on this batch ({in_one_line(error)}): give p2pcodistill.join a forward= "
             "that gets the student's logits from the inputs given to loss"
         ) from error
     if (
@@ -205,6 +205,7 @@ def functions_behind(result: Tensor, given: list[Tensor]) -> Iterator[torch.auto
             waiting.extend(before for before, _ in function.next_functions)
 
 
-def _in_one_line(error: Exception) -> str:
+def in_one_line(error: Exception) -> str:
+    """Its kind, and the first line of what it says."""
     reason = str(error).partition("\n")[0]
     return f"{type(error).__name__}: {reason}"

@@ -11,6 +11,7 @@ Axes of tensors: N shared examples, B of a batch, C classes.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
@@ -21,8 +22,8 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
 from p2pcodistill.core.checkpoint.snapshot import PREDICTIONS, unwrap
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.strategies.checks.dry_run import are_probabilities
-from p2pcodistill.core.teachers.bank import Forward, forward_stateless, map_tensors
+from p2pcodistill.core.strategies.checks.dry_run import are_probabilities, in_one_line
+from p2pcodistill.core.teachers.bank import Forward, device_of, forward_stateless, map_tensors
 from p2pcodistill.core.teachers.copying import in_eval_mode, to_device
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError
@@ -114,18 +115,12 @@ class Shared:
         """B."""
         self.digest = hashed.hexdigest()[:32]
         """Of the examples, their order, and the names of the classes."""
-        self.read: Read = inputs if callable(inputs) else _Rows(inputs)
+        self.read: Read = inputs if callable(inputs) else functools.partial(_rows_of, inputs)
         """The inputs of some of the examples."""
 
 
-class _Rows:
-    """Picks rows of all tensors in `inputs`."""
-
-    def __init__(self, inputs: Any) -> None:
-        self._inputs = inputs
-
-    def __call__(self, rows: Tensor) -> Any:
-        return map_tensors(lambda tensor: tensor[to_device(rows, tensor.device)], self._inputs)
+def _rows_of(inputs: Any, rows: Tensor) -> Any:
+    return map_tensors(lambda tensor: tensor[to_device(rows, tensor.device)], inputs)
 
 
 class PredictionTable(nn.Module):
@@ -162,13 +157,12 @@ class SharedPredictions:
         self.student, self._forward = unwrap(model), forward or forward_stateless
         """The model, as the user made it."""
         self.examples = shared
-        self._device = next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
+        self._device = device_of(model)
         try:
             logits_BC = self._predict_all(torch.arange(2, device="cpu"), 2)
         except Exception as error:
-            reason = str(error).partition("\n")[0]
             raise ConfigError(
-                f"the model cannot be run on the shared examples ({type(error).__name__}: {reason}): "
+                f"the model cannot be run on the shared examples ({in_one_line(error)}): "
                 "give them as your model takes its inputs, or give p2pcodistill.join a forward="
             ) from error
         self.table = PredictionTable(shared.digest, shared.num_examples, logits_BC.shape[1], logits_BC.device)
@@ -202,21 +196,21 @@ class SharedPredictions:
         is_due = self._took_s <= MAX_RENEWAL_SHARE * (start_s - self._renewed_s)
         if ranks.min_max(is_due)[0] == 0:
             return False
-        self._fill(ranks.rank, ranks.world_size, ranks.all_reduce)
+        self._fill(ranks)
         self._renewed_s = clock()
         self._took_s = self._renewed_s - start_s
         return True
 
     def renew_alone(self) -> None:
         """Fill the table without the other ranks."""
-        self._fill(0, 1, lambda _numbers: None)
+        self._fill(Ranks())
 
-    def _fill(self, rank: int, num_ranks: int, add_up: Callable[[Tensor], None]) -> None:
-        rows = torch.arange(rank, self.examples.num_examples, num_ranks, device="cpu")
+    def _fill(self, ranks: Ranks) -> None:
+        rows = torch.arange(ranks.rank, self.examples.num_examples, ranks.world_size, device="cpu")
         logits_NC = torch.zeros(self.table.logits_NC.shape, device="cpu")
         if len(rows):
             logits_NC[rows] = self._predict_all(rows, RENEWAL_BATCH_SIZE).cpu()
-        add_up(logits_NC)
+        ranks.all_reduce(logits_NC)
         self.table.logits_NC.copy_(logits_NC)
         self.is_renewed = True
 
