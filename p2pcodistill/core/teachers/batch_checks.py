@@ -19,9 +19,7 @@ MAX_DISTANCE = 1e12
 """So does a batch of numbers that are further from the student's than this (by the norm), because the square might
 overflow."""
 STEP_MARGINS = 2.0
-NOISE_MARGINS = 8.0
-"""A single batch is noisy. On it, a teacher's loss may exceed the student's by `STEP_MARGINS` + `NOISE_MARGINS` /
-sqrt(number of predictions) margins."""
+"""A single batch is noisy. On it, a teacher's loss may exceed the student's by so many margins."""
 _MAX_LOSS = 1e6
 
 
@@ -46,29 +44,19 @@ def are_finite_numbers(numbers: Tensor, student_numbers: Tensor) -> Tensor:
 
 
 def compare_losses(
-    loss: Tensor,
-    student_loss: Tensor,
-    is_finite: Tensor,
-    num_predictions: Tensor,
-    margin: float,
-    *,
-    is_strict: bool,
+    loss: Tensor, student_loss: Tensor, is_finite: Tensor, num_predictions: Tensor, margin: float
 ) -> tuple[Tensor, list[Tensor]]:
-    """Whether a teacher with this loss is sound on a batch, and the batch's `tally.Counts`. All tensors are scalars.
-
-    A comparison that `is_strict` allows one margin, however noisy the batch is.
-    """
+    """Whether a teacher with this loss is sound on a batch, and the batch's `gate_stats.Counts`. All tensors are scalars."""
     losses = torch.stack([loss, student_loss])
     has_loss, has_student_loss = (losses.abs() < torch.inf).unbind()
     # If the student's own loss is not finite, nobody can be compared with it.
     is_broken = ~is_finite | (has_student_loss & ~has_loss)
     is_measured = has_student_loss & ~is_broken
     loss, student_loss = losses.where(is_measured, 0.0).clamp_(-_MAX_LOSS, _MAX_LOSS).unbind()
-    margins = 1.0 if is_strict else STEP_MARGINS + NOISE_MARGINS / num_predictions.clamp_min(1).sqrt()
-    is_left_out = loss > student_loss + margins * margin
+    is_left_out = loss > student_loss + margin
     # A batch without any labels tells nothing about a teacher whose predictions are finite.
     has_run, num_measured = is_measured | is_broken, is_measured * num_predictions
-    counts = [has_run, is_broken, is_measured, num_measured, loss, student_loss, is_left_out]
+    counts = [has_run, is_broken, is_measured, num_measured, loss, student_loss]
     return ~(is_broken | is_left_out), counts
 
 

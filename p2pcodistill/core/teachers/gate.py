@@ -4,19 +4,18 @@ A teacher's weights may be valid, signed and finite, and still be ruined by a di
 two guards. The first acts without delay; the second decides the same on all ranks:
 
 - *Within a step.* A teacher is left out of the target of this batch on this rank if its predictions are not finite, or if
-  its loss on the batch exceeds the student's by more than twice the margin, or more than that if the batch is small (see
-  `soundness`). With a fixed share of averaging, one margin is enough: the teacher still teaches by its weights, and a few
-  batches with one that knows other classes undo much of that.
+  its loss on the batch exceeds the student's by more than twice the margin. With a fixed share of averaging, one margin is
+  enough: the teacher still teaches by its weights, and a few batches with one that knows other classes undo much of that.
 - *In a round of agreement.* The measurements of all steps since the last round are added up over the ranks. A teacher is
   gated if its predictions were not finite in any step, or if its mean loss exceeds the student's by more than the margin,
   once enough predictions have been compared. If its versions change faster than that, they are judged together.
 
-*Samples.* Whether predictions are finite is checked on every batch. Losses cost more, so a version that has been judged and
-has never given cause for doubt is only measured on a sample of the batches: on the others, its gradient is no larger than
-that of wrong labels. That of a squared error has no such limit, so there all batches are measured.
+*Samples.* Whether predictions are finite is checked on every batch. Losses cost more, so a version that has passed a round
+is *trusted*, and only measured on a sample of the batches: on the others, its gradient is no larger than that of wrong
+labels. That of a squared error has no such limit, so there all batches are measured.
 
 *Trials.* Before the student's weights move towards a teacher's, the gate looks at what they would become (see
-`mean_trials`). Weights that are taken cannot be given back, so it is stricter: the loss of that mean may exceed the
+`averaging.trials`). Weights that are taken cannot be given back, so it is stricter: the loss of that mean may exceed the
 student's by half the margin, and not by more than a quarter of what the student is better than guessing.
 
 *Outdated teachers*, which have made far fewer steps than the student (see `staleness.is_outdated`), hold it back long before
@@ -40,7 +39,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.teachers.batch_checks import Watched, compare_losses
+from p2pcodistill.core.teachers.batch_checks import STEP_MARGINS, Watched, compare_losses
 from p2pcodistill.core.teachers.criterion import Criterion
 from p2pcodistill.core.teachers.gate_stats import NUM_COLUMNS, Counts, Tally, count_as_earlier, read_counts
 from p2pcodistill.core.teachers.head_logits import gather_logits
@@ -51,8 +50,6 @@ MIN_PREDICTIONS = 256
 """Mean losses over fewer predictions are not compared."""
 SAMPLE_INTERVAL_BATCHES = 7
 """A trusted teacher is measured on one of so many batches. It is prime, because kinds of batches may take turns."""
-DOUBT_MARGINS = 0.5
-"""A version is not trusted once its mean loss has exceeded the student's by more, on however few predictions."""
 MEAN = "a mean of weights"
 """What is on trial, among the names of teachers; no site can have this name."""
 MIN_TRIAL_PREDICTIONS = 64
@@ -107,9 +104,7 @@ class Gate:
         self._rows = {name: row for row, name in enumerate((*teachers, *((MEAN,) if tries_means else ())))}
         self._margin = margin
         self._gated: dict[str, int] = {}  # rounds left until each is probed
-        self._is_trusted: dict[
-            str, bool
-        ] = {}  # of the versions in use, as far as they have been judged or doubted
+        self._trusted: set[str] = set()
         self.outdated: frozenset[str] = frozenset()
         """The teachers that have made far fewer steps than the student; the same on every rank."""
         self.accepted_losses: dict[str, float] = {}
@@ -210,9 +205,7 @@ class Gate:
             is_finite = self.outputs.are_finite(theirs, logits, self._distillation_loss)
             is_known_finite = is_finite.is_cpu and bool(is_finite)  # looking at a GPU's would wait for it
             watched[teacher] = Watched(theirs if is_known_finite else theirs.where(is_finite, 0.0), is_finite)
-            if has_targets and (
-                measures_all or teacher in self.outdated or not self._is_trusted.get(teacher)
-            ):
+            if has_targets and (measures_all or teacher in self.outdated or teacher not in self._trusted):
                 measured.append(teacher)
             elif not (has_targets and is_known_finite):
                 self._tally.add_unmeasured(self._rows[teacher], is_finite, has_targets=has_targets)
@@ -243,20 +236,14 @@ class Gate:
 
         student_loss = loss_of(logits)
         num_predictions = self._count_predictions(logits, labels, mask)
+        margin = self._margin if self._is_strict else STEP_MARGINS * self._margin
         watched = {}
         for teacher, theirs in finite.items():
             loss = loss_of(theirs.logits)
             reference = self._floored(student_loss, teacher, unit)
             if teacher in self._accepted:
                 reference = reference.maximum(loss.nan_to_num())
-            is_sound, counts = compare_losses(
-                loss,
-                reference,
-                theirs.is_sound,
-                num_predictions,
-                self._margin,
-                is_strict=self._is_strict,
-            )
+            is_sound, counts = compare_losses(loss, reference, theirs.is_sound, num_predictions, margin)
             self._tally.add(self._rows[teacher], counts)
             watched[teacher] = Watched(theirs.logits, is_sound)
         return watched
@@ -347,7 +334,6 @@ class Gate:
             return None
         evidence = self._evidence[self._rows[teacher]]
         own, with_earlier = read_counts(evidence)
-        self._note_trust(teacher, own)
         if teacher in self._accepted and own.num_measured:
             self.accepted_losses[teacher] = own.loss
         counts = own if _are_enough(own) else with_earlier
@@ -363,22 +349,16 @@ class Gate:
             why = f"its loss on local batches is {loss:.3f}, the student's {student_loss:.3f}"
             why = f"it has made less than half of the student's steps, and {why}" if is_outdated else why
         if why is not None:
-            self._gated[teacher], self._is_trusted[teacher] = PROBE_INTERVAL_ROUNDS, False
+            self._gated[teacher] = PROBE_INTERVAL_ROUNDS
+            self._trusted.discard(teacher)
             self._forget(teacher)
             return None if is_gated else Verdict(teacher, True, loss, student_loss, why, is_outdated)
+        if own.num_predictions >= MIN_PREDICTIONS:
+            self._trusted.add(teacher)
         if not is_gated:
             return None
         del self._gated[teacher]
         return Verdict(teacher, False, loss, student_loss)
-
-    def _note_trust(self, teacher: str, own: Counts) -> None:
-        """A version is trusted once enough of its `own` predictions were good, and never again after any doubt."""
-        if own.num_left_out or (
-            own.num_measured and own.loss > own.student_loss + DOUBT_MARGINS * self._margin
-        ):
-            self._is_trusted[teacher] = False
-        elif own.num_predictions >= MIN_PREDICTIONS:
-            self._is_trusted.setdefault(teacher, True)
 
     def renew(self, teacher: str) -> None:
         """A newer version has replaced the last one.
@@ -388,7 +368,7 @@ class Gate:
         row = self._rows[teacher]
         self._tally.renew(row)
         count_as_earlier(self._evidence, [row])
-        self._is_trusted.pop(teacher, None)
+        self._trusted.discard(teacher)
         self._accepted.discard(teacher)
         if teacher in self._gated:
             self._gated[teacher] = 0
@@ -408,7 +388,7 @@ class Gate:
         self._gated = {
             teacher: saved["rest_rounds"] for teacher, saved in state.items() if teacher in self._rows
         }
-        self._is_trusted.clear()
+        self._trusted.clear()
 
 
 def _are_enough(counts: Counts) -> bool:

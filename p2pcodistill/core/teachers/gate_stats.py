@@ -25,8 +25,6 @@ class Counts(NamedTuple):
     """The predictions in those."""
     sum_loss: float
     sum_student_loss: float
-    num_left_out: float
-    """Batches on which it did not teach because of its loss."""
 
     @property
     def loss(self) -> float:

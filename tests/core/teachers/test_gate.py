@@ -137,7 +137,7 @@ def test_numbers_may_be_large_where_the_students_are() -> None:
     assert watched["a"].is_sound
 
 
-@pytest.mark.parametrize(("loss", "is_sound"), [(0.1, True), (2.9, True), (3.1, False), (30.0, False)])
+@pytest.mark.parametrize(("loss", "is_sound"), [(0.1, True), (2.4, True), (2.6, False), (30.0, False)])
 def test_on_one_batch_a_teacher_may_be_two_margins_worse(loss: float, is_sound: bool) -> None:
     watched = gate_of("a").watch(logits_with_loss(0.5), {"a": logits_with_loss(loss)}, TARGETS)
     assert bool(watched["a"].is_sound) is is_sound
@@ -248,7 +248,7 @@ def test_whatever_teachers_predict_the_students_gradients_are_finite(
 def test_nothing_waits_for_the_device(targets: Tensor | None, loss: Any) -> None:
     """A tensor on this device has no values that could be looked at."""
     gate = Gate("ab", MARGIN, torch.device("meta"), loss=loss)
-    gate._is_trusted["b"] = True
+    gate._trusted.add("b")
     student = logits_with_loss(0.5).to("meta")
     targets = None if targets is None else targets.to("meta")
     with Operations() as operations:
@@ -419,19 +419,6 @@ def test_labels_at_positions_that_do_not_count_are_none() -> None:
     assert verdict.loss == pytest.approx(5.0, rel=1e-5)
 
 
-def test_the_smaller_the_batch_the_wider_the_bound_within_a_step() -> None:
-    bad = logits_with_loss(5.0)
-    soundness = [
-        bool(
-            gate_of("a")
-            .watch(logits_with_loss(0.5)[:n, :1], {"a": bad[:n, :1]}, TARGETS[:n, :1])["a"]
-            .is_sound
-        )
-        for n in (1, 4, 16)
-    ]
-    assert soundness == [True, True, False], "bounds of 0.5 + 10, 6 and 4 nats"
-
-
 @pytest.mark.parametrize("shape", [(MIN_PREDICTIONS,), (MIN_PREDICTIONS, 1), (MIN_PREDICTIONS // 2, 2, 3)])
 def test_predictions_are_positions_or_numbers_without_classes(shape: tuple[int, ...]) -> None:
     gate = gate_of("a", criterion=lambda logits, targets: (logits - targets).square().mean())
@@ -571,22 +558,22 @@ def test_gated_teachers_stay_gated_after_a_resume() -> None:
 
 
 class Counted:
-    """The gate of a teacher "a" that has passed one round with this loss, and how many losses it computes."""
+    """The gate of a teacher "a" that has passed one round, and how many losses it computes."""
 
-    def __init__(self, first_loss: float = 0.6, *, loss: Any = "kl") -> None:
+    def __init__(self, *, loss: Any = "kl") -> None:
         self._num_losses = 0
         self.gate = gate_of("a", criterion=self._criterion, loss=loss)
-        assert one_round(self.gate, {"a": logits_with_loss(first_loss)}) == []
+        assert one_round(self.gate, {"a": logits_with_loss(0.6)}) == []
 
     def _criterion(self, logits: Tensor, targets: Tensor) -> Tensor:
         self._num_losses += 1
         return cross_entropy(logits, targets)
 
-    def num_measured(self, loss: float = 0.6) -> int:
+    def num_measured(self) -> int:
         """On how many batches of an interval, each followed by a round, the teacher is measured."""
         self._num_losses = 0
         for _ in range(SAMPLE_INTERVAL_BATCHES):
-            assert one_round(self.gate, {"a": logits_with_loss(loss)}) == []
+            assert one_round(self.gate, {"a": logits_with_loss(0.6)}) == []
         return self._num_losses // 2
 
 
@@ -608,23 +595,12 @@ def test_a_version_is_not_trusted_for_few_predictions_or_for_those_of_earlier_on
         assert not gate.watch(logits_with_loss(0.5), {"a": logits_with_loss(30.0)}, TARGETS)["a"].is_sound
 
 
-def test_a_version_that_has_come_near_the_margin_is_measured_on_all_batches() -> None:
-    counted = Counted(1.1)
-    assert [counted.num_measured() for _ in range(2)] == [SAMPLE_INTERVAL_BATCHES] * 2
-    counted = Counted()
-    counted.num_measured(1.1)
-    assert counted.num_measured() == SAMPLE_INTERVAL_BATCHES
-    counted.gate.renew("a")
-    assert counted.num_measured() <= 2
-
-
-def test_a_version_that_is_good_on_average_and_bad_on_one_batch_is_measured_on_all() -> None:
-    counted = Counted()
-    counted.gate.renew("a")
-    for loss in (*[0.5] * 20, 4.0):
-        counted.gate.watch(logits_with_loss(0.5), {"a": logits_with_loss(loss)}, TARGETS)
-    assert counted.gate.judge(counted.gate.take_tally()) == []
-    assert counted.num_measured() == SAMPLE_INTERVAL_BATCHES
+def test_a_trusted_version_that_has_been_gated_is_measured_on_every_batch_of_its_probe() -> None:
+    gate = Counted().gate
+    assert any(one_round(gate, {"a": logits_with_loss(5.0)}) for _ in range(SAMPLE_INTERVAL_BATCHES))
+    rounds_until_probe(gate)
+    for _ in range(2):
+        assert not gate.watch(logits_with_loss(0.5), {"a": logits_with_loss(5.0)}, TARGETS)["a"].is_sound
 
 
 def test_squared_errors_are_measured_on_all_batches() -> None:
