@@ -88,7 +88,8 @@ def run(project: Path, code: str) -> tuple[str, list[str], list[str]]:
         ),
         (
             "import torch, warnings; warnings.simplefilter('ignore'); given = torch.nn.Linear(1, 1), (torch.ones(1),)\n"
-            "torch.jit.save(torch.jit.trace(*given), 'model.pt')\n"
+            "if hasattr(torch.jit, 'save'): torch.jit.save(torch.jit.trace(*given), 'model.pt')\n"
+            "else: torch.save(1, 'model.pt')\n"  # torch 2.16
             "torch.export.save(torch.export.export(*given), 'out/a.pt2')",
             ["a.pt2", "model.pt"],
         ),

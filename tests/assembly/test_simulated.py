@@ -1,0 +1,44 @@
+"""What a script is told under `simulate` only."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.assembly.simulated import SimulatedCodistiller
+from p2pcodistill.assembly.this_site import Simulation
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.own_model.events import OTHER_MODEL_LOGGED
+from p2pcodistill.simulation.board import MemoryBoard
+
+
+def test_a_loop_that_logs_its_best_checkpoint_for_the_global_model_is_warned(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    simulated = partial(SimulatedCodistiller, Simulation(start_file=Path()))
+    monkeypatch.setattr("p2pcodistill.assembly.joining.Codistiller", simulated)
+    model, exchange = torch.nn.Linear(2, 2), MemoryBoard().exchange("a", ["a", "b"])
+    events: list[object] = []
+    monkeypatch.setattr(exchange, "report", events.append)
+    codistiller = make_codistiller(
+        model,
+        CodistillationConfig(),
+        exchange=exchange,
+        teachers=[{"b": 1.0}],
+        site="a",
+        global_model=GlobalModelConfig(wait_s=0.0, weight=1),
+    )
+    codistiller.step()
+    codistiller.finish()
+    codistiller.log(val_loss=1.0)
+    assert WorkerWarned(OTHER_MODEL_LOGGED) not in events
+    model.load_state_dict(torch.nn.Linear(2, 2).state_dict())
+    codistiller.log(val_loss=0.9)
+    assert WorkerWarned(OTHER_MODEL_LOGGED) in events
+    codistiller.close()
