@@ -175,8 +175,10 @@ class Partitions:
             return versions.distance(self._site, mark.num_exchanges, number)
 
         marks.sort(key=lambda mark: (distance(mark), -mark.num_exchanges))
-        if distance(marks[0]) <= max_distance:
-            return marks[0]
+        if near := [mark for mark in marks if distance(mark) <= max_distance]:
+            return min(
+                near, key=lambda mark: versions.has_changed_sides(self._site, mark.num_exchanges, number)
+            )
         earlier = next(
             mark for mark in marks if not versions.num_beyond(self._site, mark.num_exchanges, number)
         )

@@ -69,6 +69,10 @@ class Versions:
         """The most steps that either of two versions has beyond the other."""
         return max(self.num_beyond(name, one, other), self.num_beyond(name, other, one))
 
+    def has_changed_sides(self, name: str, number: int, since: int) -> bool:
+        """Whether a version has steps that were made on a model which its member has taken `since` another version."""
+        return any(since < begin < end for begin, end in self._spans(name, number))
+
     def lead(self, model: Model, other: Model) -> int:
         """The most steps of any member that `model` has beyond the `other`."""
         return max(
