@@ -293,7 +293,7 @@ class _TrainingRanks:
         self._device = _CPU
         self._random_states: dict[str, Any] = {}
         self._on_stopped: Callable[[], None] | None = None
-        self._last_reason = ""
+        self._last_reason: tuple[int, str] | None = None
         self.student: Student | None = None
         self.has_finished = self._has_updated_last = False
 
@@ -404,9 +404,10 @@ class _TrainingRanks:
         try:
             self._advance(self.student)
         except BeginAgainError as error:
-            if str(error) == self._last_reason:
+            reason = self._site.num_starts, str(error)  # a real node forgets it when it ends
+            if reason == self._last_reason:
                 raise
-            self._last_reason = str(error)
+            self._last_reason = reason
             self._hooks.drop_checkpoints(self._name)
             (self._on_stopped or self._site.launch)()
         except UserError as error:
@@ -426,7 +427,7 @@ class _TrainingRanks:
             self._has_updated_last = not student.update()
         self._random_states = random_states(self._device)
         if codistiller is not None and not codistiller.is_held:
-            self._last_reason = ""
+            self._last_reason = None
         is_held = codistiller is not None and codistiller.is_held and not _is_preparing(self.student)
         if not self._has_updated_last or is_held:
             self._wait()

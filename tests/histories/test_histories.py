@@ -101,6 +101,7 @@ def test_beside_an_earlier_release_only_a_small_side_gives_way(
         pytest.param(21950, id="open-interval-on-the-losing-model"),
         pytest.param(30010, id="restart-behind-a-cut-without-a-budget"),
         pytest.param(41950, id="loser-that-gives-way-twice"),
+        pytest.param(41405, id="two-backups-in-a-row"),
     ],
 )
 def test_a_random_history(seed: int) -> None:
