@@ -234,7 +234,7 @@ class Pace:
         if (told := member.known.counted[name].metadata).is_final:
             return told.done_share >= MIN_DONE_SHARE
         has_left = name not in self._answered and self.waiting.has_left(name, member.clock())
-        is_back = has_rejoined(member.roster.site, member.own.metadata, name, told)
+        is_back = name in self.returned_s or has_rejoined(member.roster.site, member.own.metadata, name, told)
         return name in member.trusted and is_back and not has_left
 
     def trouble_of(self, name: str) -> str | None:
