@@ -13,6 +13,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingStarted,
     WeightsAdopted,
     WeightsAveraged,
+    WeightsKept,
 )
 from p2pcodistill.report.terminal.progress import _others_in_words, describe
 from p2pcodistill.report.terminal.screen import _weight_lines
@@ -35,6 +36,17 @@ def test_what_was_taken_of_the_weights_and_that_no_validation_chose_it() -> None
     taken, doubt = tell_averaging("berlin", state)
     assert all(part in taken for part in ("tokyo at step 30", "1 of 1", "0.50", "last layer"))
     assert "validate=" in doubt and "as if alone" not in tell_teaching("berlin", state)[0]
+
+
+def test_a_site_that_left_out_most_means_of_every_neighbour_is_warned() -> None:
+    state = taught_with(0.0)
+    for step in (25, 50):
+        state.learning.update(WeightsKept(step, "tokyo", 1, step, "it did harm"))
+    assert "worse than alone" not in tell_averaging("berlin", state)[-1], "it has taken nothing"
+    state.learning.update(WeightsAveraged(75, "tokyo", 1, 75, 1.0, 1.1, 0.3, True, "validation"))
+    assert "worse than alone" in tell_averaging("berlin", state)[-1]
+    state.learning.update(WeightsAveraged(75, "lima", 1, 75, 1.0, 1.1, 0.3, False, "validation"))
+    assert "worse than alone" not in tell_averaging("berlin", state)[-1]
 
 
 def test_who_taught_and_how_much() -> None:

@@ -102,6 +102,12 @@ def tell_averaging(site: str, state: CoreState) -> list[str]:
     """What a site that averages has taken of each neighbour's weights."""
     teachers = state.learning.teachers.items()
     told = [f"{site} {words}" for name, teacher in teachers if (words := averaging_in_words(name, teacher))]
+    averaged = [teacher for _, teacher in teachers if teacher.num_averaged]
+    if averaged and all(teacher.num_unmoved > teacher.num_averaged for teacher in averaged):
+        told.append(
+            f"{site} left out most means, as a site does whose data or labels differ from its neighbours'. Such a site "
+            "may end a little worse than alone, which only a comparison with a run alone can show"
+        )
     if count := sum(teacher.num_unvalidated for _, teacher in teachers):
         told.append(
             f"{site} had no validation that could judge {count} of these means, so it went by the gate. That only keeps out "
