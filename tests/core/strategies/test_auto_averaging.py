@@ -209,6 +209,10 @@ def test_the_search_backs_off_and_leaves_a_harmful_last_layer_out() -> None:
     assert search(lambda share: math.nan if share.factor else -1.0, FACTORS, 0.5).factor == 0
 
 
+def test_a_last_layer_that_was_left_out_does_not_come_back() -> None:
+    assert search(lambda share: 2 - share.factor, FACTORS[1:], 0.0, keeps_last_layer=True)[:2] == (0.5, True)
+
+
 def test_a_slight_harm_of_the_last_layer_is_not_taken_for_another_task() -> None:
     def loss_of(share: Share) -> float:
         return 1 + share.factor * (0.001 if share.keeps_last_layer else 0.002)

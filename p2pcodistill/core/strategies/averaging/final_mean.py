@@ -90,9 +90,7 @@ class FinalMean:
             return "started from other weights"
         if name in self._limits.expired:
             return "is too old by now, or not trusted any more"
-        return (
-            "had weights that did not help when they were last tried" if name in self._trials.refused else ""
-        )
+        return "was left out of the last mean, too" if name in self._trials.refused else ""
 
     def _why_not(self, name: str) -> str:
         """Why the weights of this teacher do not go into the mean; empty if they do."""

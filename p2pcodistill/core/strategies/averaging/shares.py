@@ -53,7 +53,13 @@ UNVALIDATED = Share(1.0, keeps_last_layer=True)
 """The gate cannot see the slow harm that the last layer of a site with other classes does."""
 
 
-def search(loss_of: Callable[[Share], float], factors: tuple[float, ...], margin: float) -> Share | None:
+def search(
+    loss_of: Callable[[Share], float],
+    factors: tuple[float, ...],
+    margin: float,
+    *,
+    keeps_last_layer: bool = False,
+) -> Share | None:
     """The first of the `factors` at which the loss exceeds the student's by less than this share of it, or else 0.
 
     None if the validation cannot tell, as when it reads a moving average in place of the student."""
@@ -61,10 +67,11 @@ def search(loss_of: Callable[[Share], float], factors: tuple[float, ...], margin
     if not math.isfinite(own):
         return None
     limit = own + margin * abs(own)
-    loss = whole = loss_of(Share(factors[0]))
-    keeps_last_layer = False
-    if not whole < limit and (body := loss_of(Share(factors[0], True))) < whole - LAST_LAYER_HARM * abs(own):
-        loss, keeps_last_layer = body, True
+    loss = whole = loss_of(Share(factors[0], keeps_last_layer))
+    if not (keeps_last_layer or whole < limit):
+        body = loss_of(Share(factors[0], True))
+        if body < whole - LAST_LAYER_HARM * abs(own):
+            loss, keeps_last_layer = body, True
     if whole == loss == own:
         return None
     for factor in factors:
@@ -126,8 +133,7 @@ class Shares:
                     self._standing[teacher] = incarnation, Share(0.0, keeps_last_layer=True)
                     if move.origin.earlier is None:
                         return found
-                    late = replace(move, origin=Origin())
-                    return self._search(teacher, late, FACTORS, FIRST_MARGIN / step) or Share(0.0)
+                    return self._confirm(teacher, move, found, FIRST_MARGIN / step)
                 if found.factor == 1 and found.loss is not None and found.own_loss:
                     gain = (found.own_loss - found.loss) / abs(found.own_loss)
                     self._credits[teacher] = min(max(0.0, credit / 2 + gain), MAX_CREDIT)
@@ -137,6 +143,12 @@ class Shares:
         known, share = self._standing.get(teacher, (incarnation, UNVALIDATED))
         # A site that has restarted may have begun from scratch.
         return Share(0.0) if known != incarnation and self._judge.is_available else share
+
+    def _confirm(self, teacher: str, move: WeightDelta, found: Share, margin: float) -> Share:
+        """As much of what was `found` as passes on the present weights, too."""
+        factors = FACTORS[FACTORS.index(found.factor) :]
+        late = replace(move, origin=Origin())
+        return self._search(teacher, late, factors, margin, keeps_last_layer=True) or Share(0.0)
 
     def note_start(self) -> None:
         """Call this after the first update of a launch."""
@@ -163,13 +175,19 @@ class Shares:
         self._standing = {name: (known, Share(*share)) for name, (known, *share) in state.items()}
 
     def _search(
-        self, teacher: str, move: WeightDelta, factors: tuple[float, ...], margin: float
+        self,
+        teacher: str,
+        move: WeightDelta,
+        factors: tuple[float, ...],
+        margin: float,
+        *,
+        keeps_last_layer: bool = False,
     ) -> Share | None:
         """See `search`. The student ends as it was, to the bit."""
         if not self._judge.is_available:
             return None
         with self._judge.asking(f"weights of {teacher}"), self._trying(teacher, move) as loss_of:
-            return search(loss_of, factors, margin)
+            return search(loss_of, factors, margin, keeps_last_layer=keeps_last_layer)
 
     @contextlib.contextmanager
     def _trying(self, teacher: str, move: WeightDelta) -> Iterator[Callable[[Share], float]]:
