@@ -93,6 +93,12 @@ def run(project: Path, code: str) -> tuple[str, list[str], list[str]]:
             "torch.export.save(torch.export.export(*given), 'out/a.pt2')",
             ["a.pt2", "model.pt"],
         ),
+        (
+            "import torch, warnings; warnings.simplefilter('ignore')\n"
+            "if hasattr(torch.jit, 'save'): torch.jit.save(torch.jit.trace(torch.relu, torch.ones(1)), 'model.pt')\n"
+            "else: torch.save(1, 'model.pt')",
+            ["model.pt"],
+        ),
         ("import tokenizers as t; t.Tokenizer(t.models.BPE()).save('out/big.csv')", ["big.csv"]),
         (
             "import pyarrow as a, pyarrow.parquet as p; p.write_table(a.table({'x': [1]}), 'out/big.csv')",
@@ -185,6 +191,10 @@ def test_no_unconfined_program_is_handed_an_original(project: Path, code: str) -
 @pytest.mark.parametrize(
     ("code", "is_warned_of"),
     [
+        (
+            "Path('six.sh').write_text('case $((2 * 3)) in\\n*) ;; esac'); os.system('sh six.sh'); os.remove('six.sh')",
+            True,
+        ),
         ("os.system('uname -a; cat scores.csv > /dev/null')", True),
         ("import ctypes.util, platform; platform.processor(); assert ctypes.util.find_library('m')", False),
     ],

@@ -229,7 +229,7 @@ def test_views_of_a_global_model_speak_of_members_and_contributions() -> None:
         TeacherSwapped(200, "lima", 1, 150),
     ]
     history = SiteHistory.of(map(to_record, events))
-    assert "with the contributions of lima" in describe(history.state) and "stale" not in describe(
+    assert "with the contributions of lima" in describe(history.state) and "teacher" not in describe(
         history.state
     )
     headings, (row,) = _lay_out([("tokyo", history.state)], 160)

@@ -28,6 +28,8 @@ TRUST_VARIABLE = "P2PCODISTILL_TRUST_PROGRAMS"
 CONFINED_FILE, UNCONFINED_FILE = "programs-confined", "programs-unconfined"
 """Empty files in a site's folder, which tell that its script has started a program, and how."""
 _HARMLESS_CALLERS = ("ctypes.util", "platform", "uuid")
+_NO_PATHS = re.compile(r"(^|\s)#.*|\(\([^()]*\)\)|^\s*\*\)", re.MULTILINE)
+"""In a shell script: comments, arithmetic, and the default branch of a `case`."""
 _WORD = re.compile(r"""[^\s\0"'=<>|&;()]+""")
 # From linux/landlock.h and linux/prctl.h.
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
@@ -162,7 +164,7 @@ def _arguments(command: Any, folder: Path) -> Iterator[str]:
         if word.endswith(".sh"):
             with contextlib.suppress(OSError):
                 code = (folder / word).read_text(errors="replace")
-                yield from _WORD.findall(re.sub(r"(?m)(^|\s)#.*", "", code))
+                yield from _WORD.findall(_NO_PATHS.sub("", code))
 
 
 def _is_called_by_user() -> bool:

@@ -36,6 +36,7 @@ _NATIVE_WRITERS = {
     "torch.serialization": ("save", "f"),
     "safetensors": ("serialize_file", "filename"),
     "torch.jit._script": ("torch._C.ScriptModule.save", "filename"),
+    "torch.jit._trace": ("torch._C.ScriptFunction.save", "filename"),
     "torch.export": ("save", "f"),
     "tokenizers": ("Tokenizer.save", "path"),
     "pyarrow.parquet.core": ("ParquetWriter.__init__", "where"),
