@@ -52,6 +52,7 @@ class BudgetPace(Pace):
         self._launched_s = self._exchanged_s = member.clock()
         self._round_s = 0.0
         self._step_times_s: deque[float] = deque(maxlen=_NUM_TIMED_ROUNDS)
+        self._last_steps = deque([0, 0], maxlen=2)  # of its last two intervals
         self._heard_s: dict[str, float] = {}
         self._needed_rounds: dict[str, int] = {}
         self._first_versions: dict[str, Version] | None = None
@@ -314,6 +315,7 @@ class BudgetPace(Pace):
             self._round_s = now_s - self._exchanged_s
             self._exchanged_s = now_s
             self._step_times_s.append(self._round_s / interval.num_steps)
+            self._last_steps.append(interval.num_steps)
         is_spent = is_final and self.progress(interval) >= 1
         # A site only looks between steps. Without the step that this may add, a slow site would seem to have a slow link.
         lateness_s = max(0, self._rounds.lateness_steps - 1) * self._step_s
@@ -354,6 +356,13 @@ class BudgetPace(Pace):
     def least_number(self) -> int:
         return self._rounds.own * self._interval_steps
 
+    @property
+    def _shrinkage(self) -> float:
+        """The last round as a share of the one before, if a stalled link has stretched that. A late member's last frame
+        is of the long round, and as much again would end the run far short of its budget."""
+        before, last = (max(num_steps, self._rounds.usual_steps) for num_steps in self._last_steps)
+        return last / before if before > 2 * last else 1.0
+
     def progress(self, interval: Interval) -> float:
         """What the others have trained since their last frames is estimated from this site's own pace."""
         own, rounds = self._member.own.metadata.work, self._rounds
@@ -365,7 +374,8 @@ class BudgetPace(Pace):
             num_rounds = rounds.own - rounds.taken[name]
             adds_more = not (self._member.others[name].is_final or works[name].num_outliers)
             if (num_rounds == 0 or name in rounds.late) and adds_more:
-                num_tokens += works[name].last_tokens * (min(1, num_rounds) + done_share)
+                num_unsent = (1 + done_share) * self._shrinkage if num_rounds else done_share
+                num_tokens += works[name].last_tokens * num_unsent
         is_spent = any(work.spent_tokens >= self._budget_tokens for work in (own, *works.values()))
         if self._member.sides.unreverted:  # some of these tokens are going to return to the budget
             num_tokens = 0

@@ -42,6 +42,7 @@ class Ending:
         self._result: Result | None = None
         self._flaw: str | None = None
         self._confirming_s = 0.0
+        self._finished: set[str] = set()
         member.pace.waiting.begin_end(self._begun_s)
 
     def poll(self) -> Result | None:
@@ -79,10 +80,16 @@ class Ending:
         member, metadata_of = self._member, self._member.others
         if self._flaw is not None:
             return CONFIRMATION_WAIT_S
+        # A finished member without any steps is unfinished for a moment whenever it starts again.
+        self._finished = {
+            name
+            for name, told in metadata_of.items()
+            if told.is_final or (name in self._finished and not told.step)
+        }
         silent = member.pace.worth_awaiting(
             name
             for name in member.trusted
-            if name in metadata_of and metadata_of[name].is_final and not _agrees(metadata_of[name], result)
+            if name in self._finished and not _agrees(metadata_of[name], result)
         )
         if not silent:
             return 0.0
