@@ -1,7 +1,7 @@
 """What the verdict of `forks` means for this site: whose frames do not count, whom it waits for, and when it gives way.
 
 A site that is losing stops training at once, but only gives way when the verdict is clear or has lasted. So at a near tie,
-in which each side hears of the other's work late, nothing is undone until both see the same.
+in which each side hears of the other's work late, no outer step is undone until both see the same.
 """
 
 from __future__ import annotations
