@@ -130,7 +130,7 @@ def verdict_lines(entries: Sequence[Mapping[str, Any]]) -> list[str]:
                 told.append(f"{sites_in_words(sites)} {words}")
         where = f" in the arm {arm}" if len(arms) > 1 else ""
         sentences = [f"By the validation loss{where}, {'; '.join(told)}."] if told else []
-        if any(of["arm"] == arm and of["num_seeds"] == 1 and "probably" in of["verdict"] for of in entries):
+        if any(of["arm"] == arm and _may_be_chance(of) for of in entries):
             sentences.append(f"With one seed, a change of under {_LARGE_CHANGE_RATIO:.0%} may be chance.")
         untold = [of for of in entries if of["arm"] == arm and of["verdict"] == "unknown"]
         for why in dict.fromkeys(of["why"] for of in untold):
@@ -140,9 +140,13 @@ def verdict_lines(entries: Sequence[Mapping[str, Any]]) -> list[str]:
     return lines
 
 
+def _may_be_chance(entry: Mapping[str, Any]) -> bool:
+    return "probably" in entry["verdict"] and entry["num_seeds"] == 1
+
+
 def best_arm(entries: Sequence[Mapping[str, Any]]) -> str | None:
     """Of the arms in which a site has gained: one that harms the fewest, and then lowers the sites' losses by the largest
-    share. A site without a verdict counts as unchanged."""
+    share. A site without a verdict counts as unchanged, and a harm that may be chance only counts by its size."""
     ranks = {}
     for arm in dict.fromkeys(of["arm"] for of in entries if of["verdict"].endswith("better")):
         own = [of for of in entries if of["arm"] == arm]
@@ -152,7 +156,7 @@ def best_arm(entries: Sequence[Mapping[str, Any]]) -> str | None:
             if of["verdict"].endswith(("better", "worse"))
         ]
         ranks[arm] = (
-            sum(of["verdict"].endswith(("worse", "diverged")) for of in own),
+            sum(of["verdict"].endswith(("worse", "diverged")) and not _may_be_chance(of) for of in own),
             sum((ours - alone) / max(abs(ours), abs(alone)) for ours, alone in losses) / len(own),
         )
     return min(ranks, key=ranks.__getitem__, default=None)

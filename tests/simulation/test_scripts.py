@@ -390,6 +390,7 @@ def test_the_best_way_harms_the_fewest_sites() -> None:
                 {
                     "arm": arm,
                     "verdict": verdict([(loss, 1)]),
+                    "num_seeds": 1,
                     "together": {"val_loss": loss},
                     "alone": {"val_loss": 1},
                 }
@@ -398,6 +399,7 @@ def test_the_best_way_harms_the_fewest_sites() -> None:
             ]
         )
 
+    assert best(a=(1.003, 0.6), b=(1.0, 0.9)) == "a", "so slight a harm may be chance"
     assert best(mild=(0.9, 1), good=(0.8, 0.9), harsh=(0.1, 1.1)) == "good"
     assert best(idle=(1, 1), harmful=(1, 2)) is None
 

@@ -67,7 +67,11 @@ def advice(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult]
     others = dict.fromkeys(
         of["arm"] for of in ways if of["arm"] != arm.name and of["verdict"].endswith("better")
     )
-    if close := [other for other in others if not is_clearly_ahead(arms, arm.name, other)]:
+    if close := [
+        other
+        for other in others
+        if not (is_clearly_ahead(arms, arm.name, other) or is_clearly_ahead(arms, other, arm.name))
+    ]:
         best = f"The ways {', '.join(close)} and {arm.name} were too close to tell apart. Just ahead was {arm.name}"
     caveat = ""
     if any(of["arm"] == arm.name and of["verdict"].endswith(("worse", "diverged")) for of in ways):

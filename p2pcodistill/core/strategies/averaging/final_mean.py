@@ -113,7 +113,8 @@ class FinalMean:
         if not self._is_better(loss, own_loss):
             self._set(own.items())
             return None
-        why = f"their mean of step {recent.step} was undone at the end: held-out loss {loss:.3f} instead of {own_loss:.3f}"
+        why = f"their mean of step {recent.step} was undone at the end, "
+        why += f"which lowered the held-out loss by {own_loss - loss:.2g}"
         self._report(WeightsKept(self._num_steps, recent.teacher, *recent.version, why))
         return loss
 

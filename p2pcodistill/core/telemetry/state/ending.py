@@ -52,7 +52,8 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
         if _has_rested(state, name) and teacher.doubt:
             told.append(
                 f"{site} cannot tell whether {named(name)} would have helped, which has hardly taught it: {teacher.doubt}. "
-                "Give it a short validation (in a script, validate= of join), or set codistillation.weight"
+                "Give it a validation that is quick enough to repeat (in a script, validate= of join), train for longer, "
+                "or set codistillation.weight"
             )
         elif _has_rested(state, name):
             told.append(
@@ -272,6 +273,7 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
     if teacher.announced is not None:
         return Shortfall(
             f"{never}its first checkpoint had not arrived when training ended; start the sites together, train for longer, "
+            f"lower the codistillation.burn_in_steps of {name}, "
             f"or see whether the link or the max_upload_mbit of {name} is too slow for it",
             is_fault=False,
         )
