@@ -167,7 +167,7 @@ class Play:
         with (
             in_fragments(MAX_UPDATES),
             mock.patch.multiple(Stepper, step=recorded, _share=lambda *_: (1.0, 1.0)),
-            mock.patch.object(ErasedWrites, "after_update", lambda _self: None),  # there is no optimizer
+            mock.patch.object(ErasedWrites, "after_update", lambda _self: None),  # slow, and for optimizers
             mock.patch.multiple(copies, random_states=lambda *_: {}, restore_random_states=lambda *_: None),
             mock.patch.object(
                 torch, "manual_seed", lambda _seed: None

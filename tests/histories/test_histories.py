@@ -102,6 +102,7 @@ def test_beside_an_earlier_release_only_a_small_side_gives_way(
         pytest.param(30010, id="restart-behind-a-cut-without-a-budget"),
         pytest.param(41950, id="loser-that-gives-way-twice"),
         pytest.param(41405, id="two-backups-in-a-row"),
+        pytest.param(40402, id="late-step-in-a-confirmed-model"),
         pytest.param(41903, id="stalled-link-before-the-end"),
         pytest.param(40141, id="member-without-steps-that-starts-again"),
         pytest.param(41839, id="two-short-cuts-without-a-budget"),
