@@ -34,9 +34,16 @@ SUMMARIES = FOLDER / "measured/claims"
 ORIGINS_FILE = "origins.json"
 """In a run folder: the commit and the processor of each start that had something left to train."""
 FILES = listed_scenarios(FOLDER)
-WITH_OWN_DATA = ("fig3_photos", "table1_fine_tuning", "table1_banking77", "table1_ratings", "fig3_cifar100")
+WITH_OWN_DATA = (
+    "fig3_photos",
+    "table1_fine_tuning",
+    "table1_banking77",
+    "table1_ratings",
+    "fig3_cifar100",
+    "fig3_cifar100",
+)
 """Scenarios with claims that only run if they are named: their first lines say which data to download for them."""
-NOT_MEASURED = ("fig3_cifar100", "large_batch_long", "large_batch_lag")
+NOT_MEASURED = ("large_batch_long",)
 """Scenarios whose set-up is fixed, but which have no summary yet. They only run if they are named."""
 CLAIMS = tuple(
     name
