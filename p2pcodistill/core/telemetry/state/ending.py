@@ -106,7 +106,7 @@ def tell_averaging(site: str, state: CoreState) -> list[str]:
     averaged = [teacher for _, teacher in teachers if teacher.num_averaged]
     if averaged and all(teacher.num_unmoved > teacher.num_averaged for teacher in averaged):
         told.append(
-            f"{site} left out most means, as a site does whose data or labels differ from its neighbours'. Such a site "
+            f"{site} did not average in most exchanges, which suggests that its data or labels differ. Such a site "
             "may end a little worse than alone, which only a comparison with a run alone can show"
         )
     if count := sum(teacher.num_unvalidated for _, teacher in teachers):
