@@ -1,4 +1,4 @@
-"""`photo_graphs`: what the number of sites and their graph do to the accuracy and the upload of sites that average.
+"""`photo_graphs`: what the number of sites on a ring does to the accuracy and the upload of sites that average.
 
     python -m benchmarks photo_graphs DATA [GRAPH ...] [SEED ...]
 
@@ -14,6 +14,7 @@ import json
 import statistics
 import sys
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,7 @@ from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.link_shape import LinkShape
 
-GRAPHS = ("ring-4", "ring-16", "torus-16", "exponential-16", "full-16")
+GRAPHS = ("ring-4", "ring-16")
 JOB = Job(num_photos=500)
 _STEP_S = 0.05
 _LINK = LinkShape(bandwidth_mbit=1, latency_ms=40, jitter_ms=4)
@@ -34,8 +35,9 @@ _LINK = LinkShape(bandwidth_mbit=1, latency_ms=40, jitter_ms=4)
 def measure(folder: Path, data: dict[str, Any], graph: str, seed: int) -> tuple[list[float], list[int]]:
     """Each site's test accuracy on its own mix of classes, and all that it has sent."""
     kind, count = graph.split("-")
-    names = tuple(f"site{index:02}" for index in range(int(count)))
-    deal(folder, data, JOB, seed, names, pools=False)
+    job = replace(JOB, num_sites=int(count))
+    names = job.sites
+    deal(folder, data, job, seed, pools=False)
     sites: dict[str, PhotoSite] = {}
     copies = Copies(
         build_topology(kind, names),
@@ -60,7 +62,7 @@ def main(arguments: list[str]) -> None:
     """Train on the named graphs with each seed."""
     if not arguments:
         raise SystemExit(__doc__)
-    data, words = read_photos(Path(arguments[0])), arguments[1:]
+    data, words = read_photos(arguments[0]), arguments[1:]
     if unknown := [word for word in words if word not in GRAPHS and not word.isdecimal()]:
         raise SystemExit(f"{unknown[0]!r} is no seed, and none of {', '.join(GRAPHS)}")
     seeds = [int(word) for word in words if word.isdecimal()] or [0]

@@ -1,4 +1,4 @@
-"""One site of the benchmark `photos`: a small convolutional network with batch norm, under a node, under Flower or alone.
+"""One site of the benchmark `photos`: the learner of examples/cifar10.py under a node, under Flower or alone.
 
 python -m benchmarks.learning.photo_site FOLDER/SITE.json ADDRESS    # a client of Flower
 """
@@ -6,7 +6,6 @@ python -m benchmarks.learning.photo_site FOLDER/SITE.json ADDRESS    # a client 
 from __future__ import annotations
 
 import json
-import math
 import statistics
 import sys
 import time
@@ -15,80 +14,39 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
-from torch.nn import functional
 
-import p2pcodistill
-
-_PAD = 2
+from examples.cifar10 import Learner
 
 
-def network() -> nn.Module:
-    """Three convolutions, with 36,000 weights."""
-    layers: list[nn.Module] = []
-    for num_in, num_out in ((3, 16), (16, 48), (48, 64)):
-        layers.append(nn.Conv2d(num_in, num_out, 3, padding=1, bias=False))
-        layers += [nn.MaxPool2d(2)] if num_out < 64 else []
-        layers += [nn.BatchNorm2d(num_out), nn.ReLU(inplace=True)]
-    return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10))
-
-
-class PhotoSite:
+class PhotoSite(Learner):
     """It reads its photos and settings from the .npz file beside `result`."""
 
-    def __init__(self, result: Path, join: Any = p2pcodistill.join) -> None:
+    def __init__(self, result: Path, join: Any = None) -> None:
         torch.set_num_threads(1)
         torch.set_flush_denormal(True)
         with np.load(result.with_suffix(".npz")) as stored:
-            self._data = {name: torch.from_numpy(array) for name, array in stored.items() if array.ndim}
-            self.settings = {name: int(array) for name, array in stored.items() if not array.ndim}
-        self._result = result
-        self._padded = functional.pad(self._photos("train"), [_PAD] * 4, "reflect")
-        torch.manual_seed(self.settings["start_seed"])
-        self.model = network().to(memory_format=torch.channels_last)  # type: ignore[call-overload]
-        self._generator = torch.Generator().manual_seed(self.settings["batch_seed"])
-        self._optimizer = torch.optim.SGD(
-            self.model.parameters(), momentum=0.9, weight_decay=2e-3, nesterov=True, foreach=True
+            data = dict(stored)
+        self.settings = settings = {name: int(array) for name, array in data.items() if not array.ndim}
+        self._result, self._test_set = result, (data["test_x"], data["test_y"], data["mix"])
+        self._start_s: float | None = None
+        torch.manual_seed(settings["start_seed"])
+        super().__init__(
+            data["x"], data["y"], settings["num_steps"], settings["batch_seed"], settings["batch_size"], join
         )
-        self.codistiller = join(self.model, outputs="classes", validate=self.validate)
-
-    def _photos(self, part: str) -> Tensor:
-        return (self._data[f"{part}_x"].permute(0, 3, 1, 2) - 120.0) / 60
-
-    def validate(self, model: nn.Module) -> Tensor:
-        """The loss on the site's validation photos."""
-        return functional.cross_entropy(model(self._photos("validation")), self._data["validation_y"])
-
-    def _batch(self) -> tuple[Tensor, Tensor]:
-        """Random crops, of which every other one is mirrored."""
-        count, size = self.settings["batch_size"], self._padded.shape[-1] - 2 * _PAD
-        rows = torch.randint(len(self._padded), (count,), generator=self._generator)
-        tops, lefts = torch.randint(2 * _PAD + 1, (2, count), generator=self._generator)
-        crops = self._padded.unfold(2, size, 1).unfold(3, size, 1)[rows, :, tops, lefts]
-        crops[::2] = crops[::2].flip(-1)
-        return crops.contiguous(memory_format=torch.channels_last), self._data["train_y"][rows]
 
     def update(self) -> bool:
-        """Make one update, with a warm-up and a cosine decay. Returns False after the last."""
-        done = (self.codistiller.num_steps + 1) / self.settings["num_steps"]
-        self._optimizer.param_groups[0]["lr"] = 0.1 * min(20 * done, math.cos(done * math.pi / 2) ** 2)
-        inputs, labels = self._batch()
-        logits = self.model(inputs)
-        self._optimizer.zero_grad()
-        (functional.cross_entropy(logits, labels) + self.codistiller.loss(logits, inputs, labels)).backward()
-        self._optimizer.step()
-        self.codistiller.step()
-        return bool(done < 1)
+        """Make one update, which takes at least `step_ms`."""
+        start_s = time.monotonic()
+        self._start_s = self._start_s or start_s
+        goes_on = super().update()
+        time.sleep(max(0.0, start_s + self.settings["step_ms"] / 1000 - time.monotonic()))
+        return goes_on
 
-    @torch.no_grad()
-    def test(self, **more: int) -> None:
-        """Write the accuracy on all classes, and on the site's own mix of them."""
-        labels = self._data["test_y"]
-        logits = torch.cat([self.model.eval()(part) for part in self._photos("test").split(200)])
-        hits = (logits.argmax(1) == labels).float()
-        mix = self._data["train_y"].bincount(minlength=10)[labels]
-        figures = {"all": float(hits.mean()), "own": float((hits * mix).sum() / mix.sum())}
-        self._result.write_text(json.dumps(figures | more))
+    def test(self, **more: float) -> None:
+        """Write the accuracies and, if steps have a set length, the time since the first."""
+        if self.settings["step_ms"] and self._start_s:
+            more["seconds"] = round(time.monotonic() - self._start_s)
+        self._result.write_text(json.dumps(self.accuracies(*self._test_set) | more))
 
 
 def worker() -> None:
@@ -132,7 +90,7 @@ def flower_client(result: Path, address: str) -> None:
             else:
                 for _ in range(interval_steps):
                     site.update()
-            return arrays, 1, {}
+            return arrays, len(site.labels), {}
 
     flwr.client.start_client(server_address=address, client=Client().to_client(), insecure=True)
 

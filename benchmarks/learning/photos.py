@@ -1,9 +1,9 @@
-"""`photos`: four sites on a ring learn CIFAR-10 at 16 x 16 pixels, at real nodes and under real processes of Flower.
+"""`photos`: sites learn CIFAR-10 as in examples/cifar10.py, at real nodes and under real processes of Flower.
 
     python -m benchmarks photos DATA [JOB ...] [WAY ...] [SEED ...]
 
-DATA is the folder of CIFAR-10's binary version (https://www.cs.toronto.edu/~kriz/cifar.html), or an .npz file with the
-arrays `train_x`, `train_y`, `test_x` and `test_y`. By default, the job `like` runs in all `WAYS` with the seed 0. A run
+DATA is the word `download`, CIFAR-10's binary version, or an .npz file with the arrays `train_x`, `train_y`, `test_x` and
+`test_y`. By default, the job `iid` runs in all `WAYS` with the seed 0. A run of four sites
 takes one to three minutes of one core. The nodes' uploads are limited, so that checkpoints come some steps late.
 `make bench-peers CIFAR10=DATA` installs Flower, and runs this.
 """
@@ -25,27 +25,43 @@ from benchmarks.figure import print_figure
 from benchmarks.learning.photo_site import PhotoSite
 from benchmarks.sites.processes import FLOWER, ROOT, flower_surroundings, run_modules
 from benchmarks.sites.site_pair import write_node_files
+from examples import cifar10
 from p2pcodistill.core.telemetry.log import EventTail
 
-SITES = tuple(f"site{index}" for index in range(4))
-WAYS = ("alone", "codistilled", "averaged", "flower", "pooled")
-_NUM_STEPS, _NUM_VALIDATION_PHOTOS = 1000, 200
+WAYS = ("alone", "codistilled", "averaged", "global", "flower", "pooled")
+GRAPHS = ("ring", "torus", "exponential", "full")
+_NUM_STEPS = 1000
 
 
 @dataclass(frozen=True)
 class Job:
-    """The share `skew` of a site's photos is of classes of its own. The first site adds `label_shift` to its labels, and
-    its steps take `slowness` times as long."""
+    """Photos of 32 pixels are divided as in the example, by `alpha`. Of smaller ones, the share `skew` is of a site's own
+    classes. The first site adds `label_shift` to its labels, and makes a step while the others make `slowness`."""
 
     num_photos: int = 1000
+    num_pixels: int = 16
+    num_sites: int = 4
+    topology: str = "ring"
     interval_steps: int = 25
+    alpha: float | None = None
     skew: float = 0.0
     label_shift: int = 0
     slowness: int = 1
+    step_ms: tuple[int, int] = (0, 0)
+    """The least time of a step at the first site, and at the others. With it, a run's time shows who waits for whom."""
     has_own_seeds: bool = False
+
+    @property
+    def sites(self) -> tuple[str, ...]:
+        """Their names."""
+        return tuple(f"site{index:02}" for index in range(self.num_sites))
 
 
 JOBS = {
+    "iid": Job(2000, num_pixels=32),
+    "dirichlet": Job(2000, num_pixels=32, alpha=0.5),
+    "straggler": Job(2000, num_pixels=32, step_ms=(600, 200)),
+    **{graph: Job(500, num_pixels=32, num_sites=16, topology=graph) for graph in GRAPHS},
     "like": Job(),
     "often": Job(interval_steps=5),
     "scarce": Job(num_photos=250),
@@ -58,44 +74,49 @@ JOBS = {
 }
 
 
-def read_photos(path: Path) -> dict[str, Any]:
+def read_photos(source: str) -> dict[str, Any]:
     """Photos as bytes, with the colours last, and their labels."""
-    if path.is_file():
-        with np.load(path) as stored:
+    if source.endswith(".npz") and Path(source).is_file():
+        with np.load(source) as stored:
             return dict(stored)
-    data = {}
-    for part, pattern in (("train", "data_batch_*.bin"), ("test", "test_batch.bin")):
-        if not (files := sorted(path.glob(pattern))):
-            raise SystemExit(f"{path} has no {pattern}: give the folder of CIFAR-10's binary version")
-        rows = np.concatenate([np.fromfile(file, np.uint8) for file in files]).reshape(-1, 1 + 3 * 32 * 32)
-        halved = rows[:, 1:].reshape(-1, 3, 16, 2, 16, 2).mean((3, 5)).round().astype(np.uint8)
-        data |= {f"{part}_x": halved.transpose(0, 2, 3, 1), f"{part}_y": rows[:, 0]}
-    return data
+    return cifar10.read(cifar10.download() if source == "download" else Path(source))
 
 
-def deal(
-    folder: Path, data: dict[str, Any], job: Job, seed: int, sites: tuple[str, ...], *, pools: bool
-) -> None:
-    """Write the photos and settings of each site, or of one that `pools` their photos and batches."""
-    rng, labels = np.random.default_rng(seed), data["train_y"].astype(np.int64)
+def _resized(photos: Any, num_pixels: int) -> Any:
+    if photos.shape[1] < num_pixels:
+        raise SystemExit(f"this job needs photos of {num_pixels} pixels: give `download` as the data")
+    if photos.shape[1] == num_pixels:
+        return photos
+    return photos.reshape(-1, num_pixels, 2, num_pixels, 2, 3).mean((2, 4)).round().astype(np.uint8)
+
+
+def _hands(labels: Any, job: Job, seed: int) -> list[Any]:
+    if job.num_pixels == 32:
+        return cifar10.partition(labels, job.num_sites, job.num_photos, job.alpha, seed)
+    rng, size = np.random.default_rng(seed), job.num_photos + cifar10.NUM_VALIDATION_PHOTOS
     hands: list[Any] = []
-    for index in range(len(sites)):
-        odds = 1 - job.skew + job.skew * len(sites) * (labels % len(sites) == index)
+    for index in range(job.num_sites):
+        odds = 1 - job.skew + job.skew * job.num_sites * (labels % job.num_sites == index)
         for hand in hands:
             odds[hand] = 0
-        size = job.num_photos + _NUM_VALIDATION_PHOTOS
         hands.append(rng.permutation(rng.choice(len(labels), size, replace=False, p=odds / odds.sum())))
-    for index, site in enumerate(sites[:1] if pools else sites):
-        own = hands if pools else [hands[index]]
-        train = np.concatenate([hand[_NUM_VALIDATION_PHOTOS:] for hand in own])
-        validation, shift = own[0][:_NUM_VALIDATION_PHOTOS], 0 if index else job.label_shift
+    return hands
+
+
+def deal(folder: Path, data: dict[str, Any], job: Job, seed: int, *, pools: bool) -> None:
+    """Write the photos and settings of each site, or of one that `pools` their photos and batches."""
+    labels, test_photos = data["train_y"].astype(np.int64), _resized(data["test_x"], job.num_pixels)
+    hands = _hands(labels, job, seed)
+    trained = [hand[cifar10.NUM_VALIDATION_PHOTOS :] for hand in hands]
+    for index, rows in enumerate([np.concatenate([hands[0], *trained[1:]])] if pools else hands):
+        shift, own = 0 if index else job.label_shift, trained if pools else [trained[index]]
+        mixes = [np.bincount((labels[each] + shift) % 10, minlength=10) / len(each) for each in own]
         np.savez(
-            folder / f"{site}.npz",
-            train_x=data["train_x"][train],
-            train_y=(labels[train] + shift) % 10,
-            validation_x=data["train_x"][validation],
-            validation_y=(labels[validation] + shift) % 10,
-            test_x=data["test_x"],
+            folder / f"{job.sites[index]}.npz",
+            x=_resized(data["train_x"][rows], job.num_pixels),
+            y=(labels[rows] + shift) % 10,
+            mix=np.mean(mixes, 0),
+            test_x=test_photos,
             test_y=(data["test_y"].astype(np.int64) + shift) % 10,
             start_seed=100 * seed + index * job.has_own_seeds,
             batch_seed=100 * seed + 50 + index,
@@ -103,6 +124,7 @@ def deal(
             num_steps=_NUM_STEPS,
             interval_steps=job.interval_steps,
             slowness=1 if index else job.slowness,
+            step_ms=job.step_ms[index > 0],
         )
 
 
@@ -113,9 +135,15 @@ def measure(folder: Path, job: Job, way: str) -> list[dict[str, float]]:
         "exchange_interval_steps": job.interval_steps,
         "averaging_share": "auto" if way == "averaged" else 0.0,
     }
-    settings = {"topology": "ring", "codistillation": table, "training": {"num_steps": _NUM_STEPS}}
-    settings |= {"max_upload_mbit": 25 / job.interval_steps}  # type: ignore[dict-item]
-    write_node_files(folder, PhotoSite.__module__, settings, sites=SITES)
+    settings: dict[str, Any] = {
+        "topology": job.topology,
+        "codistillation": table,
+        "training": {"num_steps": _NUM_STEPS},
+        "max_upload_mbit": 25 / job.interval_steps,
+    }
+    if way == "global":
+        settings["global_model"] = {}
+    write_node_files(folder, PhotoSite.__module__, settings, sites=job.sites)
     if way == "flower":
         address, environment = flower_surroundings(folder)
         clients = [[PhotoSite.__module__, str(result), address] for result in results]
@@ -143,32 +171,34 @@ def _traffic(run_folder: Path) -> dict[str, float]:
     events = [*EventTail(run_folder / "events.jsonl").read()]
     lags = [each["step"] - each["teacher_step"] for each in events if each["event"] == "teacher-swapped"]
     sent = [each["num_bytes_sent"] for each in events if each["event"] == "traffic-measured"]
-    return {"bytes": sent[-1], "lag_steps": statistics.median(lags)}
+    return {"bytes": sent[-1]} | ({"lag_steps": statistics.median(lags)} if lags else {})
 
 
 def main(arguments: list[str]) -> None:
     """Make the named runs with each seed."""
     if not arguments:
         print_figure(
-            "photos", None, "", why="it needs photos: run make bench-peers CIFAR10=FOLDER", on="nothing"
+            "photos", None, "", why="it needs photos: run make bench-peers CIFAR10=download", on="nothing"
         )
         return
-    data, words = read_photos(Path(arguments[0])), arguments[1:]
+    data, words = read_photos(arguments[0]), arguments[1:]
     if unknown := [word for word in words if word not in (*JOBS, *WAYS) and not word.isdecimal()]:
         raise SystemExit(f"{unknown[0]!r} is no seed, and none of {', '.join([*JOBS, *WAYS])}")
     seeds = [int(word) for word in words if word.isdecimal()] or [0]
     jobs, ways = (
-        [word for word in words if word in JOBS] or ["like"],
+        [word for word in words if word in JOBS] or ["iid"],
         [word for word in words if word in WAYS] or WAYS,
     )
     if "flower" in ways and not FLOWER.exists():
-        raise SystemExit("Flower is missing: name the other ways, or run make bench-peers CIFAR10=FOLDER")
-    on = f"CIFAR-10 at 16 x 16 pixels, {len(data['test_y'])} test photos"
+        raise SystemExit("Flower is missing: name the other ways, or run make bench-peers CIFAR10=download")
     for seed, name, way in itertools.product(seeds, jobs, ways):
+        on = f"CIFAR-10, {len(data['test_y'])} test photos of {JOBS[name].num_pixels} pixels"
         with tempfile.TemporaryDirectory() as folder:
-            deal(Path(folder), data, JOBS[name], seed, SITES, pools=way == "pooled")
+            deal(Path(folder), data, JOBS[name], seed, pools=way == "pooled")
             sites = measure(Path(folder), JOBS[name], way)
         each: dict[str, Any] = {key: [round(site[key], 4) for site in sites] for key in sites[0]}
+        if "seconds" in each:
+            each |= {"slow_s": each["seconds"][0], "fast_s": each["seconds"][1:]}
         mean, unit = round(statistics.fmean(each["own"]), 4), "test accuracy on the site's own mix of classes"
         print_figure(
             "photos", mean, unit, on=on, case=f"{name}-{way} seed {seed}", first=each["own"][0], **each
