@@ -94,6 +94,11 @@ def run(
     arguments: Sequence[str] | None, replaced: Mapping[str, Any], tell: Callable[[UserError], None]
 ) -> int:
     """Like `main`, with the values of some parsed options `replaced`. What the user has to fix goes to `tell`."""
+    arguments = list(sys.argv[1:] if arguments is None else arguments)
+    if arguments[:1] == ["admit"]:
+        from p2pcodistill.cli.consortium.admit import escape_pieces
+
+        arguments = escape_pieces(arguments)
     parser = _parser()
     options, unknown = parser.parse_known_args(arguments)
     if unknown:

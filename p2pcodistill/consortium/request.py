@@ -65,6 +65,16 @@ def parse_requests(text: str) -> list[Request]:
     ]
 
 
+def is_unfinished(text: str) -> bool:
+    """Whether `text` ends with a line that has begun, and is not whole."""
+    _, prefix, line = tidy_key(text).rpartition(PREFIX)
+    try:
+        _parse(line, "the line")
+    except ConfigError:
+        return bool(prefix)
+    return False
+
+
 def _parse(encoded: str, what: str) -> Request:
     if len(encoded) > MAX_REQUEST_CHARS:
         raise ConfigError(

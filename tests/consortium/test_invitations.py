@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import textwrap
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,8 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from p2pcodistill.assembly.plan import SitePlan
-from p2pcodistill.consortium.members import MAX_MEMBERS, MemberList, fingerprint
+from p2pcodistill.cli.commands import main
+from p2pcodistill.consortium.members import MAX_MEMBERS, Member, MemberList, fingerprint
 from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.consortium.request import PREFIX, Request, parse_requests, terms_of
 from p2pcodistill.consortium.run_file import RunFile
@@ -165,6 +167,30 @@ def test_an_invitation_and_its_answer_survive_the_mail(desks: Any, encoding: str
 
     assert "Admitted tokyo" in desks.admit("answer.txt").err
     assert "Nothing has changed" in desks.admit(line[:70], line[70:]).err
+
+
+@pytest.mark.parametrize("piece", ["-kl08", "--x_1", "-hQ", "-h", "--", "--k", "--key", "-"])
+def test_a_piece_of_an_answer_may_look_like_an_option(desks: Any, piece: str) -> None:
+    """These characters are put among the terms, so a line that has been read whole is one for another run."""
+    desks.lead()
+    identity = Identity.generate()
+    member = Member(name="tokyo", public_identity=str(identity.public))
+    terms = b"\0".join(3 * [base64.urlsafe_b64decode(f"AAAAAA{piece}".ljust(12, "A"))])  # in each alignment
+    before, _, after = Request(member, terms).sign(identity).partition(f"AAAAAA{piece}")
+    pieces = f"{before}AAAAAA {piece} {after}"
+    assert "tokyo has accepted another run" in desks.refuse("berlin", f"admit berlin.toml {pieces} {pieces}")
+
+
+def test_options_behind_an_answer_stay_options(desks: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    desks.lead()
+    line = desks.accept("tokyo")
+    pieces = [line[:5], line[5:70], line[70:]]
+    assert "lost.key" in desks.refuse("berlin", f"admit berlin.toml {' '.join(pieces)} --key lost.key")
+    with pytest.raises(SystemExit):
+        main(["admit", "berlin.toml", *pieces, "--kye"])
+    assert capsys.readouterr().err.endswith("unrecognized arguments: --kye\n")
+    damaged = f"{line[:70]} -h{line[80:]} --key lost.key"
+    assert "copy it again" in desks.refuse("berlin", f"admit berlin.toml {damaged}")
 
 
 def test_an_older_file_brings_nobody_back(desks: Any) -> None:

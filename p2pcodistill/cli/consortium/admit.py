@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import argparse
 import os
+from collections.abc import Sequence
 from pathlib import Path
 
 from p2pcodistill.cli.consortium.list_warnings import warn_of_addresses
 from p2pcodistill.cli.consortium.signing import signing
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.members import MAX_MEMBERS, fingerprint
-from p2pcodistill.consortium.request import MAX_REQUEST_CHARS, PREFIX, parse_requests, terms_of
+from p2pcodistill.consortium.request import MAX_REQUEST_CHARS, PREFIX, is_unfinished, parse_requests, terms_of
 from p2pcodistill.core.files.encoding import decode
 from p2pcodistill.errors import ConfigError
 
@@ -54,6 +55,23 @@ def admit(options: argparse.Namespace) -> None:
                 tell(f"It takes over the contribution that was kept of {member.name}.")
         warn_of_addresses(listed)
         lead.spread()
+
+
+def escape_pieces(arguments: Sequence[str]) -> list[str]:
+    """Keep argparse from taking a piece of a wrapped line for an option, by a space before its dash.
+
+    A piece may spell any option. Only the line's signature tells where it ends, and where options may follow.
+    """
+    escaped, text = [], ""
+    for argument in arguments:
+        is_within = is_unfinished(text)
+        escaped.append(f" {argument}" if is_within and argument.startswith("-") else argument)
+        text += argument
+        if os.path.isfile(argument):  # noqa: PTH113 - as in `_text_of`
+            text = ""
+        elif not is_unfinished(text):
+            text = text[-len(PREFIX) :]  # the prefix may be wrapped, too
+    return escaped
 
 
 def _text_of(argument: str) -> str:
