@@ -295,7 +295,7 @@ class Dialler:
         circuit_id: bytes | None = None,
     ) -> tuple[bool, Rejected | None]:
         """Dial both lanes and serve them until the channel is dropped. Returns whether it was complete, and any refusal."""
-        if peer in self._lanes.denied:  # since the name was looked up
+        if self._lanes.is_closing or peer in self._lanes.denied:  # perhaps since the name was looked up
             return False, None
         with ExitStack() as resources:
             dial = _Dial(*self._lanes.dial(peer, circuit_id), address, is_spliced=circuit_id is not None)

@@ -55,7 +55,7 @@ MAX_HEADERS_PER_S = 100.0
 MAX_BURST_HEADERS = 1000.0
 """Limits on messages that carry nothing. An honest peer only sends receipts, and an occasional sign of life."""
 LEAVE_WITHIN_S = 2.0
-"""How long a denied peer may take to read what it was told last, and to leave."""
+"""How long a peer may take to read what it was told last, and to leave, when it is denied or this site closes."""
 MAX_BURST = 16
 MAX_BURST_BYTES = 1 << 20
 """What is read in one go, in messages and in bytes: other sockets, which may have control messages, need their turn."""
@@ -102,6 +102,8 @@ class Lanes:
             for name, keys in peers.items()
         }
         self.denied = set(denied)
+        self.is_closing = False
+        """Once this is set, no channel begins."""
         self._names = {z85.encode(keys.curve_key): name for name, keys in peers.items()}
         self._inbox, self._refusals = inbox, refusals
         self._links = {name: LinkEstimate() for name in peers}
@@ -196,6 +198,8 @@ class Lanes:
             self._num_received[peer] += _size_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
         if known is not None:
             self._on_message(*known, frames)
+            return
+        if self.is_closing:
             return
         if peer in self.denied:  # on a connection that was admitted before
             if routing_id not in self._former_routes:
@@ -457,7 +461,7 @@ class Lanes:
                     if not all(self.put(channel, lane, [wire.PICK]) for lane in Lane):
                         channel.broken = channel.broken or f"{channel.peer} does not read what it is sent"
                 case Drop(channel):
-                    self._say_bye(channel)
+                    self.say_bye(channel)
                     if channel.dialled:
                         self._dialled.pop(channel).set()
                     for routing_id in (i for route in channel.routes.values() for i in route.prefix):
@@ -499,8 +503,8 @@ class Lanes:
     def _make_channel(self, peer: str, channel_id: bytes, *, dialled: bool) -> Channel:
         return Channel(peer, channel_id, dialled, heard_s=self._now_s(), streams=Streams(self._links[peer]))
 
-    def _say_bye(self, channel: Channel) -> None:
-        # Behind the last control payload: on the bulk lane it would overtake that.
+    def say_bye(self, channel: Channel) -> None:
+        """Say goodbye behind the last control payload: on the bulk lane it would overtake that."""
         self.put(channel, Lane.CONTROL if Lane.CONTROL in channel.routes else Lane.BULK, [wire.BYE])
 
     @staticmethod

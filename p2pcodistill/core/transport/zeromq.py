@@ -19,7 +19,7 @@ import random
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
 import zmq
@@ -35,7 +35,7 @@ from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Stranger, Traffic, TransportEvent, check_address, check_sendable
 from p2pcodistill.core.transport.dialling import Dialler, PeerEndpoint
 from p2pcodistill.core.transport.inbox import Inbox
-from p2pcodistill.core.transport.lanes import Lanes, revoked
+from p2pcodistill.core.transport.lanes import LEAVE_WITHIN_S, Lanes, revoked
 from p2pcodistill.core.transport.rate_limit import TokenBucket
 from p2pcodistill.core.transport.refusals import RefusalLog
 from p2pcodistill.core.transport.shaper import UploadCaps
@@ -75,6 +75,7 @@ _FILES_PER_DIAL = 4 if sys.platform == "linux" else 7
 _FILES_PER_TUNNEL = 2
 _BULK_KEEP_ALIVE_TICKS = 8
 """The control lane shows that a site lives. Idle bulk connections only have to be remembered by proxies."""
+_GOODBYE_POLL_S = 0.005
 _MAX_IO_THREADS = 4
 """They encrypt, each for its share of the connections. More would outrun the one thread that hashes and stores."""
 MAX_CONNECTIONS_PER_S = 2.0
@@ -226,13 +227,16 @@ class ZeroMQTransport:
         return self._lanes.traffic_of(peer).num_bytes_under_way
 
     async def close(self) -> None:
-        """See `Transport.close`. Blocks the loop for up to `Timing.flush_s` if a peer does not take its last messages."""
+        """See `Transport.close`. If a peer does not take its last messages, this waits for `LEAVE_WITHIN_S`, and then blocks
+        the loop for up to `Timing.flush_s`."""
         self._inbox.fail(RuntimeError("the transport is closed"))
         try:
-            if self._circuits is not None and self._runner is not None and not self._runner.done():
-                for peer in self._lanes.peers.keys() - self._detours.relays:
-                    self._lose_all(peer, "this site is closing")
-                await self._circuits.drain()  # the relays still have to pass on the last words
+            if self._runner is not None and not self._runner.done():
+                self._lanes.is_closing = True
+                if self._circuits is not None:  # the relays still have to pass on the last words
+                    members = self._lanes.peers.keys() - self._detours.relays
+                    await asyncio.gather(self._leave(members), self._circuits.drain())
+                await self._leave(self._lanes.peers)
         finally:
             for peer in self._lanes.peers:
                 self._lose_all(peer, "this site is closing")
@@ -240,6 +244,25 @@ class ZeroMQTransport:
                 self._runner.cancel()
                 await asyncio.wait([self._runner])
             self._resources.close()
+
+    async def _leave(self, peers: Collection[str]) -> None:
+        """Say goodbye, and keep each session's connections until the peer has answered in kind.
+
+        libzmq only lingers until the kernel has the last words. Whatever arrives after that resets the connection, which
+        discards what this side's kernel has not delivered, and what the peer's libzmq had no room for.
+        """
+        leaving = [self._lanes.peers[peer] for peer in peers]
+        for channels in leaving:
+            for channel in [each for each in channels.channels if each is not channels.in_use]:
+                self._lanes.lose(channel, "this site is closing")
+            if channels.in_use is not None:
+                self._lanes.say_bye(channels.in_use)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LEAVE_WITHIN_S):
+                while any(each.in_use and not each.in_use.broken for each in leaving):  # noqa: ASYNC110 - a break has no event
+                    await asyncio.sleep(_GOODBYE_POLL_S)
+        for peer in peers:
+            self._lose_all(peer, "this site is closing")
 
     # --- the list of peers, while open -----------------------------------------------------------------------------
 

@@ -9,6 +9,8 @@ import pytest
 from core.transport.zeromq_sites import (
     HIGH,
     LOW,
+    TIMING,
+    Stranger,
     expect,
     next_event,
     open_site,
@@ -19,7 +21,7 @@ from helpers.patience import GENEROUS_S
 from helpers.ports import free_ports
 
 from p2pcodistill.core.identity import Identity
-from p2pcodistill.core.transport import channels
+from p2pcodistill.core.transport import channels, zeromq
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import (
     Closed,
@@ -130,6 +132,45 @@ async def test_last_words_arrive_though_another_channel_stands_by(
     assert [received.payload for received in heard] == [(word,) for word in words]
     closed = await expect(other, Closed)
     assert (closed.peer, closed.is_orderly) == (name, True)
+
+
+@pytest.mark.parametrize("closer", [0, 1])
+async def test_last_words_reach_a_peer_that_reads_late(
+    transports: list[ZeroMQTransport], monkeypatch: pytest.MonkeyPatch, closer: int
+) -> None:
+    monkeypatch.setattr(zeromq, "MAX_INBOX_BYTES", 1)
+    monkeypatch.setattr(zeromq, "LEAVE_WITHIN_S", 2 * GENEROUS_S)
+    a = await open_site(transports, LOW, b=PeerEndpoint(HIGH.public))
+    pair = a, await open_site(transports, HIGH, a=reached_at(LOW, a))
+    for transport in pair:
+        await expect(transport, Opened)
+    words = [bytes([index]) * 500 for index in range(60)]  # more than libzmq reads ahead
+    for word in words:
+        assert pair[closer].send("ba"[closer], Lane.CONTROL, [word])
+    async with asyncio.timeout(GENEROUS_S), asyncio.TaskGroup() as tasks:
+        tasks.create_task(pair[closer].close())
+        await asyncio.sleep(4 * TIMING.keep_alive_s)  # a sign of life resets a connection that is closed
+        for word in words:
+            assert (await expect(pair[1 - closer], Received)).payload == (word,)
+        assert (await expect(pair[1 - closer], Closed)).is_orderly
+
+
+async def test_a_site_that_waits_in_vain_for_a_goodbye_begins_no_session_and_closes(
+    transports: list[ZeroMQTransport], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(zeromq, "LEAVE_WITHIN_S", 0.3)
+    lower, mute = sorted((LOW, Identity.generate()), key=lambda identity: identity.public.curve_key)
+    a = await open_site(transports, lower, b=PeerEndpoint(HIGH.public), mute=PeerEndpoint(mute.public))
+    b = await open_site(transports, HIGH, a=reached_at(lower, a))
+    await expect(a, Opened), await expect(b, Opened)
+    with Stranger(mute, a.listen_address, lower.public) as stranger:
+        await stranger.greet()
+        await expect(a, Opened)
+        a.move("b", b.listen_address)  # now either would dial again
+        async with asyncio.timeout(GENEROUS_S):
+            await a.close()
+    await expect(b, Closed)
+    assert not b._inbox.has_news_of("a")
 
 
 async def test_a_process_that_was_replaced_does_not_come_back_before_the_new_one_has_gone(
