@@ -1,4 +1,4 @@
-"""Counts and tables as plain text."""
+"""Counts, names and tables as plain text."""
 
 from collections.abc import Sequence
 
@@ -8,6 +8,11 @@ def counted(count: float, noun: str) -> str:
     if count == 1:
         return f"1 {noun}"
     return f"{count:,.0f} {noun}s"
+
+
+def named(site: str) -> str:
+    """A site's name within a sentence, where a bare number would pass for a figure."""
+    return f"site {site}" if site.isdigit() else site
 
 
 def aligned_lines(rows: Sequence[Sequence[str]], *, numbers_from: int | None = None) -> list[str]:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from p2pcodistill.core.telemetry.state.ending import named
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.telemetry.training_events import FinalMeanAwaited, FinalMeanTried
+from p2pcodistill.core.words import named
 
 
 def wait_in_words(awaited: FinalMeanAwaited) -> str:

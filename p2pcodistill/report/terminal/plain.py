@@ -36,7 +36,6 @@ from p2pcodistill.core.telemetry.node_events import (
     TeacherRelayed,
 )
 from p2pcodistill.core.telemetry.records import Record
-from p2pcodistill.core.telemetry.state.ending import named
 from p2pcodistill.core.telemetry.state.refusals import ABSENCES
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.telemetry.training_events import (
@@ -53,6 +52,7 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsKept,
     WorkerWarned,
 )
+from p2pcodistill.core.words import named
 from p2pcodistill.federated.global_model.events import ModelsCompared, OwnModelAdvanced
 from p2pcodistill.federated.global_model.status import GLOBAL_MODEL_EVENTS, event_in_words
 from p2pcodistill.federated.own_model.events import BaselineAdvanced, BaselineCompared

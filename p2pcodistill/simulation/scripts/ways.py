@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
-from p2pcodistill.core.telemetry.state.ending import named, tell_averaging, tell_teaching
+from p2pcodistill.core.telemetry.state.ending import tell_averaging, tell_teaching
+from p2pcodistill.core.words import named
 from p2pcodistill.report.against_alone import is_clearly_ahead
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.summary import Summary

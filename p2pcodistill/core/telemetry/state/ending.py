@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from p2pcodistill.core.telemetry.state.refusals import ABSENCES
 from p2pcodistill.core.telemetry.state.site import CoreState, Shortfall, printable
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import HelloMismatchError, NoRoomError, ProxyError, RevokedError, UnknownPeerError
 
 _TO_CORRECT = frozenset(
@@ -30,11 +31,6 @@ class Ending:
 
     shortfalls: tuple[str, ...] = ()
     is_fault: bool = False
-
-
-def named(site: str) -> str:
-    """A site's name within a sentence, where a bare number would pass for a figure."""
-    return f"site {site}" if site.isdigit() else site
 
 
 def tell_endings(site: str, state: CoreState) -> list[str]:
