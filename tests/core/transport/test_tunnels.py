@@ -7,6 +7,7 @@ import base64
 import datetime
 import ipaddress
 import itertools
+import math
 import random
 import ssl
 from dataclasses import replace
@@ -55,7 +56,11 @@ def closed_port() -> int:
 
 @both_kinds
 @pytest.mark.parametrize("host", ["hub.invalid", "127.0.0.1", "[::1]"])
-async def test_payloads_travel_encrypted_through_a_proxy_that_looks_up_the_name(transports, scheme, host):
+async def test_payloads_travel_encrypted_through_a_proxy_that_looks_up_the_name(
+    transports, scheme, host, monkeypatch
+):
+    # On a busy machine, loopback can look like a long link, which would get further tunnels.
+    monkeypatch.setattr("p2pcodistill.core.transport.streams.LONG_ROUND_TRIP_S", math.inf)
     async with SmallProxy(scheme, password=PASSWORD) as proxy:
         ward, hub = await open_pair(transports, proxy.seen_by_site(PASSWORD), host)
         assert (await expect(ward, Opened), await expect(hub, Opened)) == (Opened("hub"), Opened("ward"))
