@@ -117,13 +117,14 @@ def test_a_site_that_numbers_its_classes_differently_is_not_harmed() -> None:
     assert other.validate() < 1.02 * alone("b").validate()
 
 
-def test_a_mean_without_the_last_layer_is_only_taken_when_it_has_just_been_validated() -> None:
+def test_a_neighbour_with_another_task_shares_all_early_features_and_none_once_it_is_refused() -> None:
     board = MemoryBoard()
     odd = Site(board, "a", "b", shift=1, validation_steps=4)
-    train(120, odd, Site(board, "b", "a"))
-    taken = {each.step for each in odd.told(WeightsAveraged) if each.keeps_last_layer}
-    assert taken and taken <= odd.validated_steps
-    assert any("its task differs" in each.why for each in odd.told(WeightsKept))
+    train(600, odd, Site(board, "b", "a"))
+    taken = {each.step: each.share for each in odd.told(WeightsAveraged) if each.keeps_last_layer}
+    assert {*taken.values()} == {0.5}
+    assert taken.keys() - odd.validated_steps, "between searches, too, or the models drift apart"
+    assert max(taken) < min(each.step for each in odd.told(WeightsKept) if "its task differs" in each.why)
 
 
 @pytest.mark.parametrize("seed", [0, 1], ids=["same seed", "own seed"])
@@ -203,14 +204,11 @@ def test_a_slow_site_keeps_what_a_finished_one_has_taught() -> None:
 
 def test_the_search_backs_off_and_leaves_a_harmful_last_layer_out() -> None:
     def loss_of(share: Share) -> float:
-        return (share.factor - 0.15) ** 2 + share.factor * (not share.keeps_last_layer)
+        return 1 - share.factor / 10 + share.factor * (not share.keeps_last_layer)
 
-    assert search(loss_of, FACTORS, 0.0)[:2] == (0.2, True)
+    assert search(loss_of, FACTORS, 0.0)[:2] == (1.0, True)
+    assert search(lambda share: (share.factor - 0.15) ** 2, FACTORS, 0.0)[:2] == (0.2, False)
     assert search(lambda share: math.nan if share.factor else -1.0, FACTORS, 0.5).factor == 0
-
-
-def test_a_last_layer_that_was_left_out_does_not_come_back() -> None:
-    assert search(lambda share: 2 - share.factor, FACTORS[1:], 0.0, keeps_last_layer=True)[:2] == (0.5, True)
 
 
 def test_a_slight_harm_of_the_last_layer_is_not_taken_for_another_task() -> None:

@@ -7,7 +7,9 @@ It compares the site's checkpoint with means of that and the teacher's. The pres
 brings back noise that their updates have already removed, so that even the best teacher would seem to do harm.
 
 That test is too mild for a teacher whose last layer does harm. Its task differs, so each mean dilutes the site's own work,
-and hides that by removing noise. Such a move has to pass on the present weights, too, and does not stand.
+and hides that by removing noise. Its moves are judged by what they have lately cost on the present weights. They are taken
+in full until they no longer pay, and then not at all, which leaves time for the site's own task, as in FedAvg with
+fine-tuning. With small or rare moves, the models would drift apart, and each mean would do harm.
 """
 
 from __future__ import annotations
@@ -33,6 +35,11 @@ MAX_CREDIT = 0.03
 """One validation is noisy. So a teacher may cost what its full share has lately gained, up to this share of the loss."""
 LAST_LAYER_HARM = 0.005
 """A share of the loss. Less than this is chance, and no sign of another task."""
+OTHER_TASK_MARGIN = 5.0
+"""`FIRST_MARGIN` for the moving average of what a teacher with another task costs. Early features serve any task."""
+OTHER_TASK_GAIN = 0.01
+"""This is taken off that margin, so that later moves have to lower the loss."""
+_MAX_COST = 0.1
 _START_MARGIN = 0.1
 OUTDATED_RATIO = 4
 """A search is repeated once the steps have grown by this factor, however long it takes."""
@@ -48,36 +55,38 @@ class Share(NamedTuple):
     loss: float | None = None
     own_loss: float | None = None
 
+    @property
+    def cost(self) -> float:
+        """The share by which the move raises the loss, if that is known."""
+        if self.loss is None or self.own_loss is None:
+            return 0.0
+        return (self.loss - self.own_loss) / max(abs(self.own_loss), 1e-12)
+
 
 UNVALIDATED = Share(1.0, keeps_last_layer=True)
 """The gate cannot see the slow harm that the last layer of a site with other classes does."""
 
 
-def search(
-    loss_of: Callable[[Share], float],
-    factors: tuple[float, ...],
-    margin: float,
-    *,
-    keeps_last_layer: bool = False,
-) -> Share | None:
+def search(loss_of: Callable[[Share], float], factors: tuple[float, ...], margin: float) -> Share | None:
     """The first of the `factors` at which the loss exceeds the student's by less than this share of it, or else 0.
+    If the last layer does harm, only the first is tried without it.
 
     None if the validation cannot tell, as when it reads a moving average in place of the student."""
     own = loss_of(Share(0.0))
     if not math.isfinite(own):
         return None
     limit = own + margin * abs(own)
-    loss = whole = loss_of(Share(factors[0], keeps_last_layer))
-    if not (keeps_last_layer or whole < limit):
+    whole = loss_of(Share(factors[0]))
+    if not whole < limit:
         body = loss_of(Share(factors[0], True))
         if body < whole - LAST_LAYER_HARM * abs(own):
-            loss, keeps_last_layer = body, True
-    if whole == loss == own:
+            return Share(factors[0] if body < limit else 0.0, True, body, own)
+    if whole == own:
         return None
     for factor in factors:
-        loss = loss if factor == factors[0] else loss_of(Share(factor, keeps_last_layer))
+        loss = whole if factor == factors[0] else loss_of(Share(factor))
         if loss < limit:
-            return Share(factor, keeps_last_layer, loss, own)
+            return Share(factor, False, loss, own)
     return Share(0.0, False, whole, own)
 
 
@@ -99,6 +108,9 @@ class Shares:
         self._standing: dict[str, tuple[int, Share]] = {}  # with the incarnation for which it was found
         self._first_loss = math.inf
         self._credits: dict[str, float] = {}
+        self._costs: dict[
+            str, float
+        ] = {}  # of the teachers with another task; infinite once they are refused
         self._searched_steps: dict[str, int] = {}
         self._statistics, self._gate = FreshStatistics(context), context.gate
         self._num_outputs: int | None = None
@@ -127,28 +139,22 @@ class Shares:
         is_due = step >= OUTDATED_RATIO * self._searched_steps.get(teacher, 0) or self.has_time(teacher, step)
         if is_due and self._judge.is_available:
             self._searched_steps[teacher] = step
-            credit = self._credits.pop(teacher, 0.0)
+            credit, cost = self._credits.pop(teacher, 0.0), self._costs.pop(teacher, None)
+            move = move if cost is None else replace(move, origin=Origin())
             if (found := self._search(teacher, move, FACTORS, FIRST_MARGIN / step + credit)) is not None:
                 if found.keeps_last_layer:
-                    self._standing[teacher] = incarnation, Share(0.0, keeps_last_layer=True)
-                    if move.origin.earlier is None:
-                        return found
-                    return self._confirm(teacher, move, found, FIRST_MARGIN / step)
-                if found.factor == 1 and found.loss is not None and found.own_loss:
-                    gain = (found.own_loss - found.loss) / abs(found.own_loss)
-                    self._credits[teacher] = min(max(0.0, credit / 2 + gain), MAX_CREDIT)
-                self._standing[teacher] = incarnation, Share(found.factor)
+                    cost = found.cost if cost is None else (2 * cost + found.cost) / 3
+                    is_taken = cost < OTHER_TASK_MARGIN / step - OTHER_TASK_GAIN and found.cost < _MAX_COST
+                    self._costs[teacher] = cost if is_taken else math.inf
+                    found = found._replace(factor=float(is_taken))
+                elif found.factor == 1:
+                    self._credits[teacher] = min(max(0.0, credit / 2 - found.cost), MAX_CREDIT)
+                self._standing[teacher] = incarnation, Share(found.factor, found.keeps_last_layer)
                 return found
             self._standing[teacher] = incarnation, self._standing.get(teacher, (0, UNVALIDATED))[1]
         known, share = self._standing.get(teacher, (incarnation, UNVALIDATED))
         # A site that has restarted may have begun from scratch.
         return Share(0.0) if known != incarnation and self._judge.is_available else share
-
-    def _confirm(self, teacher: str, move: WeightDelta, found: Share, margin: float) -> Share:
-        """As much of what was `found` as passes on the present weights, too."""
-        factors = FACTORS[FACTORS.index(found.factor) :]
-        late = replace(move, origin=Origin())
-        return self._search(teacher, late, factors, margin, keeps_last_layer=True) or Share(0.0)
 
     def note_start(self) -> None:
         """Call this after the first update of a launch."""
@@ -175,19 +181,13 @@ class Shares:
         self._standing = {name: (known, Share(*share)) for name, (known, *share) in state.items()}
 
     def _search(
-        self,
-        teacher: str,
-        move: WeightDelta,
-        factors: tuple[float, ...],
-        margin: float,
-        *,
-        keeps_last_layer: bool = False,
+        self, teacher: str, move: WeightDelta, factors: tuple[float, ...], margin: float
     ) -> Share | None:
         """See `search`. The student ends as it was, to the bit."""
         if not self._judge.is_available:
             return None
         with self._judge.asking(f"weights of {teacher}"), self._trying(teacher, move) as loss_of:
-            return search(loss_of, factors, margin, keeps_last_layer=keeps_last_layer)
+            return search(loss_of, factors, margin)
 
     @contextlib.contextmanager
     def _trying(self, teacher: str, move: WeightDelta) -> Iterator[Callable[[Share], float]]:

@@ -184,7 +184,9 @@ class MeanTrials:
         if share.factor:
             self._begin(name, version, move, share, step)
         elif share.keeps_last_layer:
-            self._refuse(name, version, step, "its task differs, and there was no time to validate the mean")
+            self._refuse(
+                name, version, step, "its task differs, and means no longer lower the validation loss"
+            )
         else:
             self._refuse(name, version, step, "no share of its weights has lowered the validation loss")
 
