@@ -43,6 +43,12 @@ KNOWN = {
         is_ring=True,
         latency_ms=600,
     ),
+    "link-that-opens-for-a-part-of-the-backlog": History(
+        ((12, 1.07), (4, 1.08), (8, 1.37)),
+        (Fault("cut", "b", 7.4, 2.4), Fault("cut", "b", 10.4, 14)),
+        "sparse",
+        latency_ms=200,
+    ),
     "stale-peer": STALE_PEER,
     "sparse-stale-peer": STALE_PEER._replace(steps="sparse"),
     "sum-that-goes-offline": History(
@@ -73,6 +79,13 @@ def test_the_winners_agree_while_a_loser_with_few_steps_is_away() -> None:
     assert broken(play) == {} and play.followed == []
 
 
+def test_a_site_that_has_joined_the_losing_side_says_that_it_drops_its_open_interval() -> None:
+    play = Play(draw(21950))
+
+    assert broken(play) == {}
+    assert any("drops its open interval" in text for _, text in play.record.said)
+
+
 @pytest.mark.parametrize(
     ("steps", "cut_off", "words"),
     [("dense", "a", "discards"), ("unserved", "a", "discards"), ("dense", "c", "take their mean")],
@@ -98,11 +111,11 @@ def test_beside_an_earlier_release_only_a_small_side_gives_way(
         pytest.param(21070, id="loser-without-its-folder"),
         pytest.param(21789, id="checkpoint-before-the-last-turn"),
         pytest.param(21946, id="loser-that-has-missed-nobody"),
-        pytest.param(21950, id="open-interval-on-the-losing-model"),
         pytest.param(30010, id="restart-behind-a-cut-without-a-budget"),
         pytest.param(41950, id="loser-that-gives-way-twice"),
         pytest.param(41405, id="two-backups-in-a-row"),
         pytest.param(40402, id="late-step-in-a-confirmed-model"),
+        pytest.param(41909, id="late-steps-that-their-site-has-discarded"),
         pytest.param(41903, id="stalled-link-before-the-end"),
         pytest.param(40141, id="member-without-steps-that-starts-again"),
         pytest.param(41839, id="two-short-cuts-without-a-budget"),

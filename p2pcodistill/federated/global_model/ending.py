@@ -11,7 +11,6 @@ from torch import Tensor
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
-from p2pcodistill.federated.global_model.forks import num_heard
 from p2pcodistill.federated.global_model.member import Member
 
 CONFIRMATION_WAIT_S = 30.0
@@ -64,7 +63,6 @@ class Ending:
             if not self._take_sent(now_s) or is_waiting:
                 return None
             self._confirming_s = now_s
-            self._claim_late_steps()
         recipe = self._recipe()
         if self._result is None or has_changed or recipe != self._result.recipe:
             buffers = member.known.buffers()
@@ -76,17 +74,6 @@ class Ending:
         if self._flaw is not None:
             raise GroupError(f"no global model is saved: {self._flaw}")
         return self._result
-
-    def _claim_late_steps(self) -> None:
-        """An unfinished member may turn out to have forked, and then only keeps the steps that the winners have told of.
-        This is done once, or a backlog that trickles in would never show as a fork."""
-        member = self._member
-        own, others = member.own.metadata, member.others
-        unfinished = others.keys() & self._unfinished()
-        if not member.sides.takes_mean and any(
-            others[name].num_exchanges > num_heard(own, name) for name in unfinished
-        ):
-            member.note_training()
 
     def _patience_s(self, result: Result) -> float:
         """How long it is worth waiting for the others to confirm `result`."""

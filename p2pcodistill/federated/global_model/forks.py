@@ -108,11 +108,13 @@ def decide(
     max_late: int,
     max_merged: float | None = None,
     unreachable: Collection[str] = (),
+    in_doubt: Collection[str] = (),
 ) -> Verdict:
     """The verdict on what the members have last `told`, in a run of so many. Steps may be `max_late` exchanges late.
 
     With `max_merged`, sides take their mean instead (see `absence`), unless they have been apart for more exchanges than
-    that. The models of the `unreachable` members cannot be had, and so come last.
+    that. The models of the `unreachable` members cannot be had, and so come last. The members `in_doubt` may have made
+    more steps than they have told, so any step that they have made far behind the winners is taken for a fork.
     """
     versions = Versions(told.values())
     models = {name: model_of(name, metadata) for name, metadata in told.items()}
@@ -123,7 +125,8 @@ def decide(
 
     def has_forked(name: str, model: Model, side: Iterable[str]) -> bool:
         if max_merged is None:
-            return min(leads(name, model)) > max_late
+            num_ahead, num_behind = leads(name, model)
+            return num_behind > max_late and num_ahead > (0 if name in in_doubt else max_late)
         pairs = ((_num_unsettled(told, name, other), _num_unsettled(told, other, name)) for other in side)
         return any(min(pair) > 0 and max(pair) > max_merged for pair in pairs) and min(leads(name, model)) > 0
 

@@ -229,6 +229,9 @@ class Member:
         max_merged = math.inf if self._gaps is None else self._gaps.max_merged
         self.sides.review(self.own.metadata, max_merged, self.pace.silent_rounds_s)
         if self.sides.holds_lost_steps and not has_left:
+            own = self.own.metadata
+            if not own.is_final and (own.step or self.pace.interval.num_steps or self.unpublished):
+                self.sides.warn_of_leaving()
             self._leave_model()
         if self._gaps is not None:  # what has counted of a new loser can be taken back
             counting = (

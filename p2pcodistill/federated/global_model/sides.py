@@ -101,12 +101,21 @@ class Sides:
             max_late=self.max_late,
             max_merged=max_merged if self.takes_mean else None,
             unreachable=self.unreachable | former,
+            in_doubt=self._in_doubt(),
         )
         if self._config.density is None:
             self._keep([name for name in self.verdict.losers & former if self.verdict.model.get(name)])
         self._vetting.verdict = self.verdict
         self._doubt_s = max(MIN_DOUBT_S, silent_rounds_s)
         self._losing_s = min(self._losing_s, self._clock()) if self.is_losing else math.inf
+
+    def _in_doubt(self) -> set[str]:
+        """The members whose late steps may begin a backlog that they discard, so that no model should rest on them. On a
+        slow link, all steps are late. Of dense steps, the sites can only agree on the newest version."""
+        if self._config.density is None:
+            return set()
+        slow = {name for told in self._told.values() for name in told.work.slow or ()}
+        return {name for name, told in self._vetting.told.items() if not told.is_final} - {self._site, *slow}
 
     def preview(self, own: Metadata, max_merged: float) -> None:
         """Like `review` at a site that has no model yet. The verdict only stands if the site has to give way."""
@@ -220,6 +229,13 @@ class Sides:
         if num_tokens > 0:
             warning += f", whose {num_tokens:,} tokens return to the budget"
         self._report(WorkerWarned(warning))
+
+    def warn_of_leaving(self) -> None:
+        """The site `holds_lost_steps`, and has been training."""
+        self._warn_once(
+            "other members have trained apart, and this site had the model of the side that is behind. It drops its "
+            "open interval and its outer momentum, but keeps its outer steps"
+        )
 
     def warn_of_mean(self, own: Metadata, name: str) -> None:
         """The site has scaled back for the member `name`. With a budget, nobody makes up for that."""

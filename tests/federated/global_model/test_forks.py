@@ -62,6 +62,14 @@ def test_who_gives_way(told: dict[str, Metadata], losers: str) -> None:
     assert verdict_on(told).losers == {*losers}
 
 
+def test_of_a_member_in_doubt_only_steps_that_it_cannot_discard_count() -> None:
+    late = side("b", a=6, b=8)
+
+    assert verdict_on(side("a", a=9, b=6) | late, in_doubt="b").model == {"a": 9, "b": 6}
+    assert verdict_on(side("a", a=8, b=6) | late, in_doubt="b").model == {"a": 8, "b": 8}
+    assert not verdict_on(side("a", a=9, b=8) | late, in_doubt="b").losers
+
+
 def test_a_confirmed_model_comes_before_one_with_a_larger_budget() -> None:
     a = side("a", a=150)["a"]
     told = {"a": replace(a, work=replace(a.work, budget_tokens=2 * BUDGET))}
