@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from p2pcodistill.core.checkpoint.log import Index
+from p2pcodistill.core.checkpoint.log import FETCHED, Index
 from p2pcodistill.core.group.receiving import NotDeliveredError
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import GroupError, RefusedError
@@ -257,7 +257,9 @@ class Gaps:
                     1, len(self.needed)
                 ):
                     return self._take(stored, own)
-                wanted |= {name: max(step, wanted.get(name, 0)) for name, step in needs.items()}
+                # At a launch, the node's own may be of a log that it has given up, which no other sum will ever reach.
+                if self._member.has_greeted or stored.offer.teacher == FETCHED:
+                    wanted |= {name: max(step, wanted.get(name, 0)) for name, step in needs.items()}
             stored = None
             if not self.needed:
                 return self._take(None, own)
