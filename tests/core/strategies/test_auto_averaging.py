@@ -16,7 +16,7 @@ from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.strategies.averaging.moves import WeightAveraging
-from p2pcodistill.core.strategies.averaging.shares import FACTORS, Share, last_layer, search
+from p2pcodistill.core.strategies.averaging.shares import FACTORS, Share, judge_other_task, last_layer, search
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.schedule import in_turn
 from p2pcodistill.core.telemetry.event import Event
@@ -117,14 +117,31 @@ def test_a_site_that_numbers_its_classes_differently_is_not_harmed() -> None:
     assert other.validate() < 1.02 * alone("b").validate()
 
 
-def test_a_neighbour_with_another_task_shares_all_early_features_and_none_once_it_is_refused() -> None:
+def test_means_without_the_last_layer_are_taken_in_full_or_not_at_all() -> None:
     board = MemoryBoard()
     odd = Site(board, "a", "b", shift=1, validation_steps=4)
     train(600, odd, Site(board, "b", "a"))
     taken = {each.step: each.share for each in odd.told(WeightsAveraged) if each.keeps_last_layer}
     assert {*taken.values()} == {0.5}
     assert taken.keys() - odd.validated_steps, "between searches, too, or the models drift apart"
-    assert max(taken) < min(each.step for each in odd.told(WeightsKept) if "its task differs" in each.why)
+    assert any("its task differs" in each.why for each in odd.told(WeightsKept))
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_a_neighbour_with_an_unrelated_task_does_not_harm_a_short_run(seed: int) -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", "b", validation_steps=4), Site(board, "b", "a")
+    other.inputs = other.inputs[:, torch.randperm(24, generator=torch.Generator().manual_seed(seed))]
+    train(120, site, other)
+    assert site.validate() < 1.02 * alone("a").validate()
+
+
+def test_another_task_may_cost_a_little_at_first_and_only_a_clear_gain_ends_its_refusal() -> None:
+    assert judge_other_task(0.01, 0.01, step=100)[0]
+    is_taken, refused = judge_other_task(0.01, 0.01, step=500)
+    assert not is_taken and not judge_other_task(refused, -0.04, step=525)[0]
+    assert judge_other_task(refused, -0.3, step=5000)[0]
+    assert not judge_other_task(-0.08, 0.09, step=2000)[0]
 
 
 @pytest.mark.parametrize("seed", [0, 1], ids=["same seed", "own seed"])

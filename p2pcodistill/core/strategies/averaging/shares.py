@@ -39,7 +39,8 @@ OTHER_TASK_MARGIN = 5.0
 """`FIRST_MARGIN` for the moving average of what a teacher with another task costs. Early features serve any task."""
 OTHER_TASK_GAIN = 0.01
 """This is taken off that margin, so that later moves have to lower the loss."""
-_MAX_COST = 0.1
+_REFUSED_COST = 0.05
+"""A refusal sets that average to this, so that only a clear gain brings the teacher back."""
 _START_MARGIN = 0.1
 OUTDATED_RATIO = 4
 """A search is repeated once the steps have grown by this factor, however long it takes."""
@@ -90,6 +91,13 @@ def search(loss_of: Callable[[Share], float], factors: tuple[float, ...], margin
     return Share(0.0, False, whole, own)
 
 
+def judge_other_task(average: float, cost: float, step: int) -> tuple[bool, float]:
+    """Whether to take a move without the last layer that has this `cost`, and the new moving `average` of such costs."""
+    average = (2 * max(average, -2 * OTHER_TASK_GAIN) + cost) / 3  # an old gain does not pay for much
+    is_taken = average < min(OTHER_TASK_MARGIN / step - OTHER_TASK_GAIN, MAX_CREDIT)
+    return is_taken, average if is_taken else _REFUSED_COST
+
+
 def last_layer(part: ModelPart, num_outputs: int | None) -> frozenset[str]:
     """The names of the last trained matrix with a row for each output, or else of the last of all, and of its bias."""
     tensors = part.read().tensors
@@ -108,9 +116,7 @@ class Shares:
         self._standing: dict[str, tuple[int, Share]] = {}  # with the incarnation for which it was found
         self._first_loss = math.inf
         self._credits: dict[str, float] = {}
-        self._costs: dict[
-            str, float
-        ] = {}  # of the teachers with another task; infinite once they are refused
+        self._costs: dict[str, float] = {}  # of the teachers with another task
         self._searched_steps: dict[str, int] = {}
         self._statistics, self._gate = FreshStatistics(context), context.gate
         self._num_outputs: int | None = None
@@ -139,13 +145,12 @@ class Shares:
         is_due = step >= OUTDATED_RATIO * self._searched_steps.get(teacher, 0) or self.has_time(teacher, step)
         if is_due and self._judge.is_available:
             self._searched_steps[teacher] = step
-            credit, cost = self._credits.pop(teacher, 0.0), self._costs.pop(teacher, None)
-            move = move if cost is None else replace(move, origin=Origin())
+            credit = self._credits.pop(teacher, 0.0)
+            move = replace(move, origin=Origin()) if teacher in self._costs else move
             if (found := self._search(teacher, move, FACTORS, FIRST_MARGIN / step + credit)) is not None:
+                cost = self._costs.pop(teacher, found.cost)
                 if found.keeps_last_layer:
-                    cost = found.cost if cost is None else (2 * cost + found.cost) / 3
-                    is_taken = cost < OTHER_TASK_MARGIN / step - OTHER_TASK_GAIN and found.cost < _MAX_COST
-                    self._costs[teacher] = cost if is_taken else math.inf
+                    is_taken, self._costs[teacher] = judge_other_task(cost, found.cost, step)
                     found = found._replace(factor=float(is_taken))
                 elif found.factor == 1:
                     self._credits[teacher] = min(max(0.0, credit / 2 - found.cost), MAX_CREDIT)
@@ -179,6 +184,11 @@ class Shares:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from `state`."""
         self._standing = {name: (known, Share(*share)) for name, (known, *share) in state.items()}
+        self._costs = {
+            name: -OTHER_TASK_GAIN if share.factor else _REFUSED_COST
+            for name, (_, share) in self._standing.items()
+            if share.keeps_last_layer
+        }
 
     def _search(
         self, teacher: str, move: WeightDelta, factors: tuple[float, ...], margin: float
