@@ -160,7 +160,8 @@ def test_every_example_is_tested() -> None:
         r"<!-- examples/(\w+)\.py -->\n+```python", "".join(page.read_text() for page in pages)
     )
     tested = {*LOADED, *elsewhere, *included, "branches", "docstrings", "fedprox", "nanogpt", "segmentation"}
-    assert {path.stem for path in EXAMPLES.glob("*.py")} == tested
+    tested.add("cifar10")  # in benchmarks/test_photos.py
+    assert {path.stem for path in EXAMPLES.glob("[!_]*.py")} == tested
 
 
 def test_the_example_of_restarts_does_not_begin_anew_with_another_number_of_ranks(

@@ -30,7 +30,6 @@ from p2pcodistill.core.telemetry.log import EventTail
 
 WAYS = ("alone", "codistilled", "averaged", "global", "flower", "pooled")
 GRAPHS = ("ring", "torus", "exponential", "full")
-_NUM_STEPS = 1000
 
 
 @dataclass(frozen=True)
@@ -42,6 +41,7 @@ class Job:
     num_pixels: int = 16
     num_sites: int = 4
     topology: str = "ring"
+    num_steps: int = 1000
     interval_steps: int = 25
     alpha: float | None = None
     skew: float = 0.0
@@ -61,7 +61,7 @@ JOBS = {
     "iid": Job(2000, num_pixels=32),
     "dirichlet": Job(2000, num_pixels=32, alpha=0.5),
     "straggler": Job(2000, num_pixels=32, step_ms=(600, 200)),
-    **{graph: Job(500, num_pixels=32, num_sites=16, topology=graph) for graph in GRAPHS},
+    **{graph: Job(500, num_pixels=32, num_sites=16, topology=graph, num_steps=500) for graph in GRAPHS},
     "like": Job(),
     "often": Job(interval_steps=5),
     "scarce": Job(num_photos=250),
@@ -121,7 +121,7 @@ def deal(folder: Path, data: dict[str, Any], job: Job, seed: int, *, pools: bool
             start_seed=100 * seed + index * job.has_own_seeds,
             batch_seed=100 * seed + 50 + index,
             batch_size=32 * len(own),
-            num_steps=_NUM_STEPS,
+            num_steps=job.num_steps,
             interval_steps=job.interval_steps,
             slowness=1 if index else job.slowness,
             step_ms=job.step_ms[index > 0],
@@ -138,7 +138,7 @@ def measure(folder: Path, job: Job, way: str) -> list[dict[str, float]]:
     settings: dict[str, Any] = {
         "topology": job.topology,
         "codistillation": table,
-        "training": {"num_steps": _NUM_STEPS},
+        "training": {"num_steps": job.num_steps},
         "max_upload_mbit": 25 / job.interval_steps,
     }
     if way == "global":
