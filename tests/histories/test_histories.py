@@ -117,6 +117,7 @@ def test_beside_an_earlier_release_only_a_small_side_gives_way(
         pytest.param(40402, id="late-step-in-a-confirmed-model"),
         pytest.param(41909, id="late-steps-that-their-site-has-discarded"),
         pytest.param(50620, id="long-time-alone-after-a-lost-folder"),
+        pytest.param(50220, id="cut-that-passes-for-a-slow-link"),
         pytest.param(41903, id="stalled-link-before-the-end"),
         pytest.param(40141, id="member-without-steps-that-starts-again"),
         pytest.param(41839, id="two-short-cuts-without-a-budget"),

@@ -110,12 +110,14 @@ class Sides:
         self._losing_s = min(self._losing_s, self._clock()) if self.is_losing else math.inf
 
     def _in_doubt(self) -> set[str]:
-        """The members whose late steps may begin a backlog that they discard, so that no model should rest on them. On a
-        slow link, all steps are late. Of dense steps, the sites can only agree on the newest version."""
+        """The members whose late steps may begin a backlog that they discard, so that no model should rest on them. One on
+        a slow link never catches up, so it is enough that all its frames are here while others train.
+        Of dense steps, the sites can only agree on the newest version."""
         if self._config.density is None:
             return set()
-        slow = {name for told in self._told.values() for name in told.work.slow or ()}
-        return {name for name, told in self._vetting.told.items() if not told.is_final} - {self._site, *slow}
+        slow = {name for told in self._told.values() if not told.is_final for name in told.work.slow or ()}
+        unfinished = {name for name, told in self._vetting.told.items() if not told.is_final} - {self._site}
+        return {name for name in unfinished if name not in slow or self._arrivals.is_newer_coming(name)}
 
     def preview(self, own: Metadata, max_merged: float) -> None:
         """Like `review` at a site that has no model yet. The verdict only stands if the site has to give way."""
