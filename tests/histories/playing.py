@@ -318,7 +318,13 @@ class Play:
         for pinned in node.store.pinned_schemas.items():
             store.pin_schema(*pinned)
         for frame in itertools.chain(*map(node.store.frames, sorted(node.store.origins))):
-            store.adopt(frame.signed, b"".join(frame.chunks))
+            if frame.is_local or frame.signed.manifest.origin == name:
+                store.adopt(frame.signed, b"".join(frame.chunks))
+            else:  # as it was fetched, or it would not be passed on
+                store.begin(frame.signed)
+                for index, chunk in enumerate(frame.chunks):
+                    store.put_chunk(frame.signed.frame_id, index, chunk)
+                store.complete(frame.signed.frame_id)
 
         def restore() -> None:
             node.forget()
