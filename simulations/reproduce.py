@@ -40,7 +40,6 @@ WITH_OWN_DATA = (
     "table1_banking77",
     "table1_ratings",
     "fig3_cifar100",
-    "fig3_cifar100",
 )
 """Scenarios with claims that only run if they are named: their first lines say which data to download for them."""
 NOT_MEASURED = ("large_batch_long",)

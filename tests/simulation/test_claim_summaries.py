@@ -23,6 +23,15 @@ from p2pcodistill.simulation.scenario.loading import load_scenario
 from simulations import reproduce
 from tools import claims
 
+REPLACED = {
+    "table1_churn": "table1_ratings",
+    "minor_changes": "table1_ratings",
+    "fig3_images": "fig3_cifar100",
+    "fig3_photos": "fig3_cifar100",
+    "regularisation": "fig3_cifar100",
+}
+"""Toy scenarios, and the trial on real data from which the page has their claims."""
+
 
 def scenario(name: str) -> dict[str, Any]:
     return load_scenario_table(reproduce.FILES[name])
@@ -54,7 +63,7 @@ def test_the_page_has_every_claim_of_the_papers_and_every_claim_that_failed() ->
     rows = [row for table in claims.tables().values() for row in table["rows"]]
     lacking = []
     for name, runs in claims.stored().items():
-        if name == "table1_churn":  # the page has these claims on real data, from table1_ratings
+        if any(row[0] == REPLACED.get(name) for row in rows):
             continue
         shown = {key for row in rows if row[0] == name for key in claims.keys_in(row)}
         by_key = {reproduce.claim_key(claim): claim for claim in scenario(name)["claims"]}
