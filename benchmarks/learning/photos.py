@@ -29,7 +29,7 @@ from examples import cifar10
 from p2pcodistill.core.telemetry.log import EventTail
 
 WAYS = ("alone", "codistilled", "averaged", "global", "flower", "pooled")
-GRAPHS = ("ring", "torus", "exponential", "full")
+GRAPHS = ("ring", "torus:4x4", "exponential", "full")
 
 
 @dataclass(frozen=True)
@@ -61,7 +61,10 @@ JOBS = {
     "iid": Job(2000, num_pixels=32),
     "dirichlet": Job(2000, num_pixels=32, alpha=0.5),
     "straggler": Job(2000, num_pixels=32, step_ms=(600, 200)),
-    **{graph: Job(500, num_pixels=32, num_sites=16, topology=graph, num_steps=500) for graph in GRAPHS},
+    **{
+        graph.split(":")[0]: Job(500, num_pixels=32, num_sites=16, topology=graph, num_steps=500)
+        for graph in GRAPHS
+    },
     "like": Job(),
     "often": Job(interval_steps=5),
     "scarce": Job(num_photos=250),
