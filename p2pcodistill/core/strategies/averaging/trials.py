@@ -185,7 +185,10 @@ class MeanTrials:
             self._begin(name, version, move, share, step)
         elif share.keeps_last_layer:
             self._refuse(
-                name, version, step, "its task differs, and means have not lowered the validation loss enough"
+                name,
+                version,
+                step,
+                "its task or its mix of classes differs, and averaging has not lowered the validation loss enough",
             )
         else:
             self._refuse(name, version, step, "no share of its weights has lowered the validation loss")
