@@ -4,7 +4,8 @@
     p2pcodistill simulate examples/cifar10.py --sites 4                   alone, codistilled, and with averaging
     p2pcodistill simulate examples/cifar10.py --sites 4 -- --alpha 0.5    the sites differ in size and classes
 
-Add `--global-model` after `simulate` for that way. `python -m benchmarks photos` trains the same `Learner` beside Flower.
+Add `--global-model` after `simulate` for that way. Each site prints its test accuracy to `group.log` in its run folder.
+`python -m benchmarks photos` trains the same `Learner` beside Flower.
 """
 
 from __future__ import annotations
