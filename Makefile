@@ -76,7 +76,7 @@ site: $(READY) ## the manual as a web site with search, in build/site; a broken 
 bench: $(READY) ## the benchmarks; prints one JSON object per line (ARGS="--store idle" runs one, and records it for make docs)
 	$(BIN)/python -m benchmarks $(ARGS)
 
-bench-peers: $(READY) $(PEERS_READY) ## against Flower (with BANKING77=FOLDER, which has train.csv and test.csv, and CIFAR10=FOLDER), torchft (with TEXTS=FOLDER of .txt files) and hivemind
+bench-peers: $(READY) $(PEERS_READY) ## against Flower (with BANKING77=FOLDER, which has train.csv and test.csv, and CIFAR10=download), torchft (with TEXTS=FOLDER of .txt files) and hivemind
 	$(BIN)/python -m benchmarks $(ARGS) photos $(CIFAR10)
 	$(BIN)/python -m benchmarks $(ARGS) versus_flower $(BANKING77)
 	$(BIN)/python -m benchmarks $(ARGS) versus_torchft $(TEXTS)

@@ -126,7 +126,11 @@ if __name__ == "__main__":
     if digest_in(unlike_sites.PICTURE) != unlike_sites.digest(losses):
         unlike_sites.draw(losses)
         print(f"wrote {unlike_sites.PICTURE}", file=sys.stderr)
-    accuracies = photos.accuracies_of(summary.stored("photos"))
-    if digest_in(photos.PICTURE) != photos.digest(accuracies):
-        photos.draw(accuracies)
-        print(f"wrote {photos.PICTURE}", file=sys.stderr)
+    means = photos.means_of(summary.stored("photos"))
+    for picture, draw in (
+        (photos.WAYS_PICTURE, photos.draw_ways),
+        (photos.GRAPHS_PICTURE, photos.draw_graphs),
+    ):
+        if digest_in(picture) != photos.digest(means):
+            draw(means)
+            print(f"wrote {picture}", file=sys.stderr)

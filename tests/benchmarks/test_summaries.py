@@ -36,8 +36,9 @@ def test_the_picture_of_unlike_sites_shows_their_summary() -> None:
     assert digest_in(unlike_sites.PICTURE) == unlike_sites.digest(losses), "run `make docs`"
 
 
-def test_the_picture_of_photos_shows_their_summary() -> None:
-    assert digest_in(photos.PICTURE) == photos.digest(photos.accuracies_of(summary.stored("photos")))
+def test_the_pictures_of_photos_show_their_summary() -> None:
+    digest = photos.digest(photos.means_of(summary.stored("photos")))
+    assert digest_in(photos.WAYS_PICTURE) == digest_in(photos.GRAPHS_PICTURE) == digest, "run `make docs`"
 
 
 def test_every_benchmark_has_a_summary_and_a_row() -> None:
