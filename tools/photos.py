@@ -34,10 +34,10 @@ Means: TypeAlias = Mapping[str, Sequence[float]]
 
 
 def means_of(runs: Sequence[Run]) -> Means:
-    """By "JOB-WAY FIELD", the mean of the sites under each seed: accuracies in percent, and uploads in megabytes."""
+    """By "JOB-WAY FIELD", the mean of the sites under each seed: accuracies, and uploads in megabytes."""
     means = defaultdict(list)
     for (case, _), line in sorted(by_case_and_seed(runs, "photos").items()):
-        for field, scale in (("own", 100), ("all", 100), ("bytes", 1e-6)):
+        for field, scale in (("own", 1), ("all", 1), ("bytes", 1e-6)):
             if field in line:
                 means[f"{case} {field}"].append(scale * fmean(line[field]))
     return dict(means)
@@ -60,14 +60,16 @@ def draw_ways(means: Means) -> None:
             counts.append(len(each))
             axes.plot([min(each), max(each)], [place, place], color=colour, linewidth=2)
             axes.plot(fmean(each), place, "o", color=colour, markersize=9)
-            axes.annotate(f"{fmean(each):.1f}", (max(each), place), (8, -4), textcoords="offset points")
+            axes.annotate(f"{fmean(each):.1%}", (max(each), place), (8, -4), textcoords="offset points")
+        axes.locator_params(axis="x", nbins=4, steps=[1, 5, 10])
+        axes.xaxis.set_major_formatter("{x:.0%}")
         axes.set_title(title, fontsize=10)
         axes.margins(x=0.2, y=0.1)
         axes.tick_params(axis="y", length=0)
         axes.spines[["top", "right", "left"]].set_visible(False)
     panels[0].set_yticks(range(len(_WAYS)), [words for words, _ in _WAYS.values()])
     panels[0].invert_yaxis()
-    figure.supxlabel(f"test accuracy in % (mean and range of {min(counts)} seeds)", fontsize=10)
+    figure.supxlabel(f"test accuracy (mean and range of {min(counts)} seeds)", fontsize=10)
     figure.suptitle("Four sites with 8000 photos of CIFAR-10 in all", fontweight="bold", fontsize=11)
     figure.savefig(WAYS_PICTURE, metadata={"Description": digest(means)})
 
@@ -81,16 +83,17 @@ def draw_graphs(means: Means) -> None:
     for way in ("alone", "pooled"):
         level = fmean(means[f"ring-{way} all"])
         axes.axhline(level, color=_GREY, linestyle="--")
-        axes.annotate(f"{_WAYS[way][0]}: {level:.1f}", (0, level), (6, 4), textcoords="offset points")
+        axes.annotate(f"{_WAYS[way][0]}: {level:.1%}", (0, level), (6, 4), textcoords="offset points")
     for index, graph in enumerate(_GRAPHS):
         point = fmean(means[f"{graph}-averaged bytes"]), fmean(means[f"{graph}-averaged all"])
         axes.plot(*point, "o", color=_BLUE, markersize=9)
-        offset = (7, 5 if index % 2 else -12)
-        axes.annotate(f"{graph}: {point[1]:.1f}", point, offset, textcoords="offset points", color=_BLUE)
+        offset = (7, -12 if index < 2 else 5)
+        axes.annotate(f"{graph}: {point[1]:.1%}", point, offset, textcoords="offset points", color=_BLUE)
     axes.margins(x=0.2, y=0.1)
+    axes.yaxis.set_major_formatter("{x:.0%}")
     axes.set_xlim(left=0)
     axes.set_xlabel("a site's upload in megabytes")
-    axes.set_ylabel("test accuracy in %")
+    axes.set_ylabel("test accuracy")
     axes.spines[["top", "right"]].set_visible(False)
     figure.suptitle("Sixteen sites with 500 photos each, and --average", fontweight="bold", fontsize=11)
     figure.savefig(GRAPHS_PICTURE, metadata={"Description": digest(means)})
