@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 
 import numpy as np
-from histories.drawing import CUTS, History
+from histories.drawing import History
 from histories.playing import INTERVAL_STEPS, MAX_UPDATES, Play
 
 _ROUNDING = 0.15
@@ -27,8 +27,8 @@ def _excused(history: History) -> set[str]:
     """A concession turns checks off, so it only passes where the manual says that it can happen."""
     if history.steps != "dense":
         return set() if history.has_budget else {"pruned"}
-    has_restarted = any(fault.kind not in CUTS for fault in history.faults)
-    return {"unreverted", "estimate"} if has_restarted else {"unreverted"}
+    has_lost_frames = any(fault.kind in ("wipe", "restore") for fault in history.faults)
+    return {"unreverted", "estimate"} if has_lost_frames else {"unreverted"}
 
 
 def broken(play: Play) -> dict[str, str]:
@@ -126,9 +126,8 @@ class _Audit:
         if reached < 1 - (1 + _LATE_STEPS) / history.num_rounds and "unreverted" not in self._conceded:
             yield "decay", f"the last update in the model was made at {reached:.0%} of the schedule"
         for tally in play.record.confirmed:
-            # A dense loser reverts to its own copy, which may lack the steps that were on their way.
             lost = self._most_of_a_site((self._shares_in(tally) > 1 - _ROUNDING) & ~self._is_whole)
-            if is_exact and lost > _LATE_STEPS * (history.steps == "dense" or bool(self._mute)):
+            if is_exact and lost > _LATE_STEPS * bool(self._mute):
                 yield "confirmed", f"{lost:g} steps of a site have left a confirmed model"
         lacked = self._has_seen & (self._kept < _ROUNDING)
         is_orphan = np.array([self._most_of_a_site(row) > _PARALLEL_STEPS for row in lacked])

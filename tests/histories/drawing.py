@@ -55,7 +55,10 @@ def draw(seed: int) -> History:
                 round(rng.uniform(3, 14), 1),
             )
         )
-    for _ in range(rng.randint(3, 6) if is_storm else rng.randint(1, 4)):
+    fewest, most = (3, 6) if is_storm else (1, 4)
+    if seed % 10 == 7:
+        faults, num_rounds, fewest, most = _short_reunion(rng, names), 12, 0, 1
+    for _ in range(rng.randint(fewest, most)):
         faults += _episode(rng, names, num_rounds, faults)
     return History(
         tuple(sites),
@@ -67,6 +70,15 @@ def draw(seed: int) -> History:
         num_fragments=1 + (rng.random() < 0.08),
         latency_ms=rng.choice([30, 30, 200, 600]),
     )
+
+
+def _short_reunion(rng: random.Random, names: str) -> list[Fault]:
+    """A fork, and another cut while the sides are still catching up with each other."""
+    at, length, gap = (round(rng.uniform(*span), 1) for span in ((0, 3), (4, 7), (0.3, 4)))
+    return [
+        Fault("cut", rng.choice(names), at, length),
+        Fault("cut", rng.choice(names), round(at + length + gap, 1), rng.choice([6, 35])),
+    ]
 
 
 def _episode(rng: random.Random, names: str, num_rounds: int, earlier: list[Fault]) -> list[Fault]:

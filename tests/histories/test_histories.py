@@ -9,6 +9,7 @@ from histories.drawing import Fault, History, draw
 from histories.playing import Play
 
 from p2pcodistill.federated.global_model import forks
+from p2pcodistill.federated.global_model.replay import Replay
 
 SITES = ((6, 1.2), (12, 1.0), (16, 1.05))
 REQUEUES = History(SITES, (Fault("requeue", "c", 1, 8), Fault("requeue", "a", 8, 8)), num_rounds=14)
@@ -49,6 +50,12 @@ KNOWN = {
         "sparse",
         latency_ms=200,
     ),
+    "fragments-of-a-backlog-in-the-winners-model": History(
+        ((6, 1.22), (8, 1.28)),
+        (Fault("cut", "b", 3, 6.7), Fault("cut", "b", 12.4, 35)),
+        num_fragments=2,
+        latency_ms=600,
+    ),
     "stale-peer": STALE_PEER,
     "sparse-stale-peer": STALE_PEER._replace(steps="sparse"),
     "sum-that-goes-offline": History(
@@ -65,6 +72,16 @@ def test_a_known_history_takes_no_more_than_running_the_command_again(name: str)
     assert {*play.followed} <= {"run again"} and not concessions(play)
     if "offline" in name:
         assert any("pruned steps, and goes on" in text for _, text in play.record.said)
+
+
+def test_a_loser_whose_frames_are_gone_says_that_it_estimates(monkeypatch: pytest.MonkeyPatch) -> None:
+    def gone(*_: object) -> bool:
+        raise FileNotFoundError
+
+    monkeypatch.setattr(Replay, "_is_past", gone)
+    play = Play(draw(51208))
+
+    assert [*broken(play)] == ["conceded"] and concessions(play) == {"estimate"}
 
 
 def test_the_winners_agree_while_a_loser_with_few_steps_is_away() -> None:
@@ -118,6 +135,7 @@ def test_beside_an_earlier_release_only_a_small_side_gives_way(
         pytest.param(41909, id="late-steps-that-their-site-has-discarded"),
         pytest.param(50620, id="long-time-alone-after-a-lost-folder"),
         pytest.param(50220, id="cut-that-passes-for-a-slow-link"),
+        pytest.param(51208, id="loser-that-takes-the-model-and-wins-the-next-fork"),
         pytest.param(41903, id="stalled-link-before-the-end"),
         pytest.param(40141, id="member-without-steps-that-starts-again"),
         pytest.param(41839, id="two-short-cuts-without-a-budget"),

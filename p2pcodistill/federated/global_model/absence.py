@@ -155,9 +155,15 @@ class Partitions:
         self._shared.clear()
         return replace(own, metadata=metadata, amounts=amounts)
 
-    def revert(self, own: Contribution, num_exchanges: int, max_late: int) -> Mark:
+    def has_copy(self, own: Contribution, num_exchanges: int) -> bool:
+        """Whether exactly this version of `own` is kept."""
+        return any(
+            mark.num_exchanges == num_exchanges and mark.num_tokens is not None for mark in self._marks(own)
+        )
+
+    def revert(self, own: Contribution, num_exchanges: int, max_late: int, replayed: Mark | None) -> Mark:
         """The site gives way. Returns this version of its contribution, one at most `max_late` off, or an estimate."""
-        mark = self._nearest(own, num_exchanges, max_late)
+        mark = replayed or self._nearest(own, num_exchanges, max_late)
         self._shared = self.before | self._shared  # a third side may yet win
         return mark
 
@@ -166,10 +172,13 @@ class Partitions:
         amounts = own.amounts if metadata.num_exchanges and self.needs_amounts else _nothing()
         return Mark(metadata.num_exchanges, metadata.work.num_tokens, amounts)
 
+    def _marks(self, own: Contribution) -> list[Mark]:
+        return [Mark(0, 0, _nothing()), self._mark(own), *self.before.values(), *self._shared.values()]
+
     def _nearest(self, own: Contribution, number: int, max_distance: int) -> Mark:
         """If no mark is near enough to the version with this `number`, the growth between two is taken to have been even."""
         versions = Versions([own.metadata])
-        marks = [Mark(0, 0, _nothing()), self._mark(own), *self.before.values(), *self._shared.values()]
+        marks = self._marks(own)
 
         def distance(mark: Mark) -> int:
             return versions.distance(self._site, mark.num_exchanges, number)

@@ -43,6 +43,7 @@ from p2pcodistill.federated.global_model.history import Roster
 from p2pcodistill.federated.global_model.origin import Origin
 from p2pcodistill.federated.global_model.pace import Pace
 from p2pcodistill.federated.global_model.rebalancing import age_warning
+from p2pcodistill.federated.global_model.replay import Replay
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.series import steps_per_version
 from p2pcodistill.federated.global_model.sides import Sides
@@ -86,6 +87,7 @@ class Member:
         """What the training checkpoint holds besides `own`, until `catch_up` has contributed it."""
         self._published: Contribution | None = None  # by an earlier launch
         self._stored: Offer | None = None
+        self._replay: Replay | None = None
         self.owners = owners = origin.owners
         start_rms = owners.rms(origin.weights_N, owners.all_turns)
         self.steps: OuterSteps
@@ -191,6 +193,7 @@ class Member:
             not self.has_greeted
             or self.sides.is_losing
             or self.sides.awaited
+            or self._replay is not None
             or (self._gaps is not None and self._gaps.has_work)
         ):
             return True
@@ -243,10 +246,20 @@ class Member:
         """Give way, or take a checkpoint, if that is due. Returns the site's contribution to the model that it has then."""
         if self._gaps is not None:
             return self._gaps.poll()
+        if self._replay is not None and not self._replay.poll():
+            self.sides.extend_wait()
+            return None
+        replay, self._replay = self._replay, None
         if not self.sides.gives_way:
             return None
         kept = self.sides.verdict.model.get(self.roster.site, 0)
-        mark = self.partitions.revert(self.own, kept, self.sides.max_late)
+        replayed = None
+        if replay is not None and replay.number == kept:
+            replayed = replay.found
+        elif self._stored is not None and not self.partitions.has_copy(self.own, kept):
+            self._replay = Replay(self._exchange, self.origin.layout, self._stored, self.own.metadata, kept)
+            return self._take_winners_model()
+        mark = self.partitions.revert(self.own, kept, self.sides.max_late, replayed)
         if mark.num_tokens is None:
             warning = (
                 "this site has no copy of its contribution from when it was cut off, and estimates it: if the loss rises, "

@@ -71,6 +71,11 @@ def is_copy(layout: Layout, frame_step: int) -> bool:
     return frame_step % steps_per_version(layout) > len(layout.fragments)
 
 
+def ends_version(layout: Layout, frame_step: int) -> bool:
+    """Whether a frame is whole, or the record of a series or of its copy."""
+    return len(layout.fragments) == 1 or (frame_step + 1) % (len(layout.fragments) + 1) == 0
+
+
 # --- sending ---------------------------------------------------------------------------------------------------------
 
 

@@ -286,6 +286,10 @@ class Sides:
             self._report(MembersAwaited(step, awaited, reason, self._config.wait_s))
         self.awaited, self._reason = awaited, reason
 
+    def extend_wait(self) -> None:
+        """The site is getting ready to give way, so the time until now is not the winners' fault."""
+        self._waiting_s = math.inf
+
     def _keep(self, losers: Collection[str]) -> None:
         for name in losers:
             self._kept.add(name)
