@@ -13,6 +13,7 @@ from __future__ import annotations
 import argparse
 import math
 import tarfile
+import zlib
 from pathlib import Path
 from typing import Any
 
@@ -52,7 +53,9 @@ def read(path: Path) -> dict[str, Any]:
         else:
             with tarfile.open(path) as tar:
                 files = {Path(each.name).name: file.read() for each in tar if (file := tar.extractfile(each))}
-    except (OSError, EOFError, tarfile.TarError):
+                assert tar.fileobj is not None
+                tar.fileobj.read(-1)  # gzip only compares its checksum at the end
+    except (OSError, EOFError, tarfile.TarError, zlib.error):
         raise SystemExit(f"cannot read {path}: {advice}") from None
     data = {}
     for part, names in (

@@ -69,6 +69,14 @@ def test_the_archive_and_its_folder_give_the_same_photos_unless_they_are_cut(arc
             cifar10.read(path)
 
 
+def test_an_archive_with_a_damaged_block_is_refused(archive: Path) -> None:
+    whole = archive.read_bytes()
+    for start in range(5000, len(whole) - 5000, len(whole) // 20):
+        archive.write_bytes(whole[:start] + bytes(4096) + whole[start + 4096 :])
+        with pytest.raises(SystemExit, match="cannot read"):
+            cifar10.read(archive)
+
+
 @pytest.mark.parametrize("alpha", [None, 0.5])
 def test_sites_share_no_photo_and_only_differ_with_alpha(alpha: float | None) -> None:
     labels = np.arange(50_000) % 10
