@@ -15,6 +15,7 @@ from torch.nn import functional
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.strategies.averaging import shares
 from p2pcodistill.core.strategies.averaging.moves import WeightAveraging
 from p2pcodistill.core.strategies.averaging.shares import FACTORS, Share, judge_other_task, last_layer, search
 from p2pcodistill.core.teachers.part import ModelPart
@@ -125,6 +126,19 @@ def test_means_without_the_last_layer_are_taken_in_full_or_not_at_all() -> None:
     assert {*taken.values()} == {0.5}
     assert taken.keys() - odd.validated_steps, "between searches, too, or the models drift apart"
     assert any("its task or its mix" in each.why for each in odd.told(WeightsKept))
+
+
+def test_a_neighbour_with_another_task_stays_refused_after_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", "b"), Site(board, "b", "a")
+    monkeypatch.setattr(shares, "search", lambda *_: Share(0.0, True, loss=1.2, own_loss=1.0))
+    train(30, site, other)
+    resumed = Site(board, "a", "b")
+    resumed.model.load_state_dict(site.model.state_dict())
+    resumed.codistiller.load_state_dict(site.codistiller.state_dict())
+    monkeypatch.setattr(shares, "search", lambda *_: Share(1.0, True, loss=1.0, own_loss=1.0))
+    train(30, resumed, other)
+    assert resumed.told(WeightsKept) and not resumed.told(WeightsAveraged)
 
 
 @pytest.mark.parametrize("seed", [1, 2])

@@ -40,7 +40,7 @@ OTHER_TASK_MARGIN = 5.0
 OTHER_TASK_GAIN = 0.01
 """This is taken off that margin, so that later moves have to lower the loss."""
 _REFUSED_COST = 0.05
-"""A refusal sets that average to this, so that only a clear gain brings the teacher back."""
+"""A refusal sets that average to this. While its last layer does harm, only a clear gain brings the teacher back."""
 _START_MARGIN = 0.1
 OUTDATED_RATIO = 4
 """A search is repeated once the steps have grown by this factor, however long it takes."""
