@@ -215,7 +215,7 @@ def _describe_costs(folder: Path, codistilled: ArmConfig | None, summary: Summar
         )
     if (minutes := total_duration_s(folder) / 60) >= 1:
         told.append(
-            f"the jobs took {minutes:,.0f} minutes in all, some of them side by side, and without the search"
+            f"the jobs took {minutes:,.0f} minutes in all, some of them side by side, not counting any search"
         )
     return told
 

@@ -42,6 +42,7 @@ from p2pcodistill.simulation.scripts.gpus import Gpus, only_gpus, visible_gpus
 from p2pcodistill.simulation.scripts.guard import p2pcodistill_programs as programs
 from p2pcodistill.simulation.scripts.job import ScriptJob, pass_on_late_warning, require_result
 from p2pcodistill.simulation.scripts.originals import Originals
+from p2pcodistill.simulation.scripts.ways import advice
 
 RUN = Path("runs/latest")
 
@@ -421,6 +422,7 @@ def reported(codistilled: float, averaged: float, teaching: list[Any], *argument
     ("losses", "seeds", "named"),
     [
         ((1, 0.982), "0", "No way was clearly better"),
+        ((1.2, 1.2), "0", "A global model was not tried"),
         ((0.5, 0.495), "0", "too close to tell apart"),
         ((1, 0.982), "012", "best way was averaged"),
     ],
@@ -430,6 +432,13 @@ def test_a_lead_that_may_be_chance_makes_no_best_way(
 ) -> None:
     output = reported(*losses, taught(1, last_version=90), "--seeds", *seeds)
     assert named in output and ("best way" in output) == ("best way" in named)
+
+
+@pytest.mark.parametrize("verdict", ["worse", "better"])
+def test_a_site_that_loses_with_a_global_model_hears_on_which_rows(verdict: str) -> None:
+    summary: Any = {"ways": [{"arm": "global-model", "site": "0", "verdict": verdict}]}
+    told = " ".join(advice(prepared("--global-model"), summary, []))
+    assert ("its own validation rows" in told) == (verdict == "worse")
 
 
 def test_advice_for_several_sites_is_given_once() -> None:

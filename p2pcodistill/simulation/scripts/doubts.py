@@ -46,7 +46,9 @@ def doubts(arms: Sequence[ArmResult], baseline: str | None, shared_files: Sequen
         sites = (
             site if all((site, way) in where for way in ways) else f"{site} ({name})" for site, name in where
         )
-        told.append(f"Warning for {sites_in_words([*dict.fromkeys(sites)])}: {doubt}.")
+        names = [*dict.fromkeys(sites)]
+        each = "each of " if len(names) > 1 and doubt != SAME_BATCHES else ""
+        told.append(f"Warning for {each}{sites_in_words(names)}: {doubt}.")
     return told
 
 

@@ -12,6 +12,11 @@ from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 
+_OWN_ROWS = (
+    "Each site was judged on its own validation rows. If the global model is also meant for the other sites' kinds of "
+    "data, let the script validate on rows of all kinds."
+)
+
 
 def teaching(arms: Sequence[ArmResult]) -> list[str]:
     """What the nodes say of their teachers in the end, under the first seed: a line for each site.
@@ -44,11 +49,14 @@ def advice(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult]
     left_out = set(scenario.report.extra_arms) - {arm.name for arm in scenario.arms}
     if ways and left_out:
         return [f"The script failed in the arm {name}: see its group.log." for name in sorted(left_out)]
+    with_global_model = {arm.name for arm in scenario.arms if scenario.of_arm(arm).global_model is not None}
     if len({entry["arm"] for entry in ways}) < 2:
-        return []
+        has_lost = any(of["arm"] in with_global_model and of["verdict"].endswith("worse") for of in ways)
+        return [_OWN_ROWS] if has_lost else []
     is_open = any(entry["verdict"] == "unknown" for entry in ways)
     if summary["best_way"] is None:
-        return [] if is_open else ["No way was better than training alone."]
+        untried = "" if with_global_model else " A global model was not tried: add --global-model for that."
+        return [] if is_open else [f"No way was better than training alone.{untried}"]
     arm = next(arm for arm in scenario.arms if arm.name == summary["best_way"])
     if not any(of["arm"] == arm.name and of["verdict"] == "better" for of in ways):
         return [
