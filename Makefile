@@ -53,7 +53,7 @@ fuzz: $(READY) ## decode a million mutated frames (ARGS="--num 50000 --seed 7" f
 
 soak: $(READY) ## all fault scenarios, 2,000 random histories, 100 kill -9 in a ring of four, an hour of exchanges (ARGS="--kills 10 --minutes 5" for less)
 	$(BIN)/python -m pytest -m soak
-	PYTHONPATH=tests $(BIN)/python -m histories 50000 52000
+	PYTHONPATH=tests $(BIN)/python -m histories 70000 72000
 	$(BIN)/python tests/soak.py $(ARGS)
 
 check: $(READY) site ## format, lint, types, layers, and the manual's site

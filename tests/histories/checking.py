@@ -15,6 +15,8 @@ _LATE_STEPS = 2
 """So many outer steps of a site may be on their way, for each fragment."""
 _PARALLEL_STEPS = 5
 """No two sites may keep more that were made in parallel: those that are late when a link is cut, and when it opens."""
+_CHAIN_STEPS = 24
+"""After so many dense steps, a site's chain of frames may begin anew."""
 CONCESSIONS = {"estimate": "estimates it", "unreverted": "stay in the model", "pruned": "cannot scale back"}
 """The warnings by which a site says that the model is not exact, and advises a rollback."""
 
@@ -125,9 +127,11 @@ class _Audit:
         )
         if reached < 1 - (1 + _LATE_STEPS) / history.num_rounds and "unreverted" not in self._conceded:
             yield "decay", f"the last update in the model was made at {reached:.0%} of the schedule"
+        # Without its old frames, a dense loser reverts to a copy, which may lack the steps that were on their way.
+        may_lack_frames = history.steps == "dense" and max(map(sum, self._of_site.values())) >= _CHAIN_STEPS
         for tally in play.record.confirmed:
             lost = self._most_of_a_site((self._shares_in(tally) > 1 - _ROUNDING) & ~self._is_whole)
-            if is_exact and lost > _LATE_STEPS * bool(self._mute):
+            if is_exact and lost > _LATE_STEPS * (may_lack_frames or bool(self._mute)):
                 yield "confirmed", f"{lost:g} steps of a site have left a confirmed model"
         lacked = self._has_seen & (self._kept < _ROUNDING)
         is_orphan = np.array([self._most_of_a_site(row) > _PARALLEL_STEPS for row in lacked])
