@@ -136,6 +136,8 @@ def test_beside_an_earlier_release_only_a_small_side_gives_way(
         pytest.param(50620, id="long-time-alone-after-a-lost-folder"),
         pytest.param(50220, id="cut-that-passes-for-a-slow-link"),
         pytest.param(51208, id="loser-that-takes-the-model-and-wins-the-next-fork"),
+        pytest.param(71220, id="sparse-step-that-only-a-training-checkpoint-counts"),
+        pytest.param(70290, id="winners-with-steps-that-a-backup-lacks"),
         pytest.param(41903, id="stalled-link-before-the-end"),
         pytest.param(40141, id="member-without-steps-that-starts-again"),
         pytest.param(41839, id="two-short-cuts-without-a-budget"),

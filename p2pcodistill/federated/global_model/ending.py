@@ -152,7 +152,12 @@ class Ending:
                 f"{', '.join(names)} trained apart, and has yet to take that back: run the same command again there and "
                 "here, at the same time. If it has left for good, list it under `retired`"
             )
-        for name, witnesses in sorted(vetting.lost().items()):
+        lost = vetting.lost()
+        # Their frames need not count here, but without these members no majority is left.
+        rivals = [name for name in member.trusted if vetting.has_lost_steps(name, member.own.metadata)]
+        if 2 * len(rivals) > len(member.trusted):
+            lost.setdefault(member.roster.site, rivals)
+        for name, witnesses in sorted(lost.items()):
             if name in vetting.refused and name not in vetting.replaced:
                 return f"the contribution of {name} is refused: {vetting.refused[name]}"
             advice = (

@@ -130,7 +130,7 @@ def resume(
     ):
         saved = None
     if saved is not None and (published is None or _place(saved.own.metadata) > _place(published.metadata)):
-        own, unpublished = saved.own, saved.unpublished
+        own, unpublished = _with_logged_tokens(saved.own, published), saved.unpublished
         if published is not None:  # the training checkpoint was written, and its frame was not
             metadata = replace(
                 own.metadata,
@@ -181,6 +181,16 @@ def resume(
         ),
     )
     return replace(own, metadata=metadata), unpublished
+
+
+def _with_logged_tokens(saved: Contribution, published: Contribution | None) -> Contribution:
+    """A training checkpoint holds no sparse steps. The tokens of those that the log lacks return to the budget."""
+    told = saved.metadata
+    logged = Metadata() if published is None else published.metadata
+    if not told.work.density or told.num_exchanges == logged.num_exchanges:
+        return saved
+    num_tokens = logged.work.num_tokens if _place(logged)[:2] == _place(told)[:2] else 0
+    return replace(saved, metadata=replace(told, work=replace(told.work, num_tokens=num_tokens)))
 
 
 def _has_reverted(site: str, one: Metadata, other: Metadata) -> bool:

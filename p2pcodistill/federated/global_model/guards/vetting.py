@@ -116,7 +116,6 @@ class Vetting:
         """Whether the model of which `name` has last told could become this site's."""
         told = self.told[name]
         history = told.history
-        heard = (history.heard or {}).get(self._roster.alias(self._roster.site))
         return not (
             name in self._unreadable
             or self.refused.get(name) in (JUMPED, REPLACED)
@@ -124,8 +123,16 @@ class Vetting:
             or history.without != own.history.without
             or history.stage > own.history.stage
             or (self._roster.withdrawals and self._owed_by(told))
-            or (heard is not None and num_lacking(heard, own.history, own.num_exchanges) > self._max_lacking)
+            or self.has_lost_steps(name, own)
         )
+
+    def has_lost_steps(self, name: str, own: Metadata) -> bool:
+        """Whether `name` has told of a model with far more of this site's steps than its `own` contribution still has."""
+        told = self.told.get(name)
+        if told is None or self.other_rollback(told) or told.history.without != own.history.without:
+            return False
+        heard = (told.history.heard or {}).get(self._roster.alias(self._roster.site))
+        return heard is not None and num_lacking(heard, own.history, own.num_exchanges) > self._max_lacking
 
     def is_outdated(self, name: str, own: Metadata) -> bool:
         """Whether `name` has yet to begin again, as this site has."""
