@@ -42,12 +42,10 @@ WITH_OWN_DATA = (
     "fig3_cifar100",
 )
 """Scenarios with claims that only run if they are named: their first lines say which data to download for them."""
-NOT_MEASURED = ("large_batch_long",)
-"""Scenarios whose set-up is fixed, but which have no summary yet. They only run if they are named."""
 CLAIMS = tuple(
     name
     for name, file in FILES.items()
-    if load_scenario_table(file).get("claims") and name not in (*WITH_OWN_DATA, *NOT_MEASURED)
+    if load_scenario_table(file).get("claims") and name not in WITH_OWN_DATA
 )
 """The other scenarios with claims, in the order in which they run."""
 MERGED_INTO = {
@@ -61,8 +59,8 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    known = dict.fromkeys((*CLAIMS, *WITH_OWN_DATA, *NOT_MEASURED))
-    about = f"of {', '.join(known)}; default: all that have been measured and need no data of yours"
+    known = dict.fromkeys((*CLAIMS, *WITH_OWN_DATA))
+    about = f"of {', '.join(known)}; default: all that need no data of yours"
     parser.add_argument("names", nargs="*", metavar="NAME", help=about)
     parser.add_argument(
         "--arms", nargs="+", default=(), metavar="ARM", help="only these; name their baselines, too"

@@ -29,8 +29,9 @@ REPLACED = {
     "fig3_images": "fig3_cifar100",
     "fig3_photos": "fig3_cifar100",
     "regularisation": "fig3_cifar100",
+    "large_batch": "large_batch_long",
 }
-"""Toy scenarios, and the trial on real data from which the page has their claims."""
+"""Toy scenarios, and the larger trial from which the page has their claims."""
 
 
 def scenario(name: str) -> dict[str, Any]:
@@ -45,7 +46,7 @@ def test_the_page_shows_the_summaries() -> None:
 
 def test_no_scenario_has_changed_since_its_summary() -> None:
     summaries = claims.stored()
-    assert summaries.keys() == {*reproduce.CLAIMS, *reproduce.WITH_OWN_DATA} - {*reproduce.NOT_MEASURED}
+    assert summaries.keys() == {*reproduce.CLAIMS, *reproduce.WITH_OWN_DATA}
     stale = [
         name
         for name, runs in summaries.items()
