@@ -131,12 +131,12 @@ def test_means_without_the_last_layer_are_taken_in_full_or_not_at_all() -> None:
 def test_a_neighbour_with_another_task_stays_refused_after_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     board = MemoryBoard()
     site, other = Site(board, "a", "b"), Site(board, "b", "a")
-    monkeypatch.setattr(shares, "search", lambda *_: Share(0.0, True, loss=1.2, own_loss=1.0))
+    monkeypatch.setattr(shares, "search", lambda *_, **__: Share(0.0, True, loss=1.2, own_loss=1.0))
     train(30, site, other)
     resumed = Site(board, "a", "b")
     resumed.model.load_state_dict(site.model.state_dict())
     resumed.codistiller.load_state_dict(site.codistiller.state_dict())
-    monkeypatch.setattr(shares, "search", lambda *_: Share(1.0, True, loss=1.0, own_loss=1.0))
+    monkeypatch.setattr(shares, "search", lambda *_, **__: Share(1.0, True, loss=1.0, own_loss=1.0))
     train(30, resumed, other)
     assert resumed.told(WeightsKept) and not resumed.told(WeightsAveraged)
 
@@ -148,6 +148,15 @@ def test_a_neighbour_with_an_unrelated_task_does_not_harm_a_short_run(seed: int)
     other.inputs = other.inputs[:, torch.randperm(24, generator=torch.Generator().manual_seed(seed))]
     train(120, site, other)
     assert site.validate() < 1.02 * alone("a").validate()
+
+
+@pytest.mark.parametrize(("without_last_layer", "is_left_out"), [(0.9, True), (0.99, False)])
+def test_the_last_layer_of_another_task_is_examined_although_the_whole_mean_passes(
+    without_last_layer: float, is_left_out: bool
+) -> None:
+    losses = {Share(0.0): 1.0, Share(1.0): 0.98, Share(1.0, True): without_last_layer}
+    found = search(losses.__getitem__, FACTORS, 0.0, has_other_task=True)
+    assert found is not None and found[:2] == (1.0, is_left_out)
 
 
 def test_another_task_may_cost_a_little_at_first_and_only_a_clear_gain_ends_its_refusal() -> None:

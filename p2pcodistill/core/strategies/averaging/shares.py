@@ -68,9 +68,16 @@ UNVALIDATED = Share(1.0, keeps_last_layer=True)
 """The gate cannot see the slow harm that the last layer of a site with other classes does."""
 
 
-def search(loss_of: Callable[[Share], float], factors: tuple[float, ...], margin: float) -> Share | None:
+def search(
+    loss_of: Callable[[Share], float],
+    factors: tuple[float, ...],
+    margin: float,
+    *,
+    has_other_task: bool = False,
+) -> Share | None:
     """The first of the `factors` at which the loss exceeds the student's by less than this share of it, or else 0.
-    If the last layer does harm, only the first is tried without it.
+    If the last layer does harm, only the first is tried without it. That of a teacher which `has_other_task` is always
+    examined: it blurs the student's classes, which can pass for a gain if the student is too sure of them.
 
     None if the validation cannot tell, as when it reads a moving average in place of the student."""
     own = loss_of(Share(0.0))
@@ -78,7 +85,7 @@ def search(loss_of: Callable[[Share], float], factors: tuple[float, ...], margin
         return None
     limit = own + margin * abs(own)
     whole = loss_of(Share(factors[0]))
-    if not whole < limit:
+    if has_other_task or not whole < limit:
         body = loss_of(Share(factors[0], True))
         if body < whole - LAST_LAYER_HARM * abs(own):
             return Share(factors[0] if body < limit else 0.0, True, body, own)
@@ -197,7 +204,7 @@ class Shares:
         if not self._judge.is_available:
             return None
         with self._judge.asking(f"weights of {teacher}"), self._trying(teacher, move) as loss_of:
-            return search(loss_of, factors, margin)
+            return search(loss_of, factors, margin, has_other_task=teacher in self._costs)
 
     @contextlib.contextmanager
     def _trying(self, teacher: str, move: WeightDelta) -> Iterator[Callable[[Share], float]]:
