@@ -77,7 +77,7 @@ def search(
 ) -> Share | None:
     """The first of the `factors` at which the loss exceeds the student's by less than this share of it, or else 0.
     If the last layer does harm, only the first is tried without it. That of a teacher which `has_other_task` is always
-    examined: it blurs the student's classes, which can pass for a gain if the student is too sure of them.
+    examined, since its whole mean passes a single validation now and then.
 
     None if the validation cannot tell, as when it reads a moving average in place of the student."""
     own = loss_of(Share(0.0))
