@@ -143,7 +143,12 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.cli.models.evaluate_together import evaluating, print_evaluation, require_evaluable
         from p2pcodistill.core.node import Node
         from p2pcodistill.core.node.process import RESTARTING
-        from p2pcodistill.core.telemetry.state.ending import tell_averaging, tell_endings, tell_teaching
+        from p2pcodistill.core.telemetry.state.ending import (
+            tell_averaging,
+            tell_endings,
+            tell_first_pass,
+            tell_teaching,
+        )
         from p2pcodistill.report.convergence import convergence_in_words
         from p2pcodistill.report.terminal.view import make_view
         from p2pcodistill.services.features import FEATURES
@@ -188,7 +193,11 @@ def _node(options: argparse.Namespace) -> int:
             print(f"p2pcodistill: {escaped(lacking.in_words)}", file=sys.stderr)
             return ConfigError.exit_status
         if outcome.reason == "finished":
-            for told in (*tell_teaching(config.name, node.state), *tell_averaging(config.name, node.state)):
+            for told in (
+                *tell_teaching(config.name, node.state),
+                *tell_first_pass(config.name, node.state),
+                *tell_averaging(config.name, node.state),
+            ):
                 print(told)
             for told in tell_endings(config.name, node.state):
                 print(f"p2pcodistill: {told}", file=sys.stderr)

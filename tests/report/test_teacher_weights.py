@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.core.telemetry.state.ending import _unlearnt, tell_averaging, tell_teaching
+from p2pcodistill.core.telemetry.state.ending import _unlearnt, tell_averaging, tell_first_pass, tell_teaching
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.core.telemetry.training_events import (
     TeachersUnmeasured,
@@ -56,6 +56,16 @@ def test_who_taught_and_how_much() -> None:
     ]
     assert _weight_lines({"run": {"berlin": state}})[0].plain.endswith("tokyo is 1.00 █_▄")
     assert "has weight 1.00" in describe(state)
+
+
+def test_a_site_that_was_taught_on_new_data_is_told_of_the_risk() -> None:
+    taught, rested, averaged, repeated = states = [taught_with(weight) for weight in (1.0, 0.0, 0.3, 1.0)]
+    for state in states:
+        state.learning.update(TeachersWeighed(100, {"tokyo": 0.0}, "validation", is_first_pass=True))
+    averaged.learning.update(WeightsAveraged(100, "tokyo", 1, 75, 1.0, 1.1, 0.5, False, "validation"))
+    repeated.learning.update(TeachersWeighed(100, {"tokyo": 1.0}, "validation"))
+    assert "only once" in tell_first_pass("berlin", taught)[0]
+    assert not any(tell_first_pass("berlin", state) for state in (rested, averaged, repeated))
 
 
 def test_that_nobody_could_teach_is_told_and_is_no_fault() -> None:

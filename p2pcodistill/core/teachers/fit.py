@@ -265,7 +265,7 @@ class TeacherFit:
         self._is_from_validation = source.endswith("validation")
         if self.is_reliable:
             self._gate.outdated = frozenset()
-        self._judge.report(TeachersWeighed(step, dict(self.weights), source))
+        self._judge.report(TeachersWeighed(step, dict(self.weights), source, not self._has_repeated))
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data. Measurements that are under way are left out."""

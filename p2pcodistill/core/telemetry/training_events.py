@@ -174,6 +174,8 @@ class TeachersWeighed(Event):
     step: int
     weights: dict[str, float]
     batches: str
+    is_first_pass: bool = False
+    """Whether the training batches have seemed new to the student so far."""
 
 
 @dataclass(frozen=True, slots=True)

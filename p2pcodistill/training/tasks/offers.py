@@ -62,6 +62,8 @@ class Offers:
     """A key for each validation example, which is the same for those that are not independent, such as one patient's."""
     num_examples: float | None = None
     """The site's training examples, which are its weight in the global model."""
+    count_passes: Callable[[], float | None] | None = None
+    """How often these have been read so far. Without it, the fit of the teachers' weights looks for batches that recur."""
     class_counts: Sequence[float] | None = None
     """How many of these each class has."""
     lengths_N: Tensor | None = None
@@ -102,6 +104,7 @@ class Offers:
             read_held_out=function("read_held_out"),
             held_out_groups=offered("held_out_groups", Sequence) or (),
             num_examples=None if num_examples is None else float(num_examples),
+            count_passes=function("count_passes"),
             class_counts=getattr(task, "class_counts", None),
             lengths_N=offered("lengths_N", Tensor),
             origins=getattr(task, "origins", None),

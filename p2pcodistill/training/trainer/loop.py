@@ -290,6 +290,8 @@ class Training:
         if (exchanging := self._codistiller.exchanging) is not None:
             self._rate *= exchanging.rate_factor
         self._optimizer.step()
+        if (fit := self._codistiller.context.fit) is not None and self._offers.count_passes is not None:
+            fit.repeats.told_passes = self._offers.count_passes()
         self._codistiller.step(is_last=self._step + 1 == self._config.num_steps)
         self._step += 1
         self._follow_budget()

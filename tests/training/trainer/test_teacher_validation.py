@@ -9,7 +9,9 @@ from simulation.test_virtual_scenario import scenario
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.teachers.repeats import tensors_in
+from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.files import write_scenario
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
@@ -66,6 +68,21 @@ def test_what_cannot_be_halved_is_refused():
         learner_of({"name": "images", "max_held_out_examples": 1, "held_out_half": "first"})
     with pytest.raises(ConfigError, match="held_out_half"):
         learner_of({"name": "custom", "task": "rings:Rings", "held_out_half": "first"})
+
+
+def test_the_first_pass_over_a_text_is_known_although_its_short_windows_recur(tmp_path, monkeypatch):
+    monkeypatch.setattr(torch, "set_num_threads", lambda _: None)
+    table = scenario(arms=[{"name": "pair", "kind": "codistilled"}], links=[], faults=[])
+    table["task"]["window_tokens"] = 2
+    table["training"] |= {"batch_size": 200, "num_steps": 100}  # a pass takes 50 steps
+    config = parse_model(ScenarioConfig, table, source="test")
+    config = write_scenario(config, prepare_data(config), tmp_path)
+    run_job(*make_jobs(config), config, tmp_path)
+    events = EventTail(tmp_path / "pair-seed0/tokyo/events.jsonl").read()
+    fits = {
+        (each["step"] < 50, each["is_first_pass"]) for each in events if each["event"] == "teachers-weighed"
+    }
+    assert fits == {(True, True), (False, False)}
 
 
 def test_a_site_whose_teacher_rests_ends_with_the_bits_of_a_lone_site(tmp_path, monkeypatch):

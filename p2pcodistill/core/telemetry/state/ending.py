@@ -79,6 +79,21 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
     return [*map(_whole, told)]
 
 
+def tell_first_pass(site: str, state: CoreState) -> list[str]:
+    """The harm that a fit cannot see: it measures mixtures, which gain even where new labels teach the student more."""
+    was_taught = any(
+        teacher.weights
+        and not (teacher.is_ruined or _has_rested(state, name) or _has_given_weights(state, name))
+        for name, teacher in state.learning.teachers.items()
+    )
+    if not (was_taught and state.learning.is_first_pass):
+        return []
+    return [
+        f"{site} seems to have read its data only once. Even a better model's predictions can hold such a site "
+        "back a little, above all with large batches. Only a comparison with a run alone can show that"
+    ]
+
+
 def averaging_in_words(name: str, teacher: TeacherState) -> str:
     """What a site has taken of the weights of the teacher `name`; empty if it was never to."""
     told, name = [], named(name)

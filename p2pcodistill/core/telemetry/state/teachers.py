@@ -171,6 +171,8 @@ class TeacherTracker:
     step: int = 0
     """The last step that is known."""
     burn_in_steps: int = 0
+    is_first_pass: bool = False
+    """As the last fit has told."""
     _has_swapped: bool = False  # in this launch
     _gated_earlier: set[str] = field(default_factory=set)  # before this launch
 
@@ -212,6 +214,7 @@ class TeacherTracker:
                 self.of(event.teacher).is_ruined = False
                 self._note(self.of(event.teacher), event.step)
             case TeachersWeighed():
+                self.is_first_pass = event.is_first_pass
                 for name, weight in event.weights.items():
                     self.of(name).weigh(event.step, weight)
                     self.of(name).fitted_on = event.batches

@@ -148,6 +148,10 @@ class LanguageModelTask:
         metrics = {"bits_per_byte": loss / math.log(2) * tokens_per_byte}
         return Evaluation(loss, metrics | self._data.streams.progress())
 
+    def count_passes(self) -> float | None:
+        """See `Offers`. Short windows recur by chance, so they cannot show that."""
+        return self._data.streams.progress().get("data_passes")
+
     @torch.no_grad()
     def predict(self, model: nn.Module) -> Predictions:
         """The probabilities of the next token at positions that are spread evenly over the held-out text.
