@@ -191,7 +191,7 @@ async def test_workers_that_hang_are_ended_and_start_again(sites):
     (hung,) = site.all("group-hung")
     assert hung["silent_s"] > 10
     assert [record["restart_in_s"] for record in site.all("group-exited")] == [0.1, None]
-    assert "have made no step for 0:1" in (sites.folder / "berlin.log").read_text()
+    assert "have made no step for 1" in (sites.folder / "berlin.log").read_text()
 
 
 async def test_a_signal_stops_at_a_step_boundary_and_the_same_command_goes_on(sites):

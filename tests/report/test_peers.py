@@ -275,6 +275,12 @@ def test_nobody_misses_a_peer_that_has_finished_until_it_is_back_and_lost() -> N
     assert "1/2 peers (without tokyo)" in describe(progress_of(*connected, *lost))
 
 
+def test_a_peer_whose_name_is_a_number_does_not_read_as_a_count():
+    progress = progress_of()
+    progress.neighbours = ("1",)
+    assert "0/1 peers (without site 1)" in describe(progress)
+
+
 def test_a_site_is_not_said_to_train_before_its_first_step() -> None:
     assert describe(progress_of(STARTED, TRAINING)).startswith("starting")
     assert describe(progress_of(STARTED, TRAINING, FramePublished(1, 5, "keyframe", 1, 2))).startswith(

@@ -10,6 +10,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import FramePublished, NodeStarted
 from p2pcodistill.core.telemetry.state.site import CoreState, Shortfall
 from p2pcodistill.core.telemetry.training_events import TrainingStarted
+from p2pcodistill.core.words import named
 from p2pcodistill.federated.global_model.budget_status import BudgetState
 from p2pcodistill.federated.global_model.events import (
     BudgetSpent,
@@ -337,6 +338,7 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
 
 
 def _listed(names: Sequence[str]) -> str:
+    names = [*map(named, names)]
     return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
 
 

@@ -71,7 +71,6 @@ from p2pcodistill.report.terminal.averaging import final_mean_in_words, wait_in_
 from p2pcodistill.report.terminal.progress import (
     advice_in_words,
     describe,
-    duration,
     gain_in_words,
     published_in_words,
     refusals_in_words,
@@ -247,7 +246,7 @@ def _news(event: Event, progress: SiteState) -> str | None:
         case JobAwaited() | AdmissionAwaited() | MembersChanged():
             return event.in_words
         case GroupHung():
-            return f"its workers have made no step for {duration(event.silent_s)}, so they are restarted"
+            return f"its workers have made no step for {event.silent_s:,.0f} s, so they are restarted"
         case GroupExited(were_starting=True):
             return "its workers were still starting, so there was nothing to save"
         case GroupExited() if progress.state == "stopping" and event.exit_status == 128 + signal.SIGKILL:

@@ -13,11 +13,13 @@ from p2pcodistill.core.telemetry.node_events import ConfigReloaded, GroupStalled
 from p2pcodistill.core.telemetry.state.scores import LOSS
 from p2pcodistill.core.telemetry.state.site import ENDED, printable
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
+from p2pcodistill.core.words import named
 from p2pcodistill.metrics.scores import few_rows_caveat, show
 from p2pcodistill.report.figure_words import ABSENT, against_fp16, byte_count, reasons_in_words, speed
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
 
 _MAX_NAMED_PEERS = 3
+_SERVING = "serving its result to its peers"
 _LATER = {"own model": "codistils its own model", "baseline": "trains alone for its baseline"}
 
 
@@ -58,7 +60,7 @@ def arriving_in_words(progress: SiteState) -> list[str]:
     """Whose first frame is on its way, in one phrase; none if nobody's is."""
     if not (names := progress.arriving_teachers):
         return []
-    whose = " and ".join(names) if len(names) <= _MAX_NAMED_PEERS else f"{len(names)} sites"
+    whose = " and ".join(map(named, names)) if len(names) <= _MAX_NAMED_PEERS else f"{len(names)} sites"
     what = published_in_words(progress)
     if len(names) == 1:
         return [f"the first {what} of {whose} is on its way"]
@@ -67,9 +69,9 @@ def arriving_in_words(progress: SiteState) -> list[str]:
 
 def _others_in_words(progress: SiteState) -> list[str]:
     if progress.has_global_model:
-        held = [name for name, of in progress.learning.teachers.items() if of.in_use]
-        named = " and ".join(filter(None, [", ".join(held[:-1]), *held[-1:]]))
-        told = named if len(held) <= _MAX_NAMED_PEERS else f"{len(held)} members"
+        held = [named(name) for name, of in progress.learning.teachers.items() if of.in_use]
+        listed = " and ".join(filter(None, [", ".join(held[:-1]), *held[-1:]]))
+        told = listed if len(held) <= _MAX_NAMED_PEERS else f"{len(held)} members"
         return [f"with the contributions of {told}"] if held else []
     return [
         f"teacher {name} {_role(progress.learning.of(name))}"
@@ -90,7 +92,7 @@ def _role(teacher: TeacherState) -> str:
 
 def describe(progress: SiteState) -> str:
     """One line about a site, with everything that is known."""
-    parts: list[str] = [progress.state_in_words]
+    parts: list[str] = [_SERVING if progress.state == "serving" else progress.state_in_words]
     if progress.state in _LATER and (later := progress.later_progress):
         return f"{_LATER[progress.state]}, step {later.step}/{later.num_steps}"
     if progress.num_steps is not None:
@@ -116,8 +118,12 @@ def describe(progress: SiteState) -> str:
             "relayed:": [peer for peer in progress.missing_neighbours if peer in progress.relays],
             "finished:": sorted(progress.finished_peers),
         }
-        named = [f" ({how} {', '.join(of)})" for how, of in absent.items() if 0 < len(of) <= _MAX_NAMED_PEERS]
-        parts.append(f"{connected_in_words(progress)} peers{''.join(named)}")
+        notes = [
+            f" ({how} {', '.join(map(named, of))})"
+            for how, of in absent.items()
+            if 0 < len(of) <= _MAX_NAMED_PEERS
+        ]
+        parts.append(f"{connected_in_words(progress)} peers{''.join(notes)}")
     if progress.synthetic is not None:
         if progress.synthetic.mean_staleness_steps is not None:
             parts.append(f"steps behind: {synthetic_steps_behind(progress.synthetic)}")
@@ -134,7 +140,7 @@ def describe(progress: SiteState) -> str:
     if progress.links and progress.state not in ENDED:
         link = min(progress.links.values(), key=rate_mbit)
         thinnest = "link" if len(progress.links) == 1 else "thinnest link"
-        parts.append(f"{thinnest} to {link.peer}: {link_sentence(link)}")
+        parts.append(f"{thinnest} to {named(link.peer)}: {link_sentence(link)}")
     return ", ".join(parts)
 
 
@@ -187,7 +193,7 @@ def reload_in_words(event: ConfigReloaded | Refused) -> str:
 
 def stall_in_words(event: GroupStalled) -> str:
     """That the workers make no steps, and what they said last."""
-    return f"its workers have made no step for {duration(event.silent_s)}{event.last_words}"
+    return f"its workers have made no step for {event.silent_s:,.0f} s{event.last_words}"
 
 
 def refusals_in_words(refusals: Counter[str]) -> str:

@@ -13,6 +13,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingStarted,
     WorkerWarned,
 )
+from p2pcodistill.core.words import named
 from p2pcodistill.report.terminal.run_progress import JobProgress, RunProgress
 from p2pcodistill.report.terminal.view import View
 from p2pcodistill.simulation.finished import FinishedJobs
@@ -86,5 +87,5 @@ def _progress_of(job: Job, scenario: ScenarioConfig) -> JobProgress:
         cost=job.cost,
         num_cores=job.num_cores,
         num_sites=1 if scenario.synthetic is not None else len(job.sites),
-        title=f"{group}, {job.sites[0].name}" if is_apart else group,
+        title=f"{group}, {named(job.sites[0].name)}" if is_apart else group,
     )

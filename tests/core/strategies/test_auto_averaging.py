@@ -125,7 +125,7 @@ def test_means_without_the_last_layer_are_taken_in_full_or_not_at_all() -> None:
     taken = {each.step: each.share for each in odd.told(WeightsAveraged) if each.keeps_last_layer}
     assert {*taken.values()} == {0.5}
     assert taken.keys() - odd.validated_steps, "between searches, too, or the models drift apart"
-    assert any("its task or its mix" in each.why for each in odd.told(WeightsKept))
+    assert any("their tasks or mixes" in each.why for each in odd.told(WeightsKept))
 
 
 def test_a_neighbour_with_another_task_stays_refused_after_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -188,7 +188,7 @@ class MeanTrials:
                 name,
                 version,
                 step,
-                "its task or its mix of classes differs, and averaging has not lowered the validation loss enough",
+                "their tasks or mixes of classes differ, and averaging has not lowered the validation loss enough",
             )
         else:
             self._refuse(name, version, step, "no share of its weights has lowered the validation loss")
