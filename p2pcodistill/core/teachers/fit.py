@@ -265,7 +265,8 @@ class TeacherFit:
         self._is_from_validation = source.endswith("validation")
         if self.is_reliable:
             self._gate.outdated = frozenset()
-        self._judge.report(TeachersWeighed(step, dict(self.weights), source, not self._has_repeated))
+        is_first_pass = self.repeats.would_notice and not self._has_repeated
+        self._judge.report(TeachersWeighed(step, dict(self.weights), source, is_first_pass))
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data. Measurements that are under way are left out."""

@@ -265,7 +265,7 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
     found = [(f"it refused the contribution of {name}: {why}", True) for name, why in end.refused.items()]
     if end.unfinished:
         parts = [
-            f"{name} after step {end.steps[name]}"
+            f"{named(name)} after step {end.steps[name]}"
             if end.steps.get(name) and _has_trained(end, name)
             else name
             for name in end.unfinished

@@ -63,7 +63,8 @@ class Offers:
     num_examples: float | None = None
     """The site's training examples, which are its weight in the global model."""
     count_passes: Callable[[], float | None] | None = None
-    """How often these have been read so far. Without it, the fit of the teachers' weights looks for batches that recur."""
+    """How often these have been read so far. Without it, or if it returns None on all ranks, the fit of the teachers'
+    weights looks for batches that recur."""
     class_counts: Sequence[float] | None = None
     """How many of these each class has."""
     lengths_N: Tensor | None = None

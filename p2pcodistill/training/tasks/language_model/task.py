@@ -150,7 +150,9 @@ class LanguageModelTask:
 
     def count_passes(self) -> float | None:
         """See `Offers`. Short windows recur by chance, so they cannot show that."""
-        return self._data.streams.progress().get("data_passes")
+        progress = self._data.streams.progress()
+        # A streamed document counts as soon as it is begun, however long it is.
+        return None if "num_documents_visited" in progress else progress["data_passes"]
 
     @torch.no_grad()
     def predict(self, model: nn.Module) -> Predictions:
