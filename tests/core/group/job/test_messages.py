@@ -1,6 +1,7 @@
 """A node and its job may be of different releases, and only the link's version tells them so."""
 
 import dataclasses
+import hashlib
 from typing import get_args
 
 import msgpack
@@ -15,9 +16,10 @@ from p2pcodistill.core.group.link_messages import (
     Welcome,
     encode_link_message,
 )
+from p2pcodistill.core.telemetry import training_events
 from p2pcodistill.federated.sums.asking import SumAnswered, SumAsked
 
-OF_VERSION_5 = [
+OF_VERSION_6 = [
     "Attach version token host pid num_ranks",
     "TurnedAway why",
     "Attached spec",
@@ -47,9 +49,8 @@ OF_VERSION_5 = [
     "SumAnswered name number members private has_own_part has_changed present absent error data num_more_bytes",
     "OwnFramesRecovered",
     "CopyWanted origin incarnation step copied_step",
+    "CheckpointWanted index",
 ]
-WITH_DENSITY = ["CheckpointWanted index"]
-"""Nodes and jobs of 0.4.0 refuse that key, so they never meet these."""
 
 
 def test_other_messages_need_another_version():
@@ -60,7 +61,21 @@ def test_other_messages_need_another_version():
         " ".join([kind.__name__, *(field.name for field in dataclasses.fields(kind))])
         for kind in (carried.get(kind, kind) for kind in kinds)
     ]
-    assert (JOB_LINK_VERSION, messages) == (5, OF_VERSION_5 + WITH_DENSITY)
+    assert (JOB_LINK_VERSION, messages) == (6, OF_VERSION_6)
+
+
+def test_other_events_of_training_need_another_version():
+    """A node refuses an event with a field that it does not know. If this fails, raise the version once for the release."""
+    fields = sorted(
+        (kind.name, field.name)
+        for kind in vars(training_events).values()
+        if dataclasses.is_dataclass(kind) and kind.__module__ == training_events.__name__
+        for field in dataclasses.fields(kind)
+    )
+    assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
+        6,
+        "b90127894628acba",
+    )
 
 
 def test_an_offer_that_is_no_log_has_the_fields_that_a_job_of_0_4_0_reads():
