@@ -113,6 +113,14 @@ def test_a_teacher_has_not_taught_while_it_waited_for_its_first_weight() -> None
     assert "in 50 of 150 steps" in tell_teaching("berlin", state)[0]
 
 
+def test_a_late_teacher_does_not_seem_to_have_taught_the_whole_run() -> None:
+    state = SiteState(neighbours=("tokyo",), teachers=("tokyo",))
+    state.learning.update(TeacherSwapped(650, "tokyo", 1, 200))
+    state.learning.update(TeachersWeighed(650, {"tokyo": 1.0}, "validation"))
+    state.learning.step = 800
+    assert "in 150 of 150 steps from step 650 on" in tell_teaching("berlin", state)[0]
+
+
 def test_a_resting_teacher_that_writes_has_taught() -> None:
     state = taught_with(0.0, 0.0)
     state.learning.update(TeacherWrites(0, "tokyo"))

@@ -56,9 +56,11 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
                 f"{site} had next to nothing to learn from the predictions of {named(name)}: they did not help on its data"
             )
         elif teacher.weights:
+            num_usable = learning.num_usable_steps(teacher)
+            since = f" from step {learning.step - num_usable} on" if num_usable < learning.step else ""
             told.append(
                 f"{name} taught {named(site)} in {learning.num_taught_steps(teacher)} of "
-                f"{learning.num_usable_steps(teacher)} steps, with a mean weight of {teacher.mean_weight(learning.step):.2f}"
+                f"{num_usable} steps{since}, with a mean weight of {teacher.mean_weight(learning.step):.2f}"
                 + (f", and no longer helped at step {teacher.dropped_step}" if teacher.dropped_step else "")
             )
     names = state.teachers
@@ -90,7 +92,7 @@ def tell_first_pass(site: str, state: CoreState) -> list[str]:
         return []
     return [
         f"{site} seems to have read its data only once. Even a better model's predictions can hold such a site "
-        "back a little, above all with large batches. Only a comparison with a run alone can show that"
+        "back a little, above all with large batches. Only a comparison with a run alone, as by p2pcodistill simulate, can show that"
     ]
 
 
@@ -104,7 +106,9 @@ def averaging_in_words(name: str, teacher: TeacherState) -> str:
         words += f", with a mean share of {teacher.total_share / count:.2f}" if teacher.total_share else ""
         if teacher.num_without_last_layer:
             words += f" ({teacher.num_without_last_layer} of them without the last layer)"
-        told.append(words + (f"; it left out the last one, as {teacher.unmoved}" if teacher.unmoved else ""))
+        told.append(
+            words + (f"; it left out the last exchange, as {teacher.unmoved}" if teacher.unmoved else "")
+        )
     elif teacher.unmoved:
         told.append(f"never averaged its weights with {name}, as {teacher.unmoved}")
     return _whole(", and ".join(told))
