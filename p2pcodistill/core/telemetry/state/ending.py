@@ -92,7 +92,7 @@ def tell_first_pass(site: str, state: CoreState) -> list[str]:
         return []
     return [
         f"{site} seems to have read its data only once. Even a better model's predictions can hold such a site "
-        "back a little, above all with large batches. Only a comparison with a run alone, as by p2pcodistill simulate, can show that"
+        "back a little, above all with large batches. To find out, compare it with a run alone: p2pcodistill simulate"
     ]
 
 
