@@ -49,6 +49,12 @@ def test_a_site_that_left_out_most_means_of_every_neighbour_is_warned() -> None:
     assert "worse than alone" not in tell_averaging("berlin", state)[-1]
 
 
+def test_a_site_whose_validation_kept_its_last_layer_is_warned() -> None:
+    state = taught_with(0.0)
+    state.learning.update(WeightsAveraged(75, "tokyo", 1, 75, 1.0, 1.1, 0.3, True, "validation"))
+    assert "worse than alone" in tell_averaging("berlin", state)[-1]
+
+
 def test_who_taught_and_how_much() -> None:
     state = taught_with(2.0, 0.0, 1.0)
     assert tell_teaching("berlin", state) == [

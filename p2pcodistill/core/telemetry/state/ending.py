@@ -119,10 +119,10 @@ def tell_averaging(site: str, state: CoreState) -> list[str]:
     teachers = state.learning.teachers.items()
     told = [f"{site} {words}" for name, teacher in teachers if (words := averaging_in_words(name, teacher))]
     averaged = [teacher for _, teacher in teachers if teacher.num_averaged]
-    if averaged and all(teacher.num_unmoved > teacher.num_averaged for teacher in averaged):
+    if averaged and all(map(_seems_unlike, averaged)):
         told.append(
-            f"{site} did not average in most exchanges, which suggests that its data or labels differ. Such a site "
-            "may end a little worse than alone, which only a comparison with a run alone can show"
+            f"{site} kept its last layer or all of its weights in most exchanges, so its data or labels may differ. "
+            "Such a site may end worse than alone, which only a comparison with a run alone can show"
         )
     if count := sum(teacher.num_unvalidated for _, teacher in teachers):
         told.append(
@@ -130,6 +130,12 @@ def tell_averaging(site: str, state: CoreState) -> list[str]:
             "ruined weights, and only if loss gets targets. Give it a validation loss (in a script, validate= of join)"
         )
     return [*map(_whole, told)]
+
+
+def _seems_unlike(teacher: TeacherState) -> bool:
+    """Without a validation, the last layer always stays at home, which tells nothing."""
+    num_rejected = teacher.num_unmoved + teacher.num_without_last_layer - teacher.num_unvalidated
+    return 2 * num_rejected > teacher.num_averaged + teacher.num_unmoved
 
 
 def _whole(sentence: str) -> str:
