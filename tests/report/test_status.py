@@ -106,7 +106,7 @@ def test_a_site_that_trains(tmp_path):
 def test_workers_that_make_no_step_are_told_until_they_do(tmp_path):
     stalled = (*TRAINING, GroupStalled(180.0, "rank 0 has waited"))
     folder = write(tmp_path / "stalled", *stalled)
-    assert shown(folder) == Naming("no step", "3:00", "group.log", "rank 0 has waited")
+    assert shown(folder) == Naming("no step", "180 s", "group.log", "rank 0 has waited")
     assert as_json(folder)["stalled_s"] == 180.0
     folder = write(tmp_path / "going", *stalled, StepMeasured(81, 1.5, 0.2, 0.1, 10.0, 0.0, 1.0))
     assert as_json(folder)["stalled_s"] is None

@@ -881,9 +881,7 @@ def test_a_script_may_give_the_trainer_its_validation(site: Site, tmp_path: Path
     trainer = Trainer(varied(gpt2, 2), arguments(tmp_path, max_steps=2), train_dataset=texts(list))
     integration.codistil(trainer, validate=lambda model: model(text, labels=text).loss)
     trainer.train()
-    assert site.all(TeachersWeighed) == [
-        TeachersWeighed(1, {"tokyo": 2.0}, "own validation", is_first_pass=True)
-    ]
+    assert site.all(TeachersWeighed) == [TeachersWeighed(1, {"tokyo": 2.0}, "own validation")]
 
 
 def test_dropout_does_not_raise_a_teachers_weight_on_training_batches(site: Site, tmp_path: Path) -> None:
