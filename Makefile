@@ -21,13 +21,14 @@ TITAN := $(VENV)/newest-torchtitan
 TITAN_READY := $(TITAN)/.ready
 NEWEST := .venv-newest
 ARGS ?=
+PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 
 # What the GPU check imports, besides PyTorch. Pip adds what these need.
 GPU_PACKAGES := blake3 blosc2 cryptography msgpack networkx numpy pcodec psutil pydantic pyzmq rich safetensors tomli-w
 GPU_BUNDLE := build/gpu-check
 GPU_PYTHON ?= 3.12
 
-.PHONY: demo reproduce test test-newest quick fuzz soak check docs site bench bench-peers gpu-check gpu-bundle clean help
+.PHONY: demo reproduce test test-all test-newest quick fuzz soak check docs site bench bench-peers gpu-check gpu-bundle clean help
 
 demo: $(DEMO_READY) ## two sites codistil on real text, with a live view; ends with a table and a report
 	$(BIN)/p2pcodistill simulate simulations/pair.toml $(ARGS)
@@ -36,17 +37,20 @@ reproduce: $(READY) ## run the scenarios of all claims; takes five hours, resume
 	$(BIN)/python -m simulations.reproduce $(ARGS)
 	$(BIN)/python -m tools.claims
 
-test: $(READY) $(TITAN_READY) ## the test suite
-	$(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder $(ARGS) # 3 even on two cores: tests with real processes wait
+test: $(READY) ## the quick tests, and real nodes in each way: about five minutes on two cores
+	$(PYTEST) -n 2 -m "not slow and not soak" $(ARGS)
 
-test-newest: ## the test suite without constraints.txt, in a fresh .venv-newest; an older PYTHON may get older libraries
+test-all: $(READY) $(TITAN_READY) ## all tests but the drills of make soak: about 45 minutes on two cores
+	$(PYTEST) -n 3 $(ARGS) # 3 even on two cores: tests with real processes wait
+
+test-newest: ## all tests without constraints.txt, in a fresh .venv-newest; an older PYTHON may get older libraries
 	rm -rf $(NEWEST)
 	$(MAKE) $(NEWEST)/.ready VENV=$(NEWEST) PINS=
 	@$(NEWEST)/bin/python -m pip freeze | grep -E '^(torch|transformers)[= ]'
-	$(MAKE) test VENV=$(NEWEST) PINS=
+	$(MAKE) test-all VENV=$(NEWEST) PINS=
 
-quick: $(READY) ## the tests without real sites that take less than a second each: about five minutes on two cores
-	$(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder -m "not slow and not soak" $(ARGS)
+quick: $(READY) ## make test without its real nodes
+	$(PYTEST) -n 2 -m "not slow and not smoke and not soak" $(ARGS)
 
 fuzz: $(READY) ## decode a million mutated frames (ARGS="--num 50000 --seed 7" for another number and seed)
 	$(BIN)/python tests/fuzz_frames.py $(ARGS)

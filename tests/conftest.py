@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 import zmq
-from helpers import forking, slowness
+from helpers import forking, patience, slowness
 from hypothesis import HealthCheck, settings
 
 if TYPE_CHECKING:
@@ -69,8 +69,10 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if slowness.is_slow(item.nodeid):
+    if slowness.is_slow(item.nodeid) and not item.get_closest_marker("smoke"):
         item.add_marker(pytest.mark.slow)
+    if item.nodeid.startswith(slowness.FOLDER) and not item.get_closest_marker("timeout"):
+        item.add_marker(pytest.mark.timeout(2 * patience.LIMIT_S))  # their waits go by progress
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

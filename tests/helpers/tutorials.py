@@ -12,7 +12,7 @@ import sys
 import time
 from pathlib import Path
 
-from helpers.patience import GENEROUS_S
+from helpers.patience import Patience, exit_status
 from helpers.ports import free_ports
 
 from p2pcodistill.cli.commands import main
@@ -69,19 +69,19 @@ class Reader:
         return [record for record in records if record["event"] == kind]
 
     def until(self, site: str, kind: str, **least: int) -> None:
-        deadline_s = time.monotonic() + GENEROUS_S
+        patience = Patience()
         while not any(all(event[key] >= least[key] for key in least) for event in self.events(site, kind)):
-            assert time.monotonic() < deadline_s, (self.root / site / "node.log").read_text()
+            assert not patience.is_over(), (self.root / site / "node.log").read_text()
             time.sleep(0.2)
 
     def common_model(self, *sites: str) -> dict[str, int]:
         """Wait until these have ended with one model. Returns the steps that each member has contributed to it."""
         for site in sites:
-            assert self.nodes[site].wait(2 * GENEROUS_S) == 0, (self.root / site / "node.log").read_text()
+            assert exit_status(self.nodes[site]) == 0, (self.root / site / "node.log").read_text()
         assert len({(self.run_folder(site) / "model/model.safetensors").read_bytes() for site in sites}) == 1
         return dict(self.events(sites[0], "global-model-finished")[-1]["steps"])
 
     def close(self) -> None:
         for node in self.nodes.values():
             node.terminate()
-            node.wait(GENEROUS_S)
+            exit_status(node)

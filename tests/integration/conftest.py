@@ -19,7 +19,7 @@ import pytest
 import tomli_w
 from children.fork_server import working_pid
 from helpers.living import living_descendants
-from helpers.patience import GENEROUS_S
+from helpers.patience import GENEROUS_S, while_working
 from helpers.ports import free_ports
 
 from p2pcodistill.core.group.orphans import adopt_orphans
@@ -129,12 +129,12 @@ class Site:
         return ranks
 
     async def wait(self) -> int:
-        """Wait for the node to end, while it still tells of something new; its exit status."""
+        """Wait for the node to end, while it works or tells of something new; its exit status."""
         assert self.process is not None
         while True:
             num_records = len(self.read())
             try:
-                async with asyncio.timeout(GENEROUS_S):
+                async with while_working():
                     return await self.process.wait()
             except TimeoutError:
                 if len(self.read()) == num_records:
@@ -169,7 +169,7 @@ class Site:
         """The `count`-th event of that name that meets the condition, as soon as it is there."""
         num_read = num_found = 0
         try:
-            async with asyncio.timeout(GENEROUS_S):
+            async with while_working():
                 while True:
                     for record in itertools.islice(self.read(), num_read, None):
                         num_read += 1

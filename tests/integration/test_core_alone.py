@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import tomli_w
-from helpers.patience import GENEROUS_S
+from helpers.patience import exit_status
 from helpers.ports import free_ports
 
 from p2pcodistill.core.identity import Identity
@@ -91,11 +91,11 @@ def test_a_pair_codistils_with_the_core_alone(tmp_path: Path) -> None:
     command = [sys.executable, "-c", ONLY_THE_CORE + NODE]
     nodes = [subprocess.Popen([*command, f"{name}.toml"], cwd=tmp_path) for name in identities]
     try:
-        assert [node.wait(GENEROUS_S) for node in nodes] == [0, 0]
+        assert [exit_status(node) for node in nodes] == [0, 0]
     finally:
         for node in nodes:
             node.terminate()
-            node.wait(GENEROUS_S)
+            exit_status(node)
     assert json.loads((tmp_path / "tokyo.json").read_text()) > 0.9
 
 

@@ -15,6 +15,7 @@ def models_of(site) -> list[bytes]:
     return [path.read_bytes() for path in sorted(site.run_folder.glob("model/*.safetensors"))]
 
 
+@pytest.mark.smoke("global model")
 async def test_unequal_sites_on_a_star_end_alike_although_one_is_killed(sites):
     made = sites.make("berlin", "lagos", "tokyo")
     for site, num_rows, ill_share in zip(made, (600, 200, 100), (0.1, 0.5, 0.9), strict=True):

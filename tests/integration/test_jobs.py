@@ -15,7 +15,7 @@ from typing import Any
 
 import psutil
 import pytest
-from helpers.patience import GENEROUS_S
+from helpers.patience import while_working
 from helpers.wording import Naming
 from integration.conftest import Site, Sites, free_ports
 
@@ -62,7 +62,7 @@ class Pair:
         ]
 
     async def statuses(self, processes: Sequence[asyncio.subprocess.Process]) -> list[int]:
-        async with asyncio.timeout(GENEROUS_S):
+        async with while_working():
             return [await process.wait() for process in processes]
 
     def output(self) -> str:

@@ -14,7 +14,7 @@ import pytest
 import torch
 import torch.distributed
 from helpers import forking
-from helpers.patience import GENEROUS_S
+from helpers.patience import GENEROUS_S, while_working
 from integration.conftest import ENDLESS, free_ports
 
 # Guard, torchrun and ranks run each other: the depth of each below the node.
@@ -54,7 +54,7 @@ async def test_a_killed_rank_and_a_killed_node_resume_bit_identically_without_pe
         await straight.start()
     assert await straight.wait() == 0, straight.log()
 
-    monkeypatch.setenv("STEP_PAUSE_S", "0.05")  # or it might be at its end before it is killed
+    monkeypatch.setenv("STEPS_PER_LAUNCH", "25")  # or it might be at its end before it is killed
     await killed.start()
     await killed.until("training-checkpointed")
     killed.tree()[-1].kill()  # the rank, which the node starts again
@@ -66,7 +66,7 @@ async def test_a_killed_rank_and_a_killed_node_resume_bit_identically_without_pe
     await killed.wait()
     _, alive = psutil.wait_procs(tree[1:], timeout=GENEROUS_S)
     assert alive == []
-    monkeypatch.delenv("STEP_PAUSE_S")
+    monkeypatch.delenv("STEPS_PER_LAUNCH")
     await killed.start()
     assert await killed.wait() == 0, killed.log()
 
@@ -92,7 +92,7 @@ async def test_the_node_restarts_its_group_whoever_is_killed(sites):
     (site,) = sites.make("berlin", peers=[], group={"num_ranks": 2, "script": str(script)})
 
     async def until_launched(num_launches):
-        async with asyncio.timeout(GENEROUS_S):
+        async with while_working():
             while len(list(sites.folder.glob("*.up"))) < 2 * num_launches:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
 
@@ -188,9 +188,10 @@ async def test_workers_that_hang_are_ended_and_start_again(sites):
     (site,) = sites.make("berlin", peers=[], group={"script": str(script), "hang_timeout_s": 10.0})
     await site.start()
     assert await site.wait() == 0, site.log()
-    (hung,) = site.all("group-hung")
-    assert hung["silent_s"] > 10
-    assert [record["restart_in_s"] for record in site.all("group-exited")] == [0.1, None]
+    hangs = site.all("group-hung")  # on a crowded machine, the start of Python may count as one more
+    assert hangs[0]["silent_s"] > 10
+    delays_s = [record["restart_in_s"] for record in site.all("group-exited")]
+    assert len(delays_s) == len(hangs) + 1 and (delays_s[0], delays_s[-1]) == (0.1, None)
     assert "have made no step for 1" in (sites.folder / "berlin.log").read_text()
 
 

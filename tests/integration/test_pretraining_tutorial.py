@@ -8,14 +8,12 @@ import re
 from pathlib import Path
 
 import pytest
-from helpers.patience import GENEROUS_S
 from helpers.tutorials import Reader
 
 PAGE = (Path(__file__).parents[2] / "docs/tutorials/pretraining.md").read_text()
 NUM_TOKENS, NUM_IDS = 150_000, 1024
 
 
-@pytest.mark.timeout(4 * GENEROUS_S)
 def test_from_shards_to_a_model_that_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

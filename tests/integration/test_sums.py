@@ -8,6 +8,7 @@ import sys
 import tomllib
 from pathlib import Path
 
+import pytest
 from helpers.patience import GENEROUS_S
 from helpers.ports import free_ports
 from helpers.tiny_models import save_encoder, write_rows
@@ -18,6 +19,7 @@ from p2pcodistill.cli import commands as cli
 SCRIPT = Path(__file__).with_name("summing_script.py")
 
 
+@pytest.mark.smoke("sums")
 async def test_a_job_and_a_script_sum_although_a_node_is_killed(sites, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(sites.folder))
     berlin, tokyo = sites.make("berlin", "tokyo", sums={}, linger_s=5.0)

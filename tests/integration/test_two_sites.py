@@ -5,6 +5,7 @@ import signal
 import time
 from pathlib import Path
 
+import pytest
 from helpers.faults import TcpProxy
 from helpers.patience import GENEROUS_S
 from integration.conftest import ENDLESS
@@ -13,6 +14,7 @@ from integration.endurance import stop
 from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
 
 
+@pytest.mark.smoke("codistillation")
 async def test_two_sites_codistil_unlike_language_models_and_leave_together(sites, monkeypatch):
     monkeypatch.setenv("STEP_PAUSE_S", "0.01")  # or one might finish before the other has published twice
     berlin, tokyo = sites.make(
