@@ -55,7 +55,7 @@ class ValidationSample:
             chosen = order.sample(batches, min(NUM_BATCHES, len(batches)))
             size = math.ceil(MIN_LABELS / max(1, len(chosen)))
             sampler = [order.sample(rows, min(size, len(rows))) for rows in chosen]
-            loader = DataLoader(loader.dataset, batch_sampler=sampler, collate_fn=loader.collate_fn)
+            loader = loader_like(loader, sampler)
         if isinstance(loader, Iterator):
             raise ValueError("the validation data can only be read once")
         num_tokens = 0
@@ -66,6 +66,27 @@ class ValidationSample:
             )
             if num_tokens >= _MAX_TOKENS:
                 break
+
+
+def loader_like(loader: Any, batches: list[list[int]], *, is_persistent: bool = False) -> DataLoader[Any]:
+    """Reads these `batches` of rows where `loader` reads its own: in workers, if it has any.
+
+    A data set may open its files at the first read. Workers that are forked later would share the offsets of files that
+    the training process has opened, and read each other's rows."""
+    loader = getattr(loader, "base_dataloader", loader)
+    num_workers = min(loader.num_workers, len(batches))
+    return DataLoader(
+        loader.dataset,
+        batch_sampler=batches,
+        collate_fn=loader.collate_fn,
+        num_workers=num_workers,
+        worker_init_fn=loader.worker_init_fn,
+        multiprocessing_context=loader.multiprocessing_context if num_workers else None,
+        persistent_workers=is_persistent and num_workers > 0,
+        generator=torch.Generator(
+            torch.get_default_device()
+        ),  # training draws the numbers that it would have
+    )
 
 
 def mean_loss(losses: Sequence[Tensor]) -> Tensor | None:

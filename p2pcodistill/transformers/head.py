@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from transformers import Trainer
 
+from p2pcodistill.assembly.validation_sample import loader_like
 from p2pcodistill.core.telemetry.training_events import TaskDescribed
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
@@ -59,10 +60,12 @@ class TrainerHead:
 
     def _reader(self, dataset: Any) -> Callable[[list[int]], tuple[dict[str, Any], Tensor]]:
         """What the trainer's own loader makes of rows, without its sampler, which repeats some for the last ranks."""
-        return functools.partial(self._read, self._trainer.get_test_dataloader(dataset))
+        loader = loader_like(self._trainer.get_test_dataloader(dataset), [[]], is_persistent=True)
+        return functools.partial(self._read, loader)
 
     def _read(self, loader: Any, indices: list[int]) -> tuple[dict[str, Any], Tensor]:
-        inputs = dict(loader.collate_fn([loader.dataset[index] for index in indices]))
+        loader.batch_sampler[0] = indices
+        (inputs,) = map(dict, loader)
         names = self._trainer.label_names
         labels_B = inputs.pop(names[0] if len(names) == 1 else "labels", None)
         if not isinstance(labels_B, Tensor):

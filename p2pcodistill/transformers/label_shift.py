@@ -6,6 +6,7 @@ training set has it. Class weights, a focal loss or a balanced sampler would be 
 
 from __future__ import annotations
 
+import itertools
 import logging
 import numbers
 from collections.abc import Iterable, Sized
@@ -14,13 +15,16 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn import functional
+from torch.utils.data import DataLoader
 from transformers import Trainer
 
+from p2pcodistill.assembly.validation_sample import loader_like
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.transformers.logits import head_of, inner_model
 
 MAX_LOADED_EXAMPLES = 20_000
 """A data set without columns is only counted up to this size, because each of its examples has to be loaded."""
+_BATCH_SIZE = 16
 _HEADS = tuple(f"For{what}Classification" for what in ("Sequence", "Image", "Audio", "Video"))
 _LABEL_KEYS = ("labels", "label")
 _logger = logging.getLogger("p2pcodistill")
@@ -52,7 +56,7 @@ def count_classes(trainer: Trainer, *, is_plain: bool) -> list[int] | None:
     """The training examples of each class; None if the trainer's loss is not to be corrected, which a warning explains."""
     if not is_classifier(trainer):
         return None
-    labels = _labels_of(trainer.train_dataset) if is_plain else None
+    labels = _labels_of(trainer.train_dataset, trainer.args.dataloader_num_workers) if is_plain else None
     if labels is None:
         why = (
             "the training set's labels cannot be counted: pass codistil its class_counts="
@@ -72,7 +76,7 @@ def count_classes(trainer: Trainer, *, is_plain: bool) -> list[int] | None:
     return counts
 
 
-def _labels_of(examples: Any) -> Iterable[Any] | None:
+def _labels_of(examples: Any, num_workers: int) -> Iterable[Any] | None:
     if not isinstance(examples, Sized):
         return None
     rows: Any = examples
@@ -82,8 +86,17 @@ def _labels_of(examples: Any) -> Iterable[Any] | None:
             return list(rows.with_format(None)[column][:])
     if not len(rows) or (len(rows) > MAX_LOADED_EXAMPLES and not isinstance(rows, list)):
         return None
+    like = DataLoader(rows, num_workers=0 if isinstance(rows, list) else num_workers, collate_fn=_labels_in)
+    batches = [each.tolist() for each in torch.arange(len(rows), device="cpu").split(_BATCH_SIZE)]
+    labels = [*itertools.takewhile(bool, loader_like(like, batches))]
+    return itertools.chain(*labels) if len(labels) == len(batches) else None
+
+
+def _labels_in(rows: list[Any]) -> list[Any]:
+    """Empty if the rows have none. Each tensor that a worker sends takes an open file, so they become plain data."""
     key = next((key for key in _LABEL_KEYS if hasattr(rows[0], "keys") and key in rows[0]), None)
-    return None if key is None else (rows[index][key] for index in range(len(rows)))
+    labels = [] if key is None else [row[key] for row in rows]
+    return [each.squeeze().tolist() if isinstance(each, Tensor) else each for each in labels]
 
 
 def correction(codistiller: Codistiller, logits: Tensor, labels: Tensor, smoothing: float) -> Tensor:
