@@ -28,7 +28,7 @@ from p2pcodistill.assembly.config.tasks.language_model import KEYS_OF_THE_TEXT
 from p2pcodistill.assembly.model_digest import digest_model
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.config.strict import StrictModel, defaults_of, parse_model
-from p2pcodistill.core.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
+from p2pcodistill.core.gossip.handshake import MismatchAdvice
 from p2pcodistill.core.node.plan import CorePlan, WorkersDescription
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunFolder, RunPaths, stage_of
 from p2pcodistill.core.topology.flooded import FloodedTopology
@@ -92,7 +92,7 @@ class SitePlan(CorePlan[NodeConfig]):
         if config.global_model is not None:
             self.stage = config.global_model.stage
             self.logged_at_start["has_global_model"] = True
-            self.revocable_students = ()  # withholding frames is not enough here; see `topology_digest`
+            self.revocable_students = ()  # withholding frames is not enough here; see `_digest_of`
         place = 0 if config.only_relays else self.roster.names.index(config.name)
         self.task = config.task.located_in(base_folder).of_member(place, len(self.training_members))
         """This site's task, with absolute paths."""
@@ -114,14 +114,25 @@ class SitePlan(CorePlan[NodeConfig]):
     def warning(self) -> str | None:
         """See `CorePlan`."""
         other = super().warning if self._config.global_model is None else self.revocation_warning
-        return self.burn_in_warning or other
+        return ". ".join(filter(None, [self.burn_in_warning or other, self.averaging_warning])) or None
 
     @property
-    def topology_digest(self) -> bytes:
+    def averaging_warning(self) -> str | None:
+        """A fixed share beside a global model is not refused, as "auto" is, because earlier releases accepted it."""
+        table = self._config.codistillation
+        is_asked_for = "averaging_share" in table.model_fields_set and table.averaging_share
+        if self._config.global_model is None or not is_asked_for:
+            return None
+        return (
+            f"codistillation.averaging_share = {table.averaging_share} has no effect, since with [global_model], all "
+            "sites have the same model: remove one of the two"
+        )
+
+    def _digest_of(self, topology: Topology) -> bytes:
         """What hellos state of the topology. With a lead, it also stands for the run's settings and the members' keys, so
         that a site which has not agreed to a change exchanges nothing with those that have. In a global model, it stands for
         the members that the site has revoked itself, too: whoever still serves them would pass its contribution on."""
-        digest = self.topology.digest if self._config.sums is None else with_sums(self.topology.digest)
+        digest = topology.digest if self._config.sums is None else with_sums(topology.digest)
         if self._config.global_model is not None and (revoked := self.roster.having(Status.REVOKED)):
             digest = hashlib.sha256(digest + " ".join(sorted(revoked)).encode()).digest()
         if self._config.consortium is None:
@@ -138,8 +149,9 @@ class SitePlan(CorePlan[NodeConfig]):
                 "pinned its members, has revoked one on its own, or has yet to accept the lead's newest file"
             )
             return MismatchAdvice(members=advice, topology=advice)
-        return MismatchAdvice(
-            topology=f"{PLAIN_ADVICE.topology}, and the table [global_model] on both or neither, as well as [sums]. With "
+        plain = super().mismatch_advice
+        return plain._replace(
+            topology=f"{plain.topology}, and the table [global_model] on both or neither, as well as [sums]. With "
             "that table, both also need the same `revoked`"
         )
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pcodistill.cli.parsing import Commands, add_set
+from p2pcodistill.core.words import run_named
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
@@ -65,7 +66,9 @@ def _privacy(options: argparse.Namespace) -> int:
     balance = _open_ledger(spec, run_folder)
     logged = [*other_runs(run_folder, config.name, config.run)]
     sections = [*describe(config, balance, all_ledgers(spec.ledger), logged)]
-    print(f"Privacy statement of {config.name} for the run {config.run}, {datetime.date.today().isoformat()}")
+    print(
+        f"Privacy statement of {config.name} for {run_named(config.run)}, {datetime.date.today().isoformat()}"
+    )
     for heading, paragraphs in sections:
         print(f"\n{heading}")
         for paragraph in paragraphs:

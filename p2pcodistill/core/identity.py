@@ -53,11 +53,13 @@ def tidy_address(text: str) -> str:
     return _ROOT_DOT.sub("", _SCHEME.sub("tcp://", joined, count=1))
 
 
-def check_site_name(name: str) -> str:
-    """Return `name` if it is a valid site name: at most 63 letters, digits, `_`, `.` and `-`. Else raise IdentityError."""
+def check_site_name(name: str, *, of: str = "a site") -> str:
+    """Return `name` if it is a valid name `of` a site or run: at most 63 ASCII letters, digits, `_`, `.` and `-`. Else raise
+    IdentityError."""
     if not is_site_name(name):
         raise IdentityError(
-            f"{name!r} cannot name a site: use at most 63 letters, digits, '.', '_' or '-', starting with a letter or digit"
+            f"{name!r} cannot name {of}: use at most 63 ASCII letters, digits, '.', '_' or '-', starting with a letter or "
+            "digit"
         )
     return name
 

@@ -15,6 +15,11 @@ def named(site: str) -> str:
     return f"site {site}" if site.isdigit() else site
 
 
+def run_named(run: str, *, article: str = "the ") -> str:
+    """Such as `the run trial`. The default name would stutter there."""
+    return "the default run" if run == "run" else f"{article}run {run}"
+
+
 def aligned_lines(rows: Sequence[Sequence[str]], *, numbers_from: int | None = None) -> list[str]:
     """A table, however wide it gets. The columns from the index `numbers_from` on are aligned to the right."""
     columns = []

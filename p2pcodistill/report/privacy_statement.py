@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.cards import FIELDS
+from p2pcodistill.core.words import run_named
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.privacy.accounting import epsilon_of_change
 from p2pcodistill.federated.privacy.config import ROW, PrivacyPlan
@@ -50,7 +51,7 @@ def _what_leaves(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
     names = ", ".join(peer.name for peer in config.peers) or "none so far"
     later = ", and to any whom the lead admits later" if config.consortium is not None else ""
     yield (
-        f"In the run {config.run}, {config.name} sends changes to the weights of a model to the other members "
+        f"In {run_named(config.run)}, {config.name} sends changes to the weights of a model to the other members "
         f"({names}){later}. It sends no records, and no statistics or results that were measured on them."
     )
     yield (

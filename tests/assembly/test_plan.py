@@ -12,8 +12,9 @@ from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.gossip.handshake import Handshake
 from p2pcodistill.core.identity import Identity
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.errors import ConfigError, HelloMismatchError
 
 
 def test_the_teachers_of_a_group_follow_the_schedule(tmp_path: Path) -> None:
@@ -95,3 +96,47 @@ def test_a_run_of_an_earlier_version_keeps_its_fixed_weight(
         plan.open_run_folder().close()
         assert plan.exchange_spec().codistillation.weight == expected
         assert ("keeps the fixed" in (plan.warning or "")) == (not table)
+
+
+def one_of_four(name: str, folder: Path, **table: Any) -> SitePlan:
+    Identity.generate().save(folder / f"{name}.key")
+    peers = [{"name": other} for other in "abcd" if other != name]
+    config = parse_model(NodeConfig, {"name": name, "peers": peers, **table}, source="site.toml")
+    return SitePlan(config, base_folder=folder)
+
+
+@pytest.mark.parametrize(
+    ("both", "theirs", "words"),
+    [
+        ({}, {"topology": "full"}, "'full', than this site's 'ring': use the same one on both sites$"),
+        ({"global_model": {}}, {"topology": "star"}, "'star', than this site's 'ring'"),
+        ({}, {"topology": "ring", "global_model": {}}, r"topology than this site's 'ring'.*\[global_model\]"),
+    ],
+)
+def test_a_mismatch_of_topologies_names_both_if_the_digest_shows_them(
+    both: dict[str, Any], theirs: dict[str, Any], words: str, tmp_path: Path
+) -> None:
+    plans = one_of_four("a", tmp_path, topology="ring", **both), one_of_four("b", tmp_path, **both, **theirs)
+    ours, other = (
+        Handshake(
+            run="run",
+            members="abcd",
+            topology_digest=plan.topology_digest,
+            model_digest=plan.model_digest,
+            advice=plan.mismatch_advice,
+        )
+        for plan in plans
+    )
+    with pytest.raises(HelloMismatchError, match=words):
+        ours.check("b", other.hello(1))
+
+
+def test_the_log_names_the_members_that_the_graph_leaves_out(tmp_path: Path) -> None:
+    assert one_of_four("a", tmp_path, topology="ring").logged_at_start["distant_members"] == ["c"]
+    assert one_of_four("b", tmp_path, topology="full").logged_at_start["distant_members"] == []
+
+
+def test_a_fixed_share_beside_a_global_model_is_said_to_have_no_effect(tmp_path: Path) -> None:
+    tables: dict[str, Any] = {"topology": "ring", "codistillation": {"averaging_share": 0.5}}
+    assert "0.5 has no effect" in str(one_of_four("a", tmp_path, global_model={}, **tables).warning)
+    assert one_of_four("b", tmp_path, **tables).warning is None

@@ -202,7 +202,7 @@ def test_a_check_starts_nothing_and_tells_what_sites_have_to_agree_on(folder, ca
         assert re.fullmatch(r"trains \d{3},\d{3} parameters on (the CPU|1 GPU)", told[3])
         assert told[6] == Naming(peer, "tunnel", "no address")
         common.append(last)
-    assert common[0] == common[1] and "run run, members and topology " in common[0]
+    assert common[0] == common[1] and "the default run, members and topology " in common[0]
     assert not (folder / "runs").exists()
     for wrong, told in (
         ("group.script=none.py", "none.py does not exist: correct group.script"),

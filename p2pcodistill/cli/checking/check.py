@@ -31,7 +31,7 @@ from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths, is_locked, requir
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.transport.base import check_address, split_address
 from p2pcodistill.core.transport.sockets import explain_bind_error
-from p2pcodistill.core.words import counted
+from p2pcodistill.core.words import counted, run_named
 from p2pcodistill.errors import AddressError, ConfigError, RunFolderError, UserError
 from p2pcodistill.federated.privacy.ledger import require_ledger
 from p2pcodistill.training.tasks.data_summary import ColumnOverview, example_of, overview_of, summarise_data
@@ -220,8 +220,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         yield f"advice: {advice}"
     if not is_known and batch_sizes.hides_unlike_batches(config):
         yield f"advice: {batch_sizes.ADVICE}"
-    if plan.burn_in_warning is not None:
-        yield f"warning: {plan.burn_in_warning}"
+    yield from (f"warning: {why}" for why in (plan.burn_in_warning, plan.averaging_warning) if why)
     if unknown := [peer.name for peer in config.peers if peer.identity is None]:
         yield f"public identities still to be filled in: {', '.join(unknown)}"
     if mute := [name for name in plan.relays if plan.endpoints[name].address is None]:
@@ -247,7 +246,9 @@ def what_must_agree(config: NodeConfig, plan: SitePlan) -> str:
     what = "shared examples" if plan.task.exchanges_predictions else "model"
     model = "" if plan.model_digest == UNKNOWN_MODEL else f", {what} {plan.model_digest.hex()[:12]}"
     members = plan.topology_digest.hex()[:12]
-    return f"the same at every site: run {config.run}, members and topology {members}{model}"
+    return (
+        f"the same at every site: {run_named(config.run, article='')}, members and topology {members}{model}"
+    )
 
 
 def _require_folder(path: Path) -> None:

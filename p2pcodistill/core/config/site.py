@@ -20,6 +20,7 @@ from p2pcodistill.core.config.strict import (
     NonNegativeInt,
     PositiveFloat,
     PositiveInt,
+    RunName,
     SiteName,
     StrictModel,
     parse_model,
@@ -118,7 +119,7 @@ class CoreConfig(StrictModel):
 
     name: SiteName
     """This site's name, as its peers call it."""
-    run: SiteName = "run"
+    run: RunName = "run"
     """Name of the run, the same at every site. Nodes of different runs refuse each other."""
     listen: Annotated[str, read_by(tidy_address)] = "tcp://127.0.0.1:5600"
     """Address to listen on; use `tcp://0.0.0.0:PORT` to be reachable from other machines."""

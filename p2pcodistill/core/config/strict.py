@@ -6,6 +6,7 @@ Errors about unknown keys name the nearest valid one. The models themselves are 
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import json
 import re
@@ -84,6 +85,7 @@ def read_by(parse: Callable[[str], str]) -> BeforeValidator:
 
 
 SiteName = Annotated[str, read_by(check_site_name)]
+RunName = Annotated[str, read_by(lambda name: check_site_name(name, of="a run"))]
 PositiveInt = Annotated[int, Field(ge=1)]
 NonNegativeInt = Annotated[int, Field(ge=0)]
 PositiveFloat = Annotated[float, Field(gt=0, allow_inf_nan=False)]
@@ -205,11 +207,27 @@ def parse_or_list(
             raise _excessive(source, RecursionError()) from None
         return [
             Mistake(keys, _describe(model, one, table), _flag_of(keys, one["type"], flags or {}) or source)
-            for one in found
+            for one in _join_alternatives(model, found, table)
             for keys in (tuple(_keys_of(model, one["loc"])[0]),)
         ]
     except UserError as error:
         raise ConfigError(f"{source}: {error}") from None
+
+
+def _join_alternatives(model: type[BaseModel], errors: Sequence[Any], table: Mapping[str, Any]) -> list[Any]:
+    """For a key that takes several kinds of value, pydantic has an error for each kind, whose name ends the location."""
+    joined: list[Any] = []
+    for error in errors:
+        location, given = error["loc"][:-1], table
+        with contextlib.suppress(LookupError, TypeError, ValueError):
+            for key in _keys_of(model, location)[0]:
+                given = given[int(key) if isinstance(given, list) else key]  # type: ignore[index]
+        is_kind = error["type"] != "missing" and repr(given) == repr(error.get("input"))
+        if is_kind and joined and joined[-1]["loc"] == location:
+            joined[-1]["msg"] += ", or " + error["msg"].removeprefix("Input should be ")
+        else:
+            joined.append(error | {"loc": location} if is_kind and location else error)
+    return joined
 
 
 def _flag_of(keys: tuple[str, ...], error_type: str, flags: Flags) -> str | None:
@@ -242,10 +260,7 @@ def _describe(model: type[StrictModel], error: Any, table: Mapping[str, Any]) ->
     keys, _ = _keys_of(model, location)
     key = ".".join(_by_name(keys, table))
     if error["type"] == "extra_forbidden":
-        _, valid = _keys_of(model, location[:-1])
-        near = difflib.get_close_matches(str(location[-1]).lower(), valid, n=1, cutoff=0.5)
-        hint = f"did you mean {near[0]!r}?" if near else f"valid keys are {', '.join(valid)}"
-        return f"unknown key {key!r}: {hint}"
+        return f"unknown key {key!r}: {_hint_for_unknown(model, location)}"
     if error["type"] == "missing":
         return f"the key {key!r} is missing"
     message = str(error["msg"]).removeprefix("Value error, ")
@@ -258,6 +273,24 @@ def _describe(model: type[StrictModel], error: Any, table: Mapping[str, Any]) ->
     is_shown = isinstance(given, str | int | float | bool) and error["type"] != "user_error"
     shown = f", got {_shorten(repr(given))}" if is_shown else ""
     return f"{key}: {message[:1].lower()}{message[1:]}{shown}"
+
+
+def _hint_for_unknown(model: type[BaseModel], location: Sequence[str | int]) -> str:
+    """A key is either misspelt, or stands in the wrong table."""
+    wrong, (_, valid) = str(location[-1]).lower(), _keys_of(model, location[:-1])
+    homes = ["above the first table"] if len(location) > 1 and wrong in model.model_fields else []
+    homes += [
+        f"under [{name}]"
+        for name, field in model.model_fields.items()
+        if (name,) != tuple(location[:1])
+        and typing.get_origin(field.annotation) not in (tuple, list, dict)
+        and any(wrong in inner.model_fields for inner in _models_in(field.annotation).values())
+    ]
+    near = difflib.get_close_matches(wrong, valid, n=1, cutoff=0.8 if homes else 0.5)
+    belongs = f"it belongs {' or '.join(homes)}"
+    if near:
+        return f"did you mean {near[0]!r}?" + (f" If not, {belongs}" if homes else "")
+    return belongs if homes else f"valid keys are {', '.join(valid)}"
 
 
 def _shorten(text: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 import msgpack
@@ -26,6 +26,8 @@ class MismatchAdvice(NamedTuple):
 
     members: str = "lists different members: both sites must list the same names in the same order"
     topology: str = "has a different topology: use the same topology, with the same weights, on both sites"
+    of_known_topology: Callable[[bytes], str | None] = lambda _digest: None
+    """What is told instead of `topology`, if the peer's digest shows which one it has."""
 
 
 PLAIN_ADVICE = MismatchAdvice()
@@ -93,7 +95,8 @@ class Handshake:
         if hello.members_digest != self._members_digest:
             differences.append(f"{peer} {self._advice.members}")
         elif hello.topology_digest != self._topology_digest:  # with different members it would differ anyway
-            differences.append(f"{peer} {self._advice.topology}")
+            known = self._advice.of_known_topology(hello.topology_digest)
+            differences.append(f"{peer} {known or self._advice.topology}")
         if differences:
             kind = DigestMismatchError if hello.run == self.run else HelloMismatchError
             raise kind("; ".join(differences))

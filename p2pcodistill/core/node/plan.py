@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import os
 from pathlib import Path
 from typing import Any, Generic
@@ -18,7 +20,7 @@ from p2pcodistill.core.config.site import (
     run_folder_of,
 )
 from p2pcodistill.core.config.strict import StrictModel, defaults_of, with_defaults
-from p2pcodistill.core.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
+from p2pcodistill.core.gossip.handshake import MismatchAdvice
 from p2pcodistill.core.gossip.messages import MODEL_DIGEST_BYTES
 from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.identity import Identity, PublicIdentity
@@ -26,13 +28,15 @@ from p2pcodistill.core.runfolder import RunFolder, RunPaths, fixed_weight_of, re
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.flooded import flooded_neighbours
 from p2pcodistill.core.topology.graph import Topology
+from p2pcodistill.core.topology.named import plain_names
 from p2pcodistill.core.transport.base import check_address, is_loopback, split_address
 from p2pcodistill.core.transport.shaper import BYTES_PER_MBIT, UploadCaps
 from p2pcodistill.core.transport.zeromq import Detours, PeerEndpoint
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.errors import ConfigError, TopologyError
 
 UNKNOWN_MODEL = bytes(MODEL_DIGEST_BYTES)
 """The digest of a model that a user's own script makes."""
+MAX_NAMED_MEMBERS = 64
 A_JOB = Path("a job")
 """Stands for the script of a site whose user launches it, and which the node does not know."""
 
@@ -128,8 +132,10 @@ class CorePlan(Generic[ConfigT]):
         self.model_digest = UNKNOWN_MODEL
         """A digest of the settings that decide the model, which should be the same at all sites."""
         self._group = config.group.model_copy(update={"script": self.script})
-        self.logged_at_start: dict[str, Any] = {}
-        """The fields of `NodeStarted` that belong to features."""
+        near = {config.name, *self.neighbours, *gone}
+        distant = [name for name in self.training_members if name not in near]
+        self.logged_at_start: dict[str, Any] = {"distant_members": distant[:MAX_NAMED_MEMBERS]}
+        """The further fields of `NodeStarted`, to which features add theirs."""
 
     def _topology_on(self, graph: Topology) -> Topology:
         """Who fetches whose frames, given the `graph` of the site's file."""
@@ -138,12 +144,33 @@ class CorePlan(Generic[ConfigT]):
     @property
     def topology_digest(self) -> bytes:
         """What hellos state of the topology. Sites that state different digests exchange nothing."""
-        return self.topology.digest
+        return self._digest_of(self.topology)
+
+    def _digest_of(self, topology: Topology) -> bytes:
+        return topology.digest
 
     @property
     def mismatch_advice(self) -> MismatchAdvice:
         """What to do about a peer whose hello states other members, or another `topology_digest`."""
-        return PLAIN_ADVICE
+        return MismatchAdvice(
+            topology=f"has a different topology than this site's {self._config.topology!r}: use the same one, with the "
+            "same weights, on both sites",
+            of_known_topology=lambda digest: self._advice_by_digest.get(digest),
+        )
+
+    @functools.cached_property
+    def _advice_by_digest(self) -> dict[bytes, str]:
+        """A hello only has a digest, so a peer's topology is recognised by trying the names."""
+        names: dict[bytes, str] = {}
+        for name in plain_names():
+            with contextlib.suppress(TopologyError):  # it does not fit this number of members
+                graph = build_topology(name, self.roster.placed)
+                names.setdefault(self._digest_of(self._topology_on(graph)), name)
+        return {
+            digest: f"has a different topology, {name!r}, than this site's {self._config.topology!r}: use the same one "
+            "on both sites"
+            for digest, name in names.items()
+        }
 
     @property
     def warning(self) -> str | None:

@@ -27,6 +27,8 @@ class NodeStarted(Event):
     burn_in_steps: int = 0
     only_relays: bool = False
     has_global_model: bool = False
+    distant_members: list[str] = field(default_factory=list)
+    """Members that train and are no neighbours; the first of them, if there are many."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,6 +44,11 @@ def is_named(spec: str) -> bool:
     return spec.partition(":")[0] in _GENERATORS
 
 
+def plain_names() -> list[str]:
+    """The names that need no numbers."""
+    return [name for name, generator in _GENERATORS.items() if not generator.num_required]
+
+
 def num_sites_of(spec: str) -> int | None:
     """The number of sites that `spec` is for; None: any. Raises TopologyError."""
     generator, parameters = _parse(spec)
