@@ -35,7 +35,7 @@ class RowsCounted(Event):
 @dataclass(frozen=True, slots=True)
 class TrainingStarted(Event):
     """Rank 0 is about to take its first step. `num_parameters` counts elements. `start_step` is above 0 after a resume, or
-    if training starts from a teacher's checkpoint. `num_steps` is 0 for a user's own script, which does not tell, and
+    if training starts from a teacher's checkpoint. `num_steps` is 0 for a script that has not told `join`, and
     in a run with a budget of tokens."""
 
     name: ClassVar[str] = "training-started"
@@ -93,6 +93,18 @@ class StepMeasured(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class StepsCounted(Event):
+    """A script has made `step` updates, whether it logs anything or not. `steps_per_s` spans several of these events, and
+    includes waits. Of the `duration_s` since the last one, the exchange has taken `exchange_s`."""
+
+    name: ClassVar[str] = "steps-counted"
+    step: int
+    steps_per_s: float
+    exchange_s: float
+    duration_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class Evaluated(Event):
     """Held-out loss (mean nats per prediction) after `step` updates, and the task's other metrics by name."""
 
@@ -103,6 +115,8 @@ class Evaluated(Event):
     metrics: dict[str, float] = field(default_factory=dict)
     num_rows: int | None = None
     """Of the held-out data; None if the task does not tell."""
+    is_logged: bool = True
+    """False if the codistiller has measured it by itself, with a function that the training loop gave it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,6 +310,13 @@ class TrainingCheckpointed(Event):
     name: ClassVar[str] = "training-checkpointed"
     step: int
     duration_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class StateKept(Event):
+    """A script has first taken or loaded the codistiller's state, so it seems to have training checkpoints."""
+
+    name: ClassVar[str] = "state-kept"
 
 
 @dataclass(frozen=True, slots=True)
