@@ -28,7 +28,8 @@ class SumsConfig(StrictModel):
     Without the key, `pairs` holds, and the site stops instead of telling which categories follow from others."""
     tells_precision: bool = False
     """For a regression, the site tells under masks how precise its columns are, and whether a few values are more precise or
-    extreme. `p2pcodistill new` writes this. Unless all sites have it, each checks its own values, and a doubt stops all."""
+    extreme. `p2pcodistill new` writes this. Unless all sites have it, each checks its own values, and all stop
+    if one finds values that could mark a few people."""
     may_change: tuple[str, ...] = ()
     """The columns of a regression that the thresholds may merge, recode or leave out, the same at all sites; `["*"]`: any.
     If another column has too few people, all sites stop before the fit."""
