@@ -69,7 +69,7 @@ def note_peers(peers: dict[str, PeerHistory], event: Event, state: SiteState) ->
             for peer in peers.values():
                 peer.note_start()
         case LinkMeasured():
-            _of(peers, event.peer).measure(event)
+            _of(peers, event.peer).measure(state.as_measured(event))
         case PeerDisconnected(has_finished=True):
             _of(peers, event.peer).leave_finished()
         case Refused(peer=str(name)) if event.reason not in ABSENCES:

@@ -176,7 +176,7 @@ def test_plain_lines_tell_once_what_cannot_be_published(clock, stream):
         view.update("pair", "berlin", to_record(SnapshotSkipped(step, "non-finite", "weight holds NaN")))
     assert stream.getvalue().splitlines() == ["pair berlin: could not publish step 50: weight holds NaN"]
     lines = screen("title", {"pair": {"berlin": view._sites["pair", "berlin"].progress}}, 100, 24)
-    assert "! berlin (pair) could not publish step 100: weight holds NaN" in [line.plain for line in lines]
+    assert "! berlin could not publish step 100: weight holds NaN" in [line.plain for line in lines]
 
 
 def test_warnings_of_workers_are_shown_until_they_are_started_again(clock, stream):
@@ -184,7 +184,7 @@ def test_warnings_of_workers_are_shown_until_they_are_started_again(clock, strea
     view.update("pair", "berlin", to_record(WorkerWarned("training on the CPU")))
     progress = view._sites["pair", "berlin"].progress
     lines = screen("title", {"pair": {"berlin": progress}}, 100, 24)
-    assert "! berlin (pair) warns: training on the CPU" in [line.plain for line in lines]
+    assert "! berlin warns: training on the CPU" in [line.plain for line in lines]
     view.update("pair", "berlin", to_record(GroupStarted(1, 1, 10)))
     assert progress.warnings == []
     assert stream.getvalue().splitlines()[0] == "pair berlin: warning: training on the CPU"
@@ -195,7 +195,7 @@ def test_the_last_screen_of_a_site_keeps_its_warnings(num_others: int) -> None:
     warnings = [*(f"column {n} differs" for n in range(num_others)), "the result lacks the rows of lima"]
     berlin = site_progress(*map(WorkerWarned, warnings), NodeStopped("berlin", "finished"))
     lines = plain(screen("title", {"pair": {"berlin": berlin}}, 100, 24))
-    assert lines.count("! berlin (pair) warns: the result lacks the rows of lima") == 1
+    assert lines.count("! berlin warns: the result lacks the rows of lima") == 1
     assert ("! `p2pcodistill status` shows 3 more warning(s)" in lines) == bool(num_others)
 
 
@@ -437,6 +437,6 @@ def test_a_whole_simulation_without_training_is_one_line_with_what_there_is_to_s
     view.update("synthetic", "1000 sites", to_record(fault))
     assert stream.getvalue().splitlines() == [
         "synthetic 1000 sites: simulating, step 1200/2000, steps behind: 34, at most 150, "
-        f"{told}, sent 12.3 GB",
+        "998 sites up, sent 12.3 GB",
         "synthetic 1000 sites: fault: kill of 7 at step 800",
     ]

@@ -65,13 +65,6 @@ def test_a_link_in_words_says_what_was_measured_and_nothing_else() -> None:
     assert [mbit(rate) for rate in (0.0123, 1.0, 12.34, 940.2)] == ["0.012", "1.0", "12.3", "940"]
 
 
-def test_the_line_about_a_site_ends_with_its_thinnest_link() -> None:
-    assert describe(progress_of(STARTED, TRAINING, WIDE, THIN)).endswith(
-        f"thinnest link to tokyo: {link_sentence(THIN)}"
-    )
-    assert describe(progress_of(STARTED, TRAINING, THIN)).endswith(f", link to tokyo: {link_sentence(THIN)}")
-
-
 def test_who_does_not_answer_is_known_until_it_does_or_is_gone() -> None:
     suspected = PeerSuspected("tokyo", 12.0)
     assert progress_of(STARTED, suspected).suspected_peers == {"tokyo": 12.0}
@@ -135,20 +128,20 @@ def lines_of(*events: Event, num_rows: int = 30, connected: tuple[str, ...] = ("
 def test_the_screen_names_who_is_not_listened_to_and_who_does_not_answer() -> None:
     lines = lines_of(QUARANTINED, PeerSuspected("tokyo", 12.0))
     assert lines[-2:] == [
-        "! berlin (ring) ignores lima for 60 s, after 20 refusals, the last of them replayed",
-        Naming("! berlin (ring)", "no answer", "tokyo"),
+        "! berlin ignores lima for 60 s, after 20 refusals, the last of them replayed",
+        Naming("! berlin", "no answer", "tokyo"),
     ]
 
 
 def test_the_screen_shows_the_thinnest_links_where_there_is_room() -> None:
     assert lines_of(WIDE, THIN, PeerDisconnected("tokyo", "lost"))[-2:] == [
-        "~ berlin (ring) to tokyo: not connected",
-        f"~ berlin (ring) to lima: {link_sentence(WIDE)}",
+        "~ berlin to tokyo: not connected",
+        f"~ berlin to lima: {link_sentence(WIDE)}",
     ]
     lines = lines_of(WIDE, THIN)
     assert lines[-2:] == [
-        f"~ berlin (ring) to tokyo: {link_sentence(THIN)}",
-        f"~ berlin (ring) to lima: {link_sentence(WIDE)}",
+        f"~ berlin to tokyo: {link_sentence(THIN)}",
+        f"~ berlin to lima: {link_sentence(WIDE)}",
     ]
     num_without = len(lines) - 2
     assert len(lines_of(WIDE, THIN, num_rows=num_without + 2)) == num_without + 1, "the cursor has the last"
@@ -200,7 +193,7 @@ def test_whom_a_teacher_is_reached_through_is_known_until_it_is_connected() -> N
     progress = progress_of(*events)
     assert progress.relays == {"tokyo": "oslo"}
     assert "1/2 peers (relayed: tokyo)" in describe(progress), "a relay is no neighbour"
-    assert "~ berlin (ring) to tokyo: through oslo" in lines_of(*events[2:], connected=())
+    assert "~ berlin to tokyo: through oslo" in lines_of(*events[2:], connected=())
     progress.update(to_record(PeerConnected("tokyo")))
     assert progress.relays == {} and "2/2 peers" in describe(progress)
     lost = *events, TeacherRelayed("tokyo", None)

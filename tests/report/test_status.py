@@ -54,7 +54,7 @@ TRAINING = (
     TeacherSwapped(55, "tokyo", 1, 50),
     VersionAnnounced("tokyo", 1, 75, 10),
     Refused("lima", "unanswered", "nobody answers at \x1b[31mlima"),
-    FramePublished(1, 50, "keyframe", 10, 20),
+    FramePublished(1, 50, "keyframe", 10**6, 2 * 10**6),
     StepMeasured(80, 1.5, 0.2, 0.1, 10.0, 0.0, 1.0),
 )
 

@@ -2,23 +2,31 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
 
 import torch.distributed as dist
 from torch import Tensor, nn
 
 from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
 from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     StepMeasured,
+    StepsCounted,
     TrainingEnded,
     TrainingStarted,
 )
 
 Number = float | Tensor
 """A float, or a tensor with one element."""
+MIN_COUNT_INTERVAL_S, MAX_COUNT_INTERVAL_S = 1.0, 30.0
+"""Within these limits, steps are counted after each hundredth of the time so far, so that a long run has a short log."""
+NUM_SPEED_INTERVALS = 30
+"""A site that waits for its neighbours trains in bursts, so a single interval says little about the time left."""
 
 
 def to_float(value: Number) -> float:
@@ -53,6 +61,35 @@ class TrainingLog:
         self._first_exchange_s = self._last_exchange_s = exchange_s
         self._last_num_tokens = num_tokens
         self._has_begun = False
+        self._is_logged = True
+        self._num_logged_rows: int | None = None
+        self.logs_validate = False
+        """Whether the script's last `val_loss` is known to be that of `validate`, and so tells its number of rows."""
+        self._counts: deque[tuple[int, float, float]] = deque(
+            maxlen=NUM_SPEED_INTERVALS
+        )  # step, time, exchange
+
+    def count(self, step: int, exchange_s: float) -> None:
+        """After every update: now and then, report the step and the speed. The first update does not count for that, since
+        it may compile the model, or wait for the other sites."""
+        now_s = self._clock()
+        if self._counts:
+            (first_step, first_s, _), (_, last_s, last_exchange_s) = self._counts[0], self._counts[-1]
+            interval_s = min(max(MIN_COUNT_INTERVAL_S, (now_s - self._started_s) / 100), MAX_COUNT_INTERVAL_S)
+            if now_s - last_s < interval_s:
+                return
+            speed = (step - first_step) / (now_s - first_s)
+            self._report(StepsCounted(step, speed, exchange_s - last_exchange_s, now_s - last_s))
+        self._counts.append((step, now_s, exchange_s))
+
+    @contextlib.contextmanager
+    def measuring(self) -> Iterator[None]:
+        """Within this context, a `val_loss` is one that the codistiller has measured by itself."""
+        self._is_logged = False
+        try:
+            yield
+        finally:
+            self._is_logged = True
 
     def add(
         self,
@@ -67,8 +104,7 @@ class TrainingLog:
     ) -> None:
         """Report what is known after `step` updates. The exchange has taken `exchange_s` seconds in total, and the
         updates have had `num_tokens`."""
-        if not self._has_begun:
-            self._begin()
+        self.begin()
         now_s = self._clock()
         if loss is not None:
             duration_s = now_s - self._last_s
@@ -88,7 +124,11 @@ class TrainingLog:
             self._last_step, self._last_s, self._last_exchange_s = step, now_s, exchange_s
         if val_loss is not None:
             named = {name: to_float(value) for name, value in metrics.items()}
-            self._report(Evaluated(step, to_float(val_loss), 0.0, named))
+            if self._is_logged:
+                rows = named.get(ROWS_METRIC, 0.0)
+                self._num_logged_rows, self.logs_validate = int(rows) if 0 < rows < math.inf else None, False
+            num_rows = self._num_logged_rows if self.logs_validate else None
+            self._report(Evaluated(step, to_float(val_loss), 0.0, named, num_rows, is_logged=self._is_logged))
 
     def end(self, step: int, *, is_finished: bool, exchange_s: float) -> None:
         """Report the end of training, unless nothing has been logged before."""
@@ -97,13 +137,16 @@ class TrainingLog:
             self._report(TrainingEnded(step, is_finished, spent_s, self._clock() - self._started_s))
             self._has_begun = False
 
-    def _begin(self) -> None:
+    def begin(self, num_steps: int = 0) -> None:
+        """Report that training has begun, and ends after `num_steps` if these are known. Later calls do nothing."""
+        if self._has_begun:
+            return
         self._has_begun = True
         parameters = list(self._model.parameters())
         self._report(
             TrainingStarted(
                 self._first_step,
-                0,  # only the script knows how many there will be
+                num_steps,
                 sum(parameter.numel() for parameter in parameters),
                 dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1,
                 parameters[0].device.type,

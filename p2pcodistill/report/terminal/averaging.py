@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.core.telemetry.training_events import FinalMeanAwaited, FinalMeanTried
-from p2pcodistill.core.words import named
+from p2pcodistill.core.words import counted, named
 
 
 def wait_in_words(awaited: FinalMeanAwaited) -> str:
@@ -12,6 +13,14 @@ def wait_in_words(awaited: FinalMeanAwaited) -> str:
     return printable(
         f"waits up to {awaited.wait_s:g} s for the last weights of {', '.join(map(named, awaited.teachers))}"
     )
+
+
+def partner_in_words(name: str, teacher: TeacherState) -> str | None:
+    """How often a site has averaged with the neighbour `name` so far; None if it has not."""
+    if not teacher.num_averaged:
+        return None
+    num_tried = teacher.num_averaged + teacher.num_unmoved
+    return f"averages with {named(name)}: {teacher.num_averaged} of {counted(num_tried, 'mean')} taken"
 
 
 def final_mean_in_words(tried: FinalMeanTried) -> str:

@@ -25,6 +25,7 @@ from p2pcodistill.core.telemetry.node_events import (
     JobAwaited,
     MembersChanged,
     MemberTrustChanged,
+    NodeStopping,
     PeerConnected,
     PeerQuarantined,
     PeerRecovered,
@@ -44,6 +45,7 @@ from p2pcodistill.core.telemetry.training_events import (
     FinalMeanAwaited,
     FinalMeanTried,
     StepMeasured,
+    StepsCounted,
     TaskDescribed,
     TeacherExpired,
     TeacherGated,
@@ -72,6 +74,7 @@ from p2pcodistill.report.terminal.progress import (
     advice_in_words,
     describe,
     gain_in_words,
+    next_start_in_words,
     published_in_words,
     refusals_in_words,
     reload_in_words,
@@ -80,6 +83,7 @@ from p2pcodistill.report.terminal.progress import (
 from p2pcodistill.report.terminal.run_progress import RunProgress
 
 MAX_NEWS_CHARACTERS = 4000
+MAX_PROGRESS_CHARACTERS = 120
 WARNING_LABEL = ": warning: "
 """What stands between a site and its warning, for programs that filter these lines."""
 
@@ -153,10 +157,11 @@ class PlainView:
                 isinstance(event, Evaluated | OwnModelAdvanced | BaselineAdvanced | SyntheticMeasured)
                 and silent_s >= self._interval_s
             )
-            or (isinstance(event, StepMeasured) and silent_s >= 4 * self._interval_s)
+            or (isinstance(event, StepMeasured | StepsCounted) and silent_s >= 4 * self._interval_s)
         ):
             shown.line_s = now_s
-            self._print(f"{group} {site}: {describe(shown.progress)}")
+            who = f"{group} {site}: "
+            self._print(who + describe(shown.progress, MAX_PROGRESS_CHARACTERS - len(self._stamp() + who)))
         if now_s - shown.refusal_s >= self._interval_s:
             shown.refusal_s = now_s if self._print_refusals(group, site, shown) else shown.refusal_s
         if self._jobs is not None and now_s - self._jobs_line_s >= self._jobs_interval_s:
@@ -250,7 +255,9 @@ def _news(event: Event, progress: SiteState) -> str | None:
         case GroupExited(were_starting=True):
             return "its workers were still starting, so there was nothing to save"
         case GroupExited() if progress.state == "stopping" and event.exit_status == 128 + signal.SIGKILL:
-            return "its workers were killed, as they did not stop in time: the next start resumes from their last checkpoint"
+            return f"its workers were killed, as they did not stop in time: {next_start_in_words(progress)}"
+        case NodeStopping():
+            return troubles.unsaved_stop(progress)
         case Refused(peer=None, reason="configuration") | ConfigReloaded():
             return reload_in_words(event)
         case GroupExited() if progress.state == "stopping" and event.exit_status != 0:
@@ -272,7 +279,10 @@ def _news(event: Event, progress: SiteState) -> str | None:
         case WorkerWarned():
             return f"warning: {event.why}"
         case TeacherGated(teacher=teacher) | TeacherExpired(teacher=teacher):
-            return f"does not learn from {named(teacher)} for now: {progress.resting_teachers[teacher]}"
+            what = "" if teacher in progress.resting_teachers else "the predictions of "
+            return (
+                f"does not learn from {what}{named(teacher)} for now: {progress.learning.of(teacher).resting}"
+            )
         case TeacherReadmitted():
             return f"learns from {named(event.teacher)} again"
         case WeightsKept() if progress.learning.of(event.teacher).num_unmoved == 1:

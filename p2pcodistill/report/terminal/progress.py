@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
+from collections.abc import Iterator, Sequence
+from enum import IntEnum, auto
 
 from p2pcodistill.assembly.simulation_events import SyntheticMeasured
 from p2pcodistill.assembly.state import SiteState
@@ -13,10 +16,9 @@ from p2pcodistill.core.telemetry.node_events import ConfigReloaded, GroupStalled
 from p2pcodistill.core.telemetry.state.scores import LOSS
 from p2pcodistill.core.telemetry.state.site import ENDED, printable
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
-from p2pcodistill.core.words import named
+from p2pcodistill.core.words import counted, named
 from p2pcodistill.metrics.scores import few_rows_caveat, show
 from p2pcodistill.report.figure_words import ABSENT, against_fp16, byte_count, reasons_in_words, speed
-from p2pcodistill.report.link_words import link_sentence, rate_mbit
 
 _MAX_NAMED_PEERS = 3
 _SERVING = "serving its result to its peers"
@@ -26,7 +28,7 @@ _LATER = {"own model": "codistils its own model", "baseline": "trains alone for 
 def main_metric_in_words(progress: SiteState) -> str | None:
     """The task's own metric at the last evaluation, with the caveat for few rows; None if it only has a loss."""
     scores = progress.scores
-    if scores.metric is None or scores.metric == LOSS:
+    if scores.metric is None or scores.metric == LOSS or scores.is_outdated:
         return None
     caveat = scores.num_rows and few_rows_caveat(scores.num_rows)
     return f"{metric_in_words(scores.metric)} {show(scores.figures[scores.metric])}{f' ({caveat})' if caveat else ''}"
@@ -67,16 +69,25 @@ def arriving_in_words(progress: SiteState) -> list[str]:
     return [f"the first {what}s of {whose} are on their way"]
 
 
+def _listed(names: Sequence[str], plural: str) -> str:
+    if len(names) > _MAX_NAMED_PEERS:
+        return f"{len(names)} {plural}"
+    *first, last = map(named, names)
+    return " and ".join(filter(None, [", ".join(first), last]))
+
+
 def _others_in_words(progress: SiteState) -> list[str]:
+    teachers = progress.learning.teachers
     if progress.has_global_model:
-        held = [named(name) for name, of in progress.learning.teachers.items() if of.in_use]
-        listed = " and ".join(filter(None, [", ".join(held[:-1]), *held[-1:]]))
-        told = listed if len(held) <= _MAX_NAMED_PEERS else f"{len(held)} members"
-        return [f"with the contributions of {told}"] if held else []
-    return [
-        f"teacher {name} {_role(progress.learning.of(name))}"
-        + (f" (its copy here is {steps} step{'' if steps == 1 else 's'} behind)" if steps else "")
+        held = [name for name, of in teachers.items() if of.in_use]
+        return [f"with the contributions of {_listed(held, 'members')}"] if held else []
+    averaged = sorted(name for name, of in teachers.items() if of.has_given_weights and not of.expired)
+    verb = "averaged" if progress.has_finished else "averages"
+    return ([f"{verb} with {_listed(averaged, 'sites')}"] if averaged else []) + [
+        f"teacher {name} {_role(teachers[name])}"
+        + (f" (its copy here is {counted(steps, 'step')} behind)" if steps else "")
         for name, steps in progress.staleness_steps.items()
+        if name not in averaged
     ]
 
 
@@ -90,29 +101,52 @@ def _role(teacher: TeacherState) -> str:
     return "has yet to be measured" if teacher.is_unmeasured else "is of no help for now"
 
 
-def describe(progress: SiteState) -> str:
-    """One line about a site, with everything that is known."""
-    parts: list[str] = [_SERVING if progress.state == "serving" else progress.state_in_words]
+class _Need(IntEnum):
+    """A line that lacks room keeps the parts that are needed most."""
+
+    ALWAYS = auto()
+    TROUBLE = auto()
+    RESULT = auto()
+    OTHERS = auto()
+    TRAINING = auto()
+    TRAFFIC = auto()
+
+
+def describe(progress: SiteState, max_characters: float = math.inf) -> str:
+    """One line about a site, with as much of what is known as fits into `max_characters`."""
+    parts = [*_parts_of(progress)]
+    kept, room = set(), max_characters + len(", ")
+    for index, (need, words) in sorted(enumerate(parts), key=lambda part: part[1][0]):
+        if need is _Need.ALWAYS or len(words) + len(", ") <= room:
+            kept.add(index)
+            room -= len(words) + len(", ")
+    return ", ".join(parts[index][1] for index in sorted(kept))
+
+
+def _parts_of(progress: SiteState) -> Iterator[tuple[_Need, str]]:
     if progress.state in _LATER and (later := progress.later_progress):
-        return f"{_LATER[progress.state]}, step {later.step}/{later.num_steps}"
+        yield _Need.ALWAYS, f"{_LATER[progress.state]}, step {later.step}/{later.num_steps}"
+        return
+    yield _Need.ALWAYS, _SERVING if progress.state == "serving" else progress.state_in_words
     if progress.num_steps is not None:
-        parts.append(f"step {progress.step}/{progress.num_steps}")
+        yield _Need.ALWAYS, f"step {progress.step}/{progress.num_steps}"
     elif progress.is_exact:
-        parts.append("exact fit")
+        yield _Need.ALWAYS, "exact fit"
     elif progress.step:
-        parts.append(f"step {progress.step}")
+        yield _Need.ALWAYS, f"step {progress.step}"
     if (lacking := progress.rows_lacking) is not None and progress.lacking_in_words:
-        parts.append(printable(f"without the rows of {' and '.join([*lacking.members, *lacking.retired])}"))
+        names = " and ".join([*lacking.members, *lacking.retired])
+        yield _Need.ALWAYS, printable(f"without the rows of {names}")
     if spent := progress.budget.in_words:
-        parts.append(spent)
+        yield _Need.TROUBLE, spent
     if progress.loss is not None:
-        parts.append(f"loss {progress.loss:.3f}")
+        yield _Need.TRAINING if progress.val_loss is not None else _Need.RESULT, f"loss {progress.loss:.3f}"
     if progress.val_loss is not None:
-        parts.append(f"held-out {progress.val_loss:.3f}")
+        yield _Need.RESULT, f"held-out {progress.val_loss:.3f}"
     if metric := main_metric_in_words(progress):
-        parts.append(metric)
+        yield _Need.OTHERS, metric
     if progress.neighbours and progress.state not in ENDED:
-        parts += _others_in_words(progress) + arriving_in_words(progress)
+        yield from ((_Need.OTHERS, told) for told in _others_in_words(progress) + arriving_in_words(progress))
         absent = {
             "without": [peer for peer in progress.missing_neighbours if peer not in progress.relays],
             "relayed:": [peer for peer in progress.missing_neighbours if peer in progress.relays],
@@ -123,25 +157,21 @@ def describe(progress: SiteState) -> str:
             for how, of in absent.items()
             if 0 < len(of) <= _MAX_NAMED_PEERS
         ]
-        parts.append(f"{connected_in_words(progress)} peers{''.join(notes)}")
+        need = _Need.TROUBLE if absent["without"] else _Need.TRAINING
+        yield need, f"{connected_in_words(progress)} peers{''.join(notes)}"
     if progress.synthetic is not None:
         if progress.synthetic.mean_staleness_steps is not None:
-            parts.append(f"steps behind: {synthetic_steps_behind(progress.synthetic)}")
-        parts += describe_synthetic(progress.synthetic)
+            yield _Need.RESULT, f"steps behind: {synthetic_steps_behind(progress.synthetic)}"
+        yield from ((_Need.RESULT, told) for told in describe_synthetic(progress.synthetic))
     if progress.num_bytes_sent or progress.num_bytes_received:
-        parts.append(f"sent {byte_count(progress.num_bytes_sent)}")
+        yield _Need.TRAFFIC, f"sent {byte_count(progress.num_bytes_sent)}"
         if progress.synthetic is None:
-            parts.append(f"received {byte_count(progress.num_bytes_received)}")
+            yield _Need.TRAFFIC, f"received {byte_count(progress.num_bytes_received)}"
     if progress.frame_ratio is not None:
-        parts.append(against_fp16(progress.frame_ratio))
-    parts += speed_in_words(progress)
+        yield _Need.TRAFFIC, against_fp16(progress.frame_ratio)
+    yield from ((_Need.TRAINING, told) for told in speed_in_words(progress))
     if progress.time_left_s is not None:
-        parts.append(f"{duration(progress.time_left_s)} left")
-    if progress.links and progress.state not in ENDED:
-        link = min(progress.links.values(), key=rate_mbit)
-        thinnest = "link" if len(progress.links) == 1 else "thinnest link"
-        parts.append(f"{thinnest} to {named(link.peer)}: {link_sentence(link)}")
-    return ", ".join(parts)
+        yield _Need.RESULT, f"{duration(progress.time_left_s)} left"
 
 
 def speed_in_words(progress: SiteState) -> list[str]:
@@ -194,6 +224,15 @@ def reload_in_words(event: ConfigReloaded | Refused) -> str:
 def stall_in_words(event: GroupStalled) -> str:
     """That the workers make no steps, and what they said last."""
     return f"its workers have made no step for {event.silent_s:,.0f} s{event.last_words}"
+
+
+def next_start_in_words(progress: SiteState) -> str:
+    """Where training goes on if the workers end now."""
+    if progress.has_checkpoints:
+        return "the next start resumes from their last checkpoint"
+    if progress.has_global_model:
+        return "the node knows of no training checkpoint, so only what the site has contributed is kept"
+    return "the node knows of no training checkpoint, so the training begins anew at the next start"
 
 
 def refusals_in_words(refusals: Counter[str]) -> str:

@@ -20,6 +20,7 @@ from p2pcodistill.report.figure_words import ABSENT, byte_count, number, speed, 
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
 from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.terminal import troubles
+from p2pcodistill.report.terminal.averaging import partner_in_words
 from p2pcodistill.report.terminal.progress import (
     advice_in_words,
     arriving_in_words,
@@ -114,7 +115,8 @@ def screen(
     room = max(0, max_body_lines - len(body))
     estimates = _estimate_lines(groups, room)
     lines, room = lines + estimates, room - len(estimates)
-    lines += _wrap([*_link_lines(groups), *_weight_lines(groups)][:room], num_columns, room)[:room]
+    further = [*_averaging_lines(groups), *_link_lines(groups), *_weight_lines(groups)]
+    lines += _wrap(further[:room], num_columns, room)[:room]
     for line in lines:
         line.no_wrap = True
         line.truncate(num_columns, overflow="ellipsis")
@@ -183,6 +185,8 @@ def _lay_out(sites: Sequence[tuple[str, SiteState]], num_columns: int) -> tuple[
         words["metric"] = first, last
     else:
         words.pop("metric", None)
+    if sites and all(progress.counts_steps and progress.loss is None for _, progress in sites):
+        words.pop("loss", None)
     if not any(progress.tokens_per_s for _, progress in sites):
         words.pop("tokens", None)
     if not any(progress.recent_waiting_s and progress.neighbours for _, progress in sites):
@@ -256,7 +260,7 @@ def _cells(site: str, progress: SiteState) -> dict[str, Text]:
 
 
 def _metric(scores: ScoreState) -> str:
-    if scores.metric is None or scores.metric == LOSS:
+    if scores.metric is None or scores.metric == LOSS or scores.is_outdated:
         return ABSENT
     is_few = scores.num_rows is not None and scores.num_rows < FEW_ROWS
     return show(scores.figures[scores.metric]) + (f" ({scores.num_rows} rows)" if is_few else "")
@@ -320,8 +324,11 @@ def _fold(sites: Mapping[str, SiteState]) -> str:
 
 def _named(groups: Groups) -> list[tuple[str, SiteState]]:
     """All sites, each with the name that notices give it."""
+    is_single = sum(map(len, groups.values())) == 1
     return [
-        (f"{site} ({group})", progress) for group, sites in groups.items() for site, progress in sites.items()
+        (site if is_single else f"{site} ({group})", progress)
+        for group, sites in groups.items()
+        for site, progress in sites.items()
     ]
 
 
@@ -349,12 +356,11 @@ def _estimate_lines(groups: Groups, max_lines: int) -> list[Text]:
 def _result_lines(groups: Groups) -> list[Text]:
     """With which global model sites have ended, and whether they have gained."""
     lines = []
-    for group, sites in groups.items():
-        for site, progress in sites.items():
-            if (model := progress.global_model) is not None and model.finished is not None:
-                lines += [f"{site} ({group}) {told}" for told in state_in_words(model, site)]
-            outcome = gain_in_words(progress), advice_in_words(progress)
-            lines += [f"{site} ({group}): {line}" for line in outcome if line]
+    for who, progress in _named(groups):
+        if (model := progress.global_model) is not None and model.finished is not None:
+            lines += [f"{who} {told}" for told in state_in_words(model, progress.site)]
+        outcome = gain_in_words(progress), advice_in_words(progress)
+        lines += [f"{who}: {line}" for line in outcome if line]
     return [Text(printable(line, max_characters=600), style="bold") for line in lines[-MAX_WARNING_LINES:]]
 
 
@@ -372,7 +378,7 @@ def _warning_lines(groups: Groups) -> list[Text]:
     by_kind: dict[str, list[str]] = {kind: [] for kind in troubles.KINDS}
     for who, progress in _named(groups):
         for kind, words, lead in troubles.troubles_of(progress):
-            if progress.state not in ENDED or kind in ("publishing", "model"):
+            if progress.state not in ENDED or kind in ("publishing", "model", "stop"):
                 by_kind[kind].append(f"! {who}{lead} {words}")
     lines = [line for of_kind in by_kind.values() for line in of_kind]
     return [Text(printable(line), style="yellow") for line in lines[-MAX_WARNING_LINES:]]
@@ -416,6 +422,17 @@ def _synthetic_lines(groups: Groups) -> list[Text]:
     ]
 
 
+def _averaging_lines(groups: Groups) -> list[Text]:
+    """With whom each site averages."""
+    lines = [
+        f"~ {who} {told}"
+        for who, progress in _named(groups)
+        for name, teacher in sorted(progress.learning.teachers.items())
+        if progress.state not in ENDED and (told := partner_in_words(name, teacher))
+    ]
+    return [Text(printable(line)) for line in lines]
+
+
 def _weight_lines(groups: Groups) -> list[Text]:
     """Each teacher's fitted weight over the run so far. A full block stands for 2."""
     lines = []
@@ -424,7 +441,8 @@ def _weight_lines(groups: Groups) -> list[Text]:
             if weights := [weight for _, weight in teacher.weights]:
                 shown = weights[:: -math.ceil(len(weights) / MAX_BAR_CHARACTERS)][::-1]
                 curve = "".join("_▁▂▃▄▅▆▇█"[min(8, math.ceil(4 * weight))] for weight in shown)
-                lines.append(f"~ {who}: the weight of {name} is {weights[-1]:.2f} {curve}")
+                what = f"the predictions of {name}" if teacher.has_given_weights else name
+                lines.append(f"~ {who}: the weight of {what} is {weights[-1]:.2f} {curve}")
     return [Text(printable(line), style="dim") for line in lines]
 
 

@@ -32,6 +32,7 @@ from p2pcodistill.report.terminal.progress import (
     duration,
     gain_in_words,
     main_metric_in_words,
+    next_start_in_words,
     published_in_words,
     refusals_in_words,
     speed_in_words,
@@ -175,7 +176,8 @@ class SiteStatus:
             f"{state.state_in_words} ({about}{f', last heard {duration(silent_s)} ago' if self.is_running else ''})",
         )
         if state.state == "killed":
-            yield "", "run the same command again to go on"
+            is_lost = state.counts_steps and not (state.has_checkpoints or state.has_finished)
+            yield "", next_start_in_words(state) if is_lost else "run the same command again to go on"
         if state.lacking_in_words:
             yield "warning", state.lacking_in_words
         of = "" if state.num_steps is None else f" of {state.num_steps}"
@@ -185,7 +187,8 @@ class SiteStatus:
         left = "" if state.time_left_s is None else f", {duration(state.time_left_s)} left"
         if not state.is_exact:
             yield "step", f"{state.step}{of}{pace}{left}"
-            yield "loss", f"{number(state.loss, 3)}, held-out {number(state.val_loss, 3)}"
+            training = "" if state.loss is None and state.counts_steps else f"{number(state.loss, 3)}, "
+            yield "loss", f"{training}held-out {number(state.val_loss, 3)}"
         if metric := main_metric_in_words(state):
             yield "metric", metric
         if state.convergence is not None:
@@ -258,7 +261,8 @@ class SiteStatus:
         age_s = self.age_s(teacher.in_use_since_s) or 0.0
         stale = self.state.staleness_steps.get(name, 0)
         why = _why_not_teaching(teacher)
-        resting = f"; does not teach for now: {why}" if why else ""
+        what = "does not teach" if name in self.state.resting_teachers else "its predictions are not used"
+        resting = f"; {what} for now: {why}" if why else ""
         if teacher.weight and not why:
             resting = f"; teaches with a weight of {teacher.weight:.2f}"
         held = "step"

@@ -6,14 +6,16 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.telemetry.state.ending import full_graph_advice
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.terminal.averaging import wait_in_words
-from p2pcodistill.report.terminal.progress import reload_in_words, stall_in_words
+from p2pcodistill.report.terminal.progress import next_start_in_words, reload_in_words, stall_in_words
 
 KINDS = (
     "publishing",
     "teacher",
+    "alone",
     "warning",
     "sum",
     "crash",
@@ -23,6 +25,7 @@ KINDS = (
     "model",
     "stall",
     "reload",
+    "stop",
 )
 """In the order in which they are shown. A screen that lacks room keeps the last."""
 
@@ -41,6 +44,11 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
         yield Trouble("publishing", words)
     for teacher, why in state.resting_teachers.items():
         yield Trouble("teacher", f"does not learn from {teacher}: {why}")
+    if state.state == "training" and state.is_cut_off and state.num_lone_steps and not state.has_global_model:
+        yield Trouble(
+            "alone",
+            f"can reach no neighbour, and has made {state.num_lone_steps} steps without any{full_graph_advice(state)}",
+        )
     for warning in state.warnings:
         yield Trouble("warning", warning, " warns:")
     if state.sum_wait_in_words:
@@ -60,6 +68,18 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
         yield Trouble("stall", stall_in_words(state.stalled), ":")
     if state.reloaded is not None:
         yield Trouble("reload", reload_in_words(state.reloaded), ":")
+    if state.state in ("stopping", "stopped") and (words := unsaved_stop(state)):
+        yield Trouble("stop", words, ":")
+
+
+def unsaved_stop(state: SiteState) -> str | None:
+    """What follows from stopping a script that keeps no training checkpoint."""
+    if state.has_checkpoints or state.has_finished or not state.counts_steps:
+        return None
+    return (
+        f"{next_start_in_words(state)}. To resume, a script saves codistiller.state_dict() with its model once "
+        "stop_requested (docs/how-to/training-loop.md). A second Ctrl-C stops at once"
+    )
 
 
 def failed_publishing(state: SiteState) -> str | None:

@@ -9,6 +9,7 @@ from p2pcodistill.assembly.simulation_events import SyntheticMeasured
 from p2pcodistill.core.telemetry.records import Record, to_record
 from p2pcodistill.core.telemetry.training_events import (
     StepMeasured,
+    StepsCounted,
     TrainingEnded,
     TrainingStarted,
     WorkerWarned,
@@ -22,7 +23,7 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.first_steps import FirstSteps
 
 _STEP_EVENTS = frozenset(
-    event.name for event in (TrainingStarted, StepMeasured, TrainingEnded, SyntheticMeasured)
+    event.name for event in (TrainingStarted, StepMeasured, StepsCounted, TrainingEnded, SyntheticMeasured)
 )
 
 

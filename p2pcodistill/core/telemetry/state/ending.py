@@ -21,6 +21,8 @@ _TO_CORRECT = frozenset(
 """What is refused for these reasons will be until somebody corrects a file, or makes room on the disk."""
 _MIN_TAUGHT_RATIO = 0.1
 """A gated teacher that has taught in a smaller share of the steps was kept out for good."""
+_MIN_LONE_SHARE = 0.25
+"""A site that was cut off for a smaller share of its steps has lost little."""
 _MIN_MEAN_WEIGHT = 0.05
 """Of all teachers together. One with less than its part of this has been of no help."""
 
@@ -201,9 +203,7 @@ def tell_idle_teachers(site: str, state: CoreState) -> list[str]:
 def _has_given_weights(state: CoreState, name: str) -> bool:
     """Whether the site has learnt from the weights of the teacher `name`, whatever came of its predictions."""
     mean, teacher = state.final_mean, state.learning.teachers.get(name, TeacherState())
-    return bool(teacher.num_averaged or teacher.adopted_step) or (
-        mean is not None and mean.is_kept and name in mean.teachers
-    )
+    return teacher.has_given_weights or (mean is not None and mean.is_kept and name in mean.teachers)
 
 
 def _of_exchange(state: CoreState) -> Ending:
@@ -231,6 +231,10 @@ def _of_exchange(state: CoreState) -> Ending:
             )
         ]
     told = [shortfall.text for shortfall in unlearnt]
+    lone_share = min(1.0, state.num_lone_steps / max(1, state.step))
+    is_news = state.distant_members or (state.known_peers and not learnt_nothing)
+    if lone_share >= _MIN_LONE_SHARE and is_news:
+        told.append(f"it could reach no neighbour in {lone_share:.0%} of its steps{full_graph_advice(state)}")
     taught_nothing = bool(state.students) and not state.num_published
     if taught_nothing:
         why = f": the last attempt failed at {state.unpublished}" if state.unpublished else ""
@@ -239,6 +243,14 @@ def _of_exchange(state: CoreState) -> Ending:
         told.append(f"it published nothing for {', '.join(state.students)}{why}{advice}")
     is_fault = learnt_nothing or taught_nothing or any(shortfall.is_fault for shortfall in unlearnt)
     return Ending(tuple(map(_whole, told)), is_fault)
+
+
+def full_graph_advice(state: CoreState) -> str:
+    """For a site that has lost its neighbours, as the end of a sentence; empty if the graph leaves nobody out."""
+    if not (names := state.distant_members):
+        return ""
+    whom = " and ".join(map(named, names)) if len(names) <= 3 else "the other members"
+    return f"; in a run with the topology full, it would also reach {whom}, if running"
 
 
 def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
@@ -285,24 +297,29 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
     if teacher.in_use is not None:
         return Shortfall(f"{never}its first checkpoint came into use after the last step", is_fault=False)
     refusal = state.refusals.last_from(name)
-    if teacher.announced is not None and refusal is not None:
+    was_announced = teacher.announced is not None and not teacher.is_announced_late
+    if was_announced and refusal is not None:
         label = "" if refusal.reason in ABSENCES else "the last refusal: "
         return Shortfall(
             f"{never}none of its checkpoints arrived; {label}{refusal.sentence}",
             refusal.reason in _TO_CORRECT,
         )
-    if teacher.announced is not None:
+    together = "start the sites together, or let them wait longer for each other (--wait SECONDS)"
+    burn_in = f", lower the codistillation.burn_in_steps of {name}" if state.learning.burn_in_steps else ""
+    if was_announced:
         return Shortfall(
-            f"{never}its first checkpoint had not arrived when training ended; start the sites together, train for longer, "
-            f"lower the codistillation.burn_in_steps of {name}, "
-            f"or see whether the link or the max_upload_mbit of {name} is too slow for it",
+            f"{never}its first checkpoint had not arrived when training ended; train for longer{burn_in}, or see whether "
+            f"the link or the max_upload_mbit of {name} is too slow for it",
             is_fault=False,
         )
-    if name in state.known_peers or name in state.relays:
+    if name in state.learning.met_peers or name in state.relays:
         return Shortfall(
-            f"{never}it was connected, but published nothing while this site trained; start the sites together, or train "
-            "for longer",
+            f"{never}it was connected, but published nothing while this site trained; train for longer{burn_in}, {together}",
             is_fault=False,
+        )
+    if name in state.known_peers or teacher.is_announced_late:
+        return Shortfall(
+            f"{never}it only came online after this site's last step; {together}", is_fault=False
         )
     of_proxy = (
         one for one in state.refusals.open if one.reason == ProxyError.reason

@@ -39,6 +39,8 @@ class ScoreState:
     """Of the validation data; None if the training does not tell."""
     curve: list[tuple[int, float]] = field(default_factory=list)
     """Steps and the main metric there, thinned out to `MAX_CURVE_POINTS`."""
+    is_outdated: bool = False
+    """Whether the codistiller has measured a later loss, which does not go with these figures."""
 
     @property
     def metric(self) -> str | None:
@@ -46,9 +48,19 @@ class ScoreState:
         return next(iter(self.figures), None)
 
     def update(self, event: Evaluated) -> None:
-        """Take an evaluation into account. One of an earlier step replaces all since then."""
+        """Take an evaluation into account. One of an earlier step replaces all since then.
+
+        A card needs the number of rows, and `validate` may read fewer than the script has told of. So a loss that the
+        codistiller has measured only replaces figures with such a number if it continues their curve.
+        """
         before, rows = self.metric, event.num_rows or int(event.metrics.get(ROWS_METRIC) or 0)
         num_rows = rows if rows > 0 else None
+        self.is_outdated = bool(self.num_rows and not event.is_logged) and (LOSS, num_rows) != (
+            before,
+            self.num_rows,
+        )
+        if self.is_outdated:
+            return
         self.figures = figures_of(event.val_loss, event.metrics)
         if (self.metric, num_rows) != (before, self.num_rows):  # a curve is of one metric, on the same rows
             self.curve = []

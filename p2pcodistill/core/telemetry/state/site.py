@@ -54,10 +54,13 @@ from p2pcodistill.core.telemetry.training_events import (
     FinalMeanTried,
     SnapshotSkipped,
     StartAwaited,
+    StateKept,
     StepMeasured,
+    StepsCounted,
     TaskDescribed,
     TeacherRefused,
     TeacherSwapped,
+    TrainingCheckpointed,
     TrainingEnded,
     TrainingStarted,
     WorkerWarned,
@@ -90,6 +93,7 @@ _ENDINGS: dict[str, State] = {"finished": "finished", "stopped": "stopped", "res
 
 _SIGNS_OF_LIFE = (
     StepMeasured,
+    StepsCounted,
     Evaluated,
     TeacherSwapped,
     FramePublished,
@@ -104,6 +108,8 @@ WAITING_MEMORY_S = 1800.0
 SPEED_SMOOTHING = 0.2
 """Weight of a new measurement in the speed that the time left is estimated from."""
 MAX_SENTENCE_CHARACTERS = 300
+MIN_MEASURING_BYTES, MIN_MEASURING_S = 256 << 10, 2.0
+"""A frame that is both smaller and quicker measures the delays of a link and its nodes, and not what the link carries."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +146,8 @@ class CoreState:
     teachers: tuple[str, ...] = ()
     students: tuple[str, ...] = ()
     """Empty, like `teachers`, if the log does not say who of the neighbours is what."""
+    distant_members: tuple[str, ...] = ()
+    """Members that train, and are no neighbours."""
     connected_peers: set[str] = field(default_factory=set)
     known_peers: set[str] = field(default_factory=set)
     """Peers that have been connected at any time."""
@@ -163,6 +171,13 @@ class CoreState:
     """Whether the workers have ever joined the exchange."""
     only_evaluates: bool = False
     """Whether they train nothing, and publish what the teachers predict."""
+    counts_steps: bool = False
+    """Whether the codistiller tells the steps and the speed of a script."""
+    has_checkpoints: bool = False
+    """Whether the workers seem to keep training checkpoints."""
+    _num_lone_steps: int = 0
+    _lone_since: int | None = None
+    _num_frame_bytes: int | None = None
     has_finished: bool = False
     """Whether training is over."""
     mean_awaited: FinalMeanAwaited | None = None
@@ -212,11 +227,18 @@ class CoreState:
         self.learning.update(event, self.time_s)
         if self.stalled is not None and isinstance(event, _SIGNS_OF_LIFE):
             self.stalled = None
-        if isinstance(event, StepMeasured):  # most of a long log
+        if isinstance(event, StepMeasured | StepsCounted):  # most of a long log
             self.state = "stopping" if self.state == "stopping" else "training"
-            self.step, self.loss = event.step, event.loss
-            self._measure_speed(event.steps_per_s)
-            self.tokens_per_s = event.tokens_per_s
+            self.step = event.step
+            if isinstance(event, StepMeasured):
+                self.loss, self.tokens_per_s = event.loss, event.tokens_per_s
+                if not self.counts_steps:
+                    self._measure_speed(event.steps_per_s)
+            else:
+                self.counts_steps, self._smooth_step_s = True, None  # its speed is smooth already
+                self._measure_speed(event.steps_per_s)
+                if self.step > (self.num_steps or 0):  # the script makes more than it has told `join`
+                    self.num_steps = None
             if 0 <= event.exchange_s < math.inf and 0 < event.duration_s < math.inf:
                 kept = math.exp(-event.duration_s / WAITING_MEMORY_S)
                 self.recent_s = kept * self.recent_s + event.duration_s
@@ -229,7 +251,7 @@ class CoreState:
                 pass
             case LinkMeasured():
                 num_losses = max(0, event.num_connection_losses - self._num_farewells.get(event.peer, 0))
-                self.links[event.peer] = replace(event, num_connection_losses=num_losses)
+                self.links[event.peer] = replace(self.as_measured(event), num_connection_losses=num_losses)
             case FramePublished(is_fragment=True):
                 pass
             case FramePublished():  # a user's own script may report nothing else
@@ -239,17 +261,41 @@ class CoreState:
                 if not (self.has_finished or may_be_last) and self.numbers_frames_by_steps:
                     self.step = max(self.step, min(event.step, self.num_steps or event.step))
                 self.num_published += 1
+                self._num_frame_bytes = max(self._num_frame_bytes or 0, event.num_bytes)
                 self.published_s = self.time_s
                 self.unpublished = None
                 self.num_fp16_bytes = self.plain_bytes(event)
             case Evaluated():
-                if self.state == "training" and not self.num_steps:  # a script may log no training loss
+                if self.state == "training":  # a script may log no training loss
                     self.step = max(self.step, event.step)
                 self.val_loss = event.val_loss
                 self.scores.update(event)
             case _:
                 self.take(event)
+                # A start jumps to its first step, and makes none.
+                self._num_lone_steps = self._lone_steps_until(event)
+                self._lone_since = self.step if self.is_cut_off else None
         return event
+
+    def _lone_steps_until(self, event: Event) -> int:
+        if isinstance(event, TrainingStarted):
+            return min(self._num_lone_steps, self.step)
+        return self.num_lone_steps
+
+    def as_measured(self, link: LinkMeasured) -> LinkMeasured:
+        """`link` without the rates that this site's frames are too small to measure."""
+
+        def known(rate_mbit: float | None) -> float | None:
+            if rate_mbit is None or self._num_frame_bytes is None:
+                return rate_mbit
+            least_bytes = min(MIN_MEASURING_BYTES, MIN_MEASURING_S * rate_mbit * 1e6 / 8)
+            return rate_mbit if self._num_frame_bytes >= least_bytes else None
+
+        upload_mbit = known(link.upload_mbit)
+        bottleneck = link.bottleneck if upload_mbit == link.upload_mbit else None
+        return replace(
+            link, upload_mbit=upload_mbit, download_mbit=known(link.download_mbit), bottleneck=bottleneck
+        )
 
     def plain_bytes(self, published: FramePublished) -> int:
         """The size of the 16-bit weights with which the views compare the frames."""
@@ -265,6 +311,7 @@ class CoreState:
                 self.site, self.pid = event.site, event.pid
                 self.neighbours = tuple(event.neighbours)
                 self.teachers, self.students = tuple(event.teachers), tuple(event.students)
+                self.distant_members = tuple(event.distant_members)
                 self.connected_peers.clear()
                 self.last_peers.clear()
                 self._num_farewells.clear()
@@ -327,6 +374,8 @@ class CoreState:
                 self.warnings.clear()
             case GroupJoined():
                 self.has_joined = True
+            case StateKept() | TrainingCheckpointed():
+                self.has_checkpoints = True
             case TaskDescribed():
                 self.facts = [*map(printable, event.facts)]
             case WorkerWarned():
@@ -345,7 +394,7 @@ class CoreState:
             case StartAwaited():
                 self.state = "joining"
             case TrainingStarted():
-                # A script only tells this with its first `log`, which may come long after its first checkpoint.
+                # Up to 0.6.0, a script only told this with its first `log`, long after its first checkpoint.
                 if event.num_steps or self.state not in ("training", "averaging"):
                     self.step = event.start_step
                 self.state, self.num_steps = "training", event.num_steps or None
@@ -426,6 +475,19 @@ class CoreState:
         )
 
     @property
+    def is_cut_off(self) -> bool:
+        """Whether no teacher can be reached, although some have not finished."""
+        awaited = [name for name in self.teachers if name not in self.finished_peers]
+        reached = (self.connected_peers - self.suspected_peers.keys()) | self.relays.keys()
+        return bool(awaited) and reached.isdisjoint(awaited)
+
+    @property
+    def num_lone_steps(self) -> int:
+        """The steps that the site has made while it was cut off."""
+        since = self._lone_since
+        return self._num_lone_steps + (0 if since is None else max(0, self.step - since))
+
+    @property
     def quarantined_peers(self) -> dict[str, str]:
         """For how long and why, for each peer that is ignored now."""
         return {
@@ -450,8 +512,14 @@ class CoreState:
 
     @property
     def resting_teachers(self) -> dict[str, str]:
-        """The reason for each teacher that is kept from teaching now."""
-        return {teacher: printable(why) for teacher, why in self.learning.resting.items()}
+        """The reason for each teacher from which the site learns nothing now: not by its predictions, its weights or its
+        text."""
+        return {
+            name: printable(why)
+            for name, of in self.learning.teachers.items()
+            if (why := of.resting)
+            and (of.expired or of.is_ruined or not (of.has_given_weights or of.has_written))
+        }
 
     @property
     def num_bytes_sent(self) -> int:

@@ -9,12 +9,16 @@ from typing import TypeAlias
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import (
     FramePublished,
+    GroupExited,
     GroupStarted,
     NodeStarted,
+    PeerConnected,
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.training_events import (
+    FinalMeanAwaited,
     StepMeasured,
+    StepsCounted,
     TeacherExpired,
     TeacherGated,
     TeacherReadmitted,
@@ -44,6 +48,8 @@ class TeacherState:
 
     announced: Version | None = None
     """The newest version."""
+    is_announced_late: bool = False
+    """Whether the first one was only announced after the student's last step."""
     in_use: Version | None = None
     in_use_since_s: float | None = None
     """When the version in use was announced here."""
@@ -138,6 +144,11 @@ class TeacherState:
         return "its fitted weight is 0" if self.weight == 0 else None
 
     @property
+    def has_given_weights(self) -> bool:
+        """Whether the student has taken its weights, or a mean with them."""
+        return bool(self.num_averaged) or self.adopted_step is not None
+
+    @property
     def is_arriving(self) -> bool:
         """Whether its first version is on its way: announced, and neither in use nor refused."""
         return self.announced is not None and self.in_use is None and not self.num_refused
@@ -173,6 +184,10 @@ class TeacherTracker:
     burn_in_steps: int = 0
     is_first_pass: bool = False
     """As the last fit has told."""
+    met_peers: set[str] = field(default_factory=set)
+    """Those that have connected before the last step."""
+    _is_over: bool = False
+    _num_steps: int = 0
     _has_swapped: bool = False  # in this launch
     _gated_earlier: set[str] = field(default_factory=set)  # before this launch
 
@@ -188,12 +203,23 @@ class TeacherTracker:
     def update(self, event: Event, time_s: float = 0.0) -> None:
         """Take `event`, which was recorded at `time_s`, into account; most kinds change nothing."""
         match event:
-            case StepMeasured() | TrainingEnded():
+            case StepMeasured() | StepsCounted():
                 self.step = event.step
-            case FramePublished():  # a user's own script may report nothing else
-                self.step = max(self.step, event.step)
+            case TrainingEnded():
+                self.step, self._is_over = event.step, True
+            case FinalMeanAwaited() | GroupExited(exit_status=0):
+                self._is_over = True
+            case FramePublished():  # the last one may be numbered one past the last step
+                if event.step != self._num_steps + 1 or not self._num_steps:
+                    self.step = max(self.step, event.step)
             case VersionAnnounced():
-                self.of(event.origin).announce((event.incarnation, event.step), time_s)
+                teacher = self.of(event.origin)
+                teacher.is_announced_late = self._is_over and (
+                    teacher.is_announced_late or not teacher.announced
+                )
+                teacher.announce((event.incarnation, event.step), time_s)
+            case PeerConnected() if not self._is_over:
+                self.met_peers.add(event.peer)
             case TeacherSwapped():
                 teacher, version = self.of(event.teacher), (event.incarnation, event.teacher_step)
                 # A teacher from the store is in use before its origin has announced anything.
@@ -251,7 +277,7 @@ class TeacherTracker:
             case NodeStarted():
                 self.burn_in_steps = event.burn_in_steps
             case GroupStarted():  # its ranks load their teachers again
-                self._has_swapped = False
+                self._has_swapped = self._is_over = False
                 self._gated_earlier = {name for name, teacher in self.teachers.items() if teacher.gated}
                 for teacher in self.teachers.values():
                     teacher.num_taught_steps, teacher.teaching_since = self.num_taught_steps(teacher), None
@@ -263,7 +289,7 @@ class TeacherTracker:
                     for name in self._gated_earlier & self.teachers.keys():
                         self.teachers[name].gated = None
             case TrainingStarted():
-                self.step = event.start_step
+                self.step, self._num_steps, self._is_over = event.start_step, event.num_steps, False
                 if event.start_step == 0:  # these decisions are only kept in checkpoints
                     for teacher in self.teachers.values():
                         teacher.gated = teacher.expired = None

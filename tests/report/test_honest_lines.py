@@ -1,0 +1,201 @@
+"""Lines say only what the node knows: of neighbours, checkpoints, steps and links."""
+
+from __future__ import annotations
+
+import io
+from dataclasses import replace
+
+import pytest
+
+from p2pcodistill.assembly.config.cards import FIELDS, CardsConfig
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.consortium.cards.card import Card, allowed_card, full_card
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import (
+    FramePublished,
+    GroupExited,
+    GroupJoined,
+    GroupStarted,
+    LinkMeasured,
+    NodeStarted,
+    NodeStopping,
+    PeerConnected,
+    PeerDisconnected,
+    PeerSuspected,
+    TrafficMeasured,
+    VersionAnnounced,
+)
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.core.telemetry.training_events import (
+    Evaluated,
+    FinalMeanAwaited,
+    StateKept,
+    StepMeasured,
+    StepsCounted,
+    TeacherExpired,
+    TeacherGated,
+    TeacherSwapped,
+    TeachersWeighed,
+    TrainingCheckpointed,
+    TrainingEnded,
+    TrainingStarted,
+    WeightsAveraged,
+)
+from p2pcodistill.report.link_words import link_sentence
+from p2pcodistill.report.terminal.plain import PlainView, time_stamp
+from p2pcodistill.report.terminal.progress import describe
+from p2pcodistill.report.terminal.screen import screen
+
+RING = ["lagos", "tokyo"]
+NODE = NodeStarted("berlin", "run", "", 1, RING, 1, RING, RING, distant_members=["lima"])
+STARTED = TrainingStarted(0, 1000, 9, 1, "cpu", "float32")
+LAUNCH = [NODE, GroupStarted(0, 1, 1), GroupJoined(), STARTED, FramePublished(1, 1, "keyframe", 9000, 9000)]
+MET = [PeerConnected(name) for name in RING]
+AVERAGED = [
+    event
+    for name in RING
+    for event in (TeacherSwapped(50, name, 1, 50), WeightsAveraged(50, name, 1, 50, 1.0, 1.0))
+]
+END = [TrainingEnded(1000, True, 0.0, 1.0), GroupExited(0, None)]
+
+
+def at(step: int) -> StepsCounted:
+    return StepsCounted(step, 10.0, 0.0, 1.0)
+
+
+def state_of(*events: Event) -> SiteState:
+    state = SiteState()
+    for event in (*LAUNCH, *events):
+        state.update(to_record(event))
+    return state
+
+
+def screen_of(*events: Event) -> str:
+    return "\n".join(line.plain for line in screen("title", {"run": {"berlin": state_of(*events)}}, 200, 30))
+
+
+def lines_of(*events: Event) -> list[str]:
+    stream = io.StringIO()
+    view = PlainView("title", stream, interval_s=0.0, stamp=time_stamp)
+    for event in (*LAUNCH, *events):
+        view.update("run", "berlin", to_record(event))
+    return stream.getvalue().splitlines()
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [TeachersWeighed(60, {"tokyo": 0.0}, "validation"), TeacherGated(60, "tokyo", 1, 50, 3, 1, "worse")],
+)
+def test_a_site_learns_from_a_neighbour_with_which_it_averages(rest: Event) -> None:
+    assert "does not learn from tokyo" in screen_of(*MET, TeacherSwapped(50, "tokyo", 1, 50), rest)
+    shown = screen_of(*MET, *AVERAGED, rest)
+    assert "averages with tokyo" in shown
+    assert "does not learn from tokyo" not in shown + "".join(lines_of(*MET, *AVERAGED, rest))
+
+
+def test_a_neighbour_whose_checkpoint_has_expired_gives_no_weights_either() -> None:
+    state = state_of(*MET, *AVERAGED, TeacherExpired(90, "tokyo", 1, 50, 40, 9.0, "too old"))
+    assert state.resting_teachers == {"tokyo": "too old"}
+    assert "averages with lagos," in describe(state)
+
+
+@pytest.mark.parametrize("sign", [None, StateKept(), TrainingCheckpointed(20, 0.1)])
+def test_a_checkpoint_is_only_promised_to_workers_that_keep_one(sign: Event | None) -> None:
+    stop = [*([sign] if sign else []), at(30), NodeStopping("SIGINT")]
+    told = "\n".join(lines_of(*stop, GroupExited(137, None)))
+    assert ("resumes from their last checkpoint" in told) == (sign is not None)
+    assert ("begins anew" in told) == ("begins anew" in screen_of(*stop)) == (sign is None)
+
+
+def card_of(*events: Event) -> Card:
+    return allowed_card(full_card(state_of(*events), 0), CardsConfig(fields=tuple(FIELDS)), is_private=False)
+
+
+def test_a_card_keeps_its_scores_and_gains_none_of_unknown_rows() -> None:
+    logged = [Evaluated(step, 1 / step, 0.0, {"num_rows": 200.0}) for step in (500, 1000)]
+    measured = Evaluated(1000, 0.25, 0.0, is_logged=False)
+    assert card_of(measured).scores is card_of(measured).curve is None
+    assert card_of(*logged, measured).scores == card_of(*logged).scores is not None
+    assert state_of(*logged, measured).val_loss == 0.25
+    curve = card_of(replace(measured, step=10), *logged, replace(measured, num_rows=200)).curve
+    assert curve is not None and curve.points == ((500, 0.002), (1000, 0.25))
+    assert card_of(*logged, replace(measured, is_logged=True)).scores is None, "the script's other rows"
+
+
+def test_an_accuracy_is_not_shown_beside_the_loss_of_later_weights() -> None:
+    logged = Evaluated(1000, 0.5, 0.0, {"num_rows": 200.0, "accuracy": 0.75})
+    measured = Evaluated(1000, 0.25, 0.0, num_rows=200, is_logged=False)
+    assert "accuracy" in describe(state_of(logged)) and "accuracy" not in describe(state_of(logged, measured))
+    assert card_of(logged, measured).scores == card_of(logged).scores
+
+
+LOST = [PeerDisconnected("lagos", "gone"), PeerSuspected("tokyo", 30.0)]
+
+
+@pytest.mark.parametrize(
+    ("events", "share"),
+    [
+        ([at(100), *LOST], "90%"),
+        ([at(100), *LOST, at(500), PeerConnected("lagos")], "40%"),
+        ([at(100), *LOST, at(500), NODE, replace(STARTED, start_step=500), *MET], "40%"),
+        ([at(100), *LOST, at(500), NODE, STARTED, *MET], None),
+        ([at(500), NODE, replace(STARTED, start_step=500), *MET], None),
+        ([at(100), LOST[0]], None),
+        ([at(900), *LOST], None),
+        ([at(100), *(PeerDisconnected(name, "done", has_finished=True) for name in RING)], None),
+    ],
+)
+def test_a_site_says_for_how_long_it_had_lost_its_neighbours(events: list[Event], share: str | None) -> None:
+    ending = ending_of(state_of(*MET, *AVERAGED, *events, *END))
+    assert len(ending.shortfalls) == (share is not None) and not ending.is_fault
+    assert all(str(word) in told for told in ending.shortfalls for word in (share, "topology full", "lima"))
+
+
+def test_the_screen_says_so_while_it_lasts() -> None:
+    assert "401 steps without any" in screen_of(*MET, at(100), *LOST, at(500))
+    assert "without any" not in screen_of(*MET, at(100), *LOST, at(500), PeerConnected("lagos"))
+
+
+@pytest.mark.parametrize("last", [END[0], FinalMeanAwaited(RING, 60.0)])
+@pytest.mark.parametrize("was_connected", [False, True])
+def test_the_link_is_not_blamed_for_a_neighbour_that_came_too_late(last: Event, was_connected: bool) -> None:
+    late = [
+        PeerConnected("lagos"),
+        VersionAnnounced("lagos", 1, 50, 10),
+        VersionAnnounced("lagos", 1, 99, 10),
+    ]
+    told = ending_of(state_of(*MET[:was_connected], at(1000), last, *late, *END)).shortfalls[0]
+    assert ("published nothing" if was_connected else "only came online after") in told and "--wait" in told
+    assert "too slow" not in told and "burn_in" not in told
+
+
+def test_a_frame_past_the_last_step_is_no_step() -> None:
+    state = state_of(*MET, *AVERAGED, *END, FramePublished(1, 1001, "delta", 10, 10))
+    assert state.step == state.learning.step == 1000
+
+
+def test_a_script_that_makes_more_steps_than_it_has_told_has_no_known_end() -> None:
+    assert state_of(at(400)).time_left_s == pytest.approx(60.0)
+    assert "step 1200," in describe(state_of(at(1200))) and state_of(at(1200)).time_left_s is None
+
+
+@pytest.mark.parametrize(
+    ("num_bytes", "rate_mbit", "is_known"), [(9000, 0.25, False), (9000, 0.01, True), (10**6, 900.0, True)]
+)
+def test_small_and_quick_frames_do_not_measure_a_link(
+    num_bytes: int, rate_mbit: float, is_known: bool
+) -> None:
+    link = LinkMeasured("tokyo", rate_mbit, rate_mbit, 0.3, 0, 0, bottleneck="link")
+    known = state_of(FramePublished(1, 50, "delta", num_bytes, 1), link).links["tokyo"]
+    assert ("Mbit" in link_sentence(known)) == (known.bottleneck is not None) == is_known
+    assert known.round_trip_ms == 0.3
+
+
+def test_a_line_of_progress_keeps_what_matters_within_120_columns() -> None:
+    busy = [TrafficMeasured(10**9, 10**9, {}, {}), StepMeasured(390, 1.0, None, 0.1, 9.0, 0.5, 1.0, 5e4)]
+    lines = lines_of(*MET, *AVERAGED, *busy, at(400), Evaluated(400, 0.25, 0.0))
+    assert max(map(len, lines)) <= 120
+    assert lines[-1].endswith(
+        "training, step 400/1000, held-out 0.250, averages with lagos and tokyo, 1:00 left"
+    )
