@@ -100,9 +100,8 @@ class Gaps:
             return Route()
         target = _entry_of(entries, kept)
         found = Link() if target is None else route(entries, cursor.tip, target)
-        if (
-            not self._member.has_greeted
-        ):  # a stored sum may have steps that the site made before it had its log back
+        # A stored sum may have steps that the site made before it had its log back, or steps of its own losing side.
+        if not self._member.has_greeted or self._sides.is_losing:
             return found
         return Route() if isinstance(found, Link) and self._sides.fits(name, cursor.metadata) else found
 
