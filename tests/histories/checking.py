@@ -5,10 +5,11 @@ from __future__ import annotations
 import itertools
 import re
 from collections.abc import Iterator
+from typing import NamedTuple
 
 import numpy as np
-from histories.drawing import History
-from histories.playing import INTERVAL_STEPS, MAX_UPDATES, Play
+from histories.drawing import CUTS
+from histories.playing import INTERVAL_STEPS, MAX_UPDATES, ROUND_S, WAIT_S, Play
 
 _ROUNDING = 0.15
 _LATE_STEPS = 2
@@ -21,16 +22,45 @@ CONCESSIONS = {"estimate": "estimates it", "unreverted": "stay in the model", "p
 """The warnings by which a site says that the model is not exact, and advises a rollback."""
 
 
+class _Concession(NamedTuple):
+    """It turns checks off for the steps of one `member`. It was made `at` this round."""
+
+    kind: str
+    member: str
+    at: float
+
+
+def _conceded(play: Play) -> list[_Concession]:
+    return [
+        _Concession(kind, text.split()[0] if kind == "unreverted" else site, at)
+        for (site, text), at in zip(play.record.said, play.record.said_at, strict=True)
+        for kind, words in CONCESSIONS.items()
+        if words in text
+    ]
+
+
 def concessions(play: Play) -> set[str]:
-    return {kind for kind, words in CONCESSIONS.items() if any(words in text for _, text in play.record.said)}
+    return {each.kind for each in _conceded(play)}
 
 
-def _excused(history: History) -> set[str]:
-    """A concession turns checks off, so it only passes where the manual says that it can happen."""
-    if history.steps != "dense":
-        return set() if history.has_budget else {"pruned"}
-    has_lost_frames = any(fault.kind in ("wipe", "restore") for fault in history.faults)
-    return {"unreverted", "estimate"} if has_lost_frames else {"unreverted"}
+def _is_founded(play: Play, concession: _Concession) -> bool:
+    """A concession only passes where the manual says that it can happen."""
+    history = play.history
+    kind, member, at = concession
+    if kind == "pruned" or history.steps != "dense":
+        return kind == "pruned" and history.steps != "dense" and not history.has_budget
+    if kind == "estimate":
+        return any(each.kind in ("wipe", "restore") and each.sites == member for each in history.faults)
+    has_ended = any(
+        site == member and text.startswith("ends with") and then <= at
+        for (site, text), then in zip(play.record.said, play.record.said_at, strict=True)
+    )
+    return has_ended or any(
+        (fault.kind in CUTS or member in fault.sites or history.is_ring)
+        and fault.at <= at
+        and (fault.kind == "leave" or at <= fault.at + fault.length + WAIT_S / ROUND_S)
+        for fault in history.faults
+    )
 
 
 def broken(play: Play) -> dict[str, str]:
@@ -47,7 +77,8 @@ class _Audit:
     def __init__(self, play: Play) -> None:
         self._play = play
         self._history = history = play.history
-        self._conceded = concessions(play)
+        self._conceded = conceded = _conceded(play)
+        self._estimating = {each.member for each in conceded if each.kind == "estimate"}
         _, self._finished, self._tally, _ = play.ends[play.stayers[0]]
         self._steps = steps = play.record.steps
         self._of_site = {name: np.array([step.site == name for step in steps]) for name in history.names}
@@ -55,8 +86,16 @@ class _Audit:
         self._is_whole = self._kept > 1 - _ROUNDING
         firsts = [step.weights[0] for step in steps]
         self._has_seen = np.array([step.seen[firsts] > _ROUNDING / 3 for step in steps])
+        # Or a step that has been lost would seem to be beside all that were made after it.
+        has_heard = self._has_seen.copy()
+        for own in self._of_site.values():
+            has_heard[:, own] = np.logical_or.accumulate(has_heard[:, own][:, ::-1], axis=1)[:, ::-1]
+        self._is_beside = ~has_heard & ~has_heard.T
         lost = {fault.sites for fault in history.faults if fault.kind in ("wipe", "restore")}
         self._mute = play.leavers | lost  # they cannot report steps that have never left them
+
+    def _made_by(self, sites: set[str]) -> np.ndarray:
+        return np.array([step.site in sites for step in self._steps])
 
     def _shares_in(self, tally: np.ndarray) -> np.ndarray:
         return np.array([tally[step.weights].mean() for step in self._steps])
@@ -76,42 +115,59 @@ class _Audit:
             / self._history.num_fragments
         )
 
+    @property
+    def _is_in_fork(self) -> np.ndarray:
+        """The steps beside which a site has made more than can be late."""
+        has_fork = self._longest_fork(np.ones_like(self._is_whole)) > _LATE_STEPS
+        return np.array([has_fork and self._most_of_a_site(row) > _LATE_STEPS for row in self._is_beside])
+
+    @property
+    def _shares_of_all_sides(self) -> np.ndarray:
+        """What is kept of each step, and of those that each other site has made beside it. Whether the sides take their
+        mean or one of them wins, this is at least one."""
+        beside = (self._is_beside & own & ~own[:, None] for own in self._of_site.values())
+        return self._kept + sum(each @ self._kept / np.maximum(1, each.sum(1)) for each in beside)
+
     def failures(self) -> Iterator[tuple[str, str]]:
-        if unfounded := self._conceded - _excused(self._history):
-            yield "conceded", f"no fault accounts for the warning: {sorted(unfounded)}"
+        play = self._play
+        if unfounded := [each for each in self._conceded if not _is_founded(play, each)]:
+            yield "conceded", f"no fault accounts for the warning: {unfounded}"
         if not -_ROUNDING < self._tally.min() <= self._tally.max() < 1 + _ROUNDING:
             yield "once", f"updates count {self._tally.min():.2f} to {self._tally.max():.2f} times"
-        can_tell = np.array([step.site not in self._mute for step in self._steps])
-        undone = self._most_of_a_site((1 - self._kept) * can_tell * ~self._is_whole)
-        has_fork = self._longest_fork(np.ones_like(can_tell)) > _LATE_STEPS
-        if undone > (0 if self._history.has_budget else _LATE_STEPS) and not has_fork:
-            yield "undone", f"{undone:.1f} outer steps of a site are undone without a fork"
+        if (gap := max(np.abs(play.ends[name].tally - self._tally).max() for name in play.stayers)) > 1e-3:
+            yield "same", f"the final models differ by {gap:.2f} of an update"
+        can_tell = ~self._made_by(self._mute)
+        undone = self._most_of_a_site((1 - self._kept) * (can_tell & ~self._is_whole & ~self._is_in_fork))
+        if undone > (0 if self._history.has_budget else _LATE_STEPS):
+            yield "undone", f"{undone:.1f} outer steps of a site are undone outside a fork"
         if self._history.has_budget:
             yield from self._failures_of_budget()
-        is_merged = not (self._conceded or "train on" in self._play.followed)
-        if is_merged and (length := self._longest_fork(self._is_whole)) > _PARALLEL_STEPS:
+        else:
+            lost = self._most_of_a_site((1 - self._shares_of_all_sides).clip(0) * can_tell)
+            if lost > _LATE_STEPS or self._kept.max() < _ROUNDING:
+                yield "kept", f"neither side's work makes up for {lost:.1f} outer steps of a site"
+        is_checked = self._is_whole & ~self._made_by({each.member for each in self._conceded})
+        if "train on" not in play.followed and (length := self._longest_fork(is_checked)) > _PARALLEL_STEPS:
             yield "parallel", f"two sites keep {length} steps each that they made apart"
 
     def _failures_of_budget(self) -> Iterator[tuple[str, str]]:
         play, history = self._play, self._history
         counts = self._tally.reshape(-1, MAX_UPDATES)[:, : len(play.updates)]
-        is_exact = "estimate" not in self._conceded
-        if is_exact and (error := np.abs(counts - counts.round()).max()) > _ROUNDING:
+        exact = counts[:, [update.site not in self._estimating for update in play.updates]]
+        if (error := np.abs(exact - exact.round()).max(initial=0)) > _ROUNDING:
             yield "once", f"an update is {error:.2f} from counting once or not at all"
         for name, own in self._of_site.items():
+            if name in self._estimating:
+                continue
             said = " ".join(text for site, text in play.record.said if site == name)
             num_reported = sum(map(int, re.findall(r"discards \D*(\d+)", said)))
-            if (
-                is_exact
-                and name not in self._mute
-                and (num_gone := (own & ~self._is_whole).sum()) > num_reported
-            ):
+            if name not in self._mute and (num_gone := (own & ~self._is_whole).sum()) > num_reported:
                 yield "reported", f"{num_gone} steps of {name} are gone, and it has reported {num_reported}"
             num_updates = counts.round().mean(0)[[update.site == name for update in play.updates]].sum()
             num_counted = self._finished.weights.get(name, 0) / play.tokens[name]
             # Each interruption costs the fragment whose turn had not come its open interval.
             slack = (history.num_fragments - 1) * INTERVAL_STEPS * len(history.faults)
-            if is_exact and not 0 <= num_counted - num_updates <= slack:
+            if not 0 <= num_counted - num_updates <= slack:
                 yield (
                     "tokens",
                     f"{num_counted:g} updates of {name} count, and {num_updates:g} are in the model",
@@ -125,22 +181,27 @@ class _Audit:
             for update, count in zip(play.updates, counts[0], strict=True)
             if count > _ROUNDING
         )
-        if reached < 1 - (1 + _LATE_STEPS) / history.num_rounds and "unreverted" not in self._conceded:
+        # Unreverted steps spend the budget a second time.
+        unreverted = self._made_by({each.member for each in self._conceded if each.kind == "unreverted"})
+        num_twice = sum(
+            len(step.weights) * play.tokens[step.site] / history.num_fragments
+            for step in itertools.compress(self._steps, unreverted & self._is_in_fork & self._is_whole)
+        )
+        if reached < 1 - (1 + _LATE_STEPS) / history.num_rounds - num_twice / play.budget:
             yield "decay", f"the last update in the model was made at {reached:.0%} of the schedule"
         # Without its old frames, a dense loser reverts to a copy, which may lack the steps that were on their way.
         may_lack_frames = history.steps == "dense" and max(map(sum, self._of_site.values())) >= _CHAIN_STEPS
+        is_gone = ~self._is_whole & ~self._made_by(self._estimating)
         for tally in play.record.confirmed:
-            lost = self._most_of_a_site((self._shares_in(tally) > 1 - _ROUNDING) & ~self._is_whole)
-            if is_exact and lost > _LATE_STEPS * (may_lack_frames or bool(self._mute)):
+            lost = self._most_of_a_site((self._shares_in(tally) > 1 - _ROUNDING) & is_gone)
+            if lost > _LATE_STEPS * (may_lack_frames or bool(self._mute)):
                 yield "confirmed", f"{lost:g} steps of a site have left a confirmed model"
         lacked = self._has_seen & (self._kept < _ROUNDING)
         is_orphan = np.array([self._most_of_a_site(row) > _PARALLEL_STEPS for row in lacked])
         # Only a member itself can take dense steps back, so the late ones of one that has left may stay.
         max_orphans = _LATE_STEPS * (history.steps == "dense" and bool(play.leavers))
-        if (
-            not self._conceded
-            and (num_orphans := self._most_of_a_site(is_orphan & self._is_whole)) > max_orphans
-        ):
+        is_orphan &= ~self._made_by({each.member for each in self._conceded})
+        if (num_orphans := self._most_of_a_site(is_orphan & self._is_whole)) > max_orphans:
             yield "whole", f"a site keeps {num_orphans:g} steps that it has made on a model that was given up"
 
 

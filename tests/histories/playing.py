@@ -8,18 +8,17 @@ from __future__ import annotations
 
 import copy
 import itertools
-from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from unittest import mock
 
 import numpy as np
 import torch
-from histories.drawing import CUTS, Fault, History
+from histories.drawing import Fault, History
+from histories.injecting import Injector, without_needless_work
 
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
-from p2pcodistill.core.codistill.erased_writes import ErasedWrites
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
@@ -70,6 +69,8 @@ class Record:
     steps: list[OuterStep] = field(default_factory=list)
     confirmed: list[np.ndarray] = field(default_factory=list)
     said: list[tuple[str, str]] = field(default_factory=list)
+    said_at: list[float] = field(default_factory=list)
+    """In rounds."""
 
 
 class _Script:
@@ -130,7 +131,6 @@ class Play:
         self._patience_s = _PATIENCE_S
         self._num_rollbacks = 0
         self._scripts: dict[str, _Script] = {}
-        self._num_holds: Counter[object] = Counter()
         self._copies = copies.Copies(
             build_topology("ring" if history.is_ring else "full", names),
             self._launch,
@@ -155,6 +155,12 @@ class Play:
         )
         self.clock = self._copies.network.clock
         self._nodes = self._copies.network.sites
+        self._faults = Injector(
+            self._copies.network,
+            ROUND_S,
+            lambda text: self._say("", text),
+            lambda name: self._nodes[name].start(),
+        )
         step = Stepper.step
 
         def recorded(stepper: Stepper, own: Any, gradient: Any, *rest: Any) -> Any:
@@ -167,11 +173,7 @@ class Play:
         with (
             in_fragments(MAX_UPDATES),
             mock.patch.multiple(Stepper, step=recorded, _share=lambda *_: (1.0, 1.0)),
-            mock.patch.object(ErasedWrites, "after_update", lambda _self: None),  # slow, and for optimizers
-            mock.patch.multiple(copies, random_states=lambda *_: {}, restore_random_states=lambda *_: None),
-            mock.patch.object(
-                torch, "manual_seed", lambda _seed: None
-            ),  # nothing is drawn, and these take long
+            without_needless_work(),
         ):
             self._play()
 
@@ -182,10 +184,8 @@ class Play:
 
     def _play(self) -> None:
         for fault in self.history.faults:
-            self._plan(fault)
-        for name in self.history.names:
-            self._hold(name)
-            self._at(0, self._release, name)
+            self._faults.plan(fault, self._plan_loss)
+        self._faults.start_all()
         self.clock.run(ROUND_S * max((fault.at + fault.length for fault in self.history.faults), default=0))
         self._settle()
         while not self.has_agreed and (advice := self._advice()) and advice not in self.followed[1:]:
@@ -259,56 +259,20 @@ class Play:
 
     def _say(self, name: str, text: str) -> None:
         self.record.said.append((name, text))
+        self.record.said_at.append(self.clock.now_s / ROUND_S)
         if self._tells:
             print(f"{self.clock.now_s / ROUND_S:6.1f} {name:1} {text}")
 
     # --- faults --------------------------------------------------------------------------------------------------------
 
-    def _at(self, rounds: float, *call: Any) -> None:
-        self.clock.call_at(max(0, rounds) * ROUND_S, *call)
-
-    def _plan(self, fault: Fault) -> None:
-        kind, sites, at, length = fault
-        self._at(at, self._say, "", f"{kind} {sites} begins")
-        self._at(at + length, self._say, "", f"{kind} {sites} is over")
-        if kind in CUTS:
-            for begin in np.arange(at, at + length, 3.0).tolist() if kind == "flap" else [at]:
-                self._at(begin, self._cut, fault, 1)
-                self._at(
-                    min(at + length, begin + 2.4) if kind == "flap" else at + length, self._cut, fault, -1
-                )
-            return
-        for name in sites:
-            self._at(at, self._hold, name, kind == "requeue")
+    def _plan_loss(self, fault: Fault) -> None:
+        kind, sites, at, _ = fault
         if kind == "wipe":
-            self._at(at, self._nodes[sites].forget)
+            self._faults.at(at, self._nodes[sites].forget)
         elif kind == "restore":
-            self._at(at - _BACKUP_AGE, self._back_up, sites, at)
+            self._faults.at(at - _BACKUP_AGE, self._back_up, sites, at)
         elif kind == "rollback":
-            self._at(at, self._roll_back)
-        for name in () if kind == "leave" else sites:
-            self._at(at + length, self._release, name)
-
-    def _hold(self, name: str, is_gentle: bool = False) -> None:
-        self._num_holds[name] += 1
-        (self._nodes[name].leave if is_gentle else self._nodes[name].kill)()
-
-    def _release(self, name: str) -> None:
-        self._num_holds[name] -= 1
-        if not self._num_holds[name]:
-            self._nodes[name].start()
-
-    def _cut(self, fault: Fault, change: int) -> None:
-        side_of = {name: side for side in fault.sites.split("|") for name in side}
-        is_dark = fault.kind == "hole"
-        for (one, other), link in self._copies.network.links.items():
-            if (
-                {one, other} == {*fault.sites}
-                if fault.kind == "link"
-                else side_of.get(one) != side_of.get(other)
-            ):
-                self._num_holds[link, is_dark] += change
-                (link.darken if is_dark else link.block)(self._num_holds[link, is_dark] > 0)
+            self._faults.at(at, self._roll_back)
 
     def _back_up(self, name: str, restored_at: float) -> None:
         node, store = self._nodes[name], empty_store(name)
@@ -331,7 +295,7 @@ class Play:
             node.store = store
             self.saved |= saved
 
-        self._at(restored_at, restore)
+        self._faults.at(restored_at, restore)
 
     def _roll_back(self) -> None:
         """To the initial weights, while all nodes are down."""

@@ -6,9 +6,10 @@ import pytest
 from histories.__main__ import shrunk
 from histories.checking import broken, concessions
 from histories.drawing import Fault, History, draw
-from histories.playing import Play
+from histories.playing import OuterStep, Play
 
 from p2pcodistill.federated.global_model import forks
+from p2pcodistill.federated.global_model.absence import Partitions
 from p2pcodistill.federated.global_model.replay import Replay
 
 SITES = ((6, 1.2), (12, 1.0), (16, 1.05))
@@ -141,6 +142,8 @@ def test_beside_an_earlier_release_only_a_small_side_gives_way(
         pytest.param(41903, id="stalled-link-before-the-end"),
         pytest.param(40141, id="member-without-steps-that-starts-again"),
         pytest.param(41839, id="two-short-cuts-without-a-budget"),
+        pytest.param(913239, id="late-steps-of-another-loser"),
+        pytest.param(920191, id="dense-loser-that-is-away"),
     ],
 )
 def test_a_random_history(seed: int) -> None:
@@ -162,3 +165,55 @@ def test_tokens_that_do_not_return_to_the_budget_are_found(monkeypatch: pytest.M
 
     monkeypatch.setattr(forks, "reverted", with_one_more)
     assert [*broken(Play(CUT))] == ["tokens"]
+
+
+def _tamper(play: Play, steps: list[OuterStep], count: float, sites: str = "abcd") -> None:
+    """Let these `steps` count so often in the final models."""
+    for name in play.ends.keys() & {*sites}:
+        for step in steps:
+            play.ends[name].tally[step.weights] = count
+
+
+def _concede(play: Play, member: str, at: float) -> None:
+    play.record.said.append(("b", f"{member} has trained apart, so its steps stay in the model"))
+    play.record.said_at.append(at)
+
+
+def test_without_a_budget_work_that_no_side_keeps_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    scaled_back = Partitions._scaled_back
+    monkeypatch.setattr(Partitions, "_scaled_back", lambda *given: scaled_back(*given[:-1], 0.0))
+
+    assert "kept" in broken(Play(History(SITES, (Fault("cut", "c", 3, 8),), num_rounds=14, has_budget=False)))
+
+
+def test_a_fork_excuses_no_loss_outside_of_it() -> None:
+    play = Play(History(SITES, (Fault("cut", "c", 6, 4),), num_rounds=14, has_budget=False))
+    assert broken(play) == {}
+
+    _tamper(play, play.record.steps[:1], 0, sites="c")
+    assert [*broken(play)] == ["same"]
+    _tamper(play, [step for step in play.record.steps if step.site == "b"][:3], 0)
+    assert "undone" in broken(play)
+    _tamper(play, play.record.steps, 0)
+    assert {*broken(play)} == {"undone", "kept"}
+
+
+def test_a_warning_only_excuses_the_member_that_it_names(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(forks, "decide", lambda *_, **__: forks.Verdict())
+    play = Play(CUT._replace(sites=((2, 1.0), (12, 1.0), (16, 1.0))))
+
+    _concede(play, "a", at=9)
+    assert {*broken(play)} == {"parallel", "decay"}
+    _concede(play, "c", at=9)
+    assert broken(play) == {}
+
+
+def test_steps_on_a_lost_model_are_found_in_spite_of_a_warning() -> None:
+    play = Play(History(((16, 1.0), (16, 1.0), (4, 1.0), (4, 1.0)), (Fault("cut", "cd", 1, 10),)))
+    _concede(play, "c", at=11)
+    assert broken(play) == {}
+
+    _concede(play, "c", at=0.5)  # while it is still there
+    assert [*broken(play)] == ["conceded"]
+    _tamper(play, [step for step in play.record.steps if step.site == "d"], 1)
+    assert "whole" in broken(play)
