@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from benchmarks import summary
 
 _MODULES = (
+    "learning.natural_sites",
     "learning.photos",
     "learning.photo_graphs",
     "learning.unlike_sites",
@@ -56,8 +57,16 @@ _MODULES = (
 )
 BENCHMARKS = {module.rpartition(".")[2]: f"benchmarks.{module}" for module in _MODULES}
 """The module of each benchmark, by its name."""
-_ONLY_IF_NAMED = ("photo_graphs", "head_membership", "fragment_turns", "large_fine_tuning", "privacy")
+_ONLY_IF_NAMED = (
+    "natural_sites",
+    "photo_graphs",
+    "head_membership",
+    "fragment_turns",
+    "large_fine_tuning",
+    "privacy",
+)
 _WITH_ARGUMENTS = (
+    "natural_sites",
     "photos",
     "photo_graphs",
     "averaging_memory",

@@ -3,7 +3,7 @@
 `python -m benchmarks --store NAME` stores a summary in `benchmarks/summaries/`. `benchmarks/rows.toml` has the words of
 each row, and no result. The page asks for what stands between two comments:
 
-    <!-- benchmarks: frames -->    a table of rows.toml, `pretraining-runs` or `model-sizes`
+    <!-- benchmarks: frames -->    a table of rows.toml, `natural-sites`, `pretraining-runs` or `model-sizes`
     <!-- end of benchmarks -->
 """
 
@@ -21,7 +21,7 @@ from typing import Any, TypeAlias
 
 from benchmarks import summary
 from benchmarks.__main__ import BENCHMARKS
-from tools import blocks, model_sizes, photos, pretraining, unlike_sites
+from tools import blocks, model_sizes, natural_sites, photos, pretraining, unlike_sites
 from tools.blocks import digest_in
 
 PAGE = Path(__file__).parent.parent / "benchmarks/RESULTS.md"
@@ -63,6 +63,10 @@ def with_benchmarks(text: str, summaries: Summaries) -> str:
     def block(name: str) -> list[str]:
         if name == "pretraining-runs":
             return blocks.table(*pretraining.table(pretraining.arms_of(summaries["versus_torchft"])))
+        if name == "natural-sites":
+            runs = summaries["natural_sites"]
+            lines = blocks.table(*natural_sites.table(natural_sites.results_of(runs)))
+            return [*lines, "", f"Benchmark and version: {_origin('natural_sites', runs)}"]
         if name == "model-sizes":
             return blocks.table(*model_sizes.table(summaries["model_sizes"], partial(_origin, "model_sizes")))
         rows = [row(cells, summaries) for cells in TABLES[name]["rows"]]
@@ -126,6 +130,10 @@ if __name__ == "__main__":
     if digest_in(unlike_sites.PICTURE) != unlike_sites.digest(losses):
         unlike_sites.draw(losses)
         print(f"wrote {unlike_sites.PICTURE}", file=sys.stderr)
+    results = natural_sites.results_of(summary.stored("natural_sites"))
+    if digest_in(natural_sites.PICTURE) != natural_sites.digest(results):
+        natural_sites.draw(results)
+        print(f"wrote {natural_sites.PICTURE}", file=sys.stderr)
     means = photos.means_of(summary.stored("photos"))
     for picture, draw in (
         (photos.WAYS_PICTURE, photos.draw_ways),

@@ -23,12 +23,11 @@ import numpy as np
 
 from benchmarks.figure import print_figure
 from benchmarks.learning.photo_site import PhotoSite
-from benchmarks.sites.processes import FLOWER, ROOT, flower_surroundings, run_modules
+from benchmarks.sites.processes import FLOWER, ROOT, run_flower, run_modules, traffic_of
 from benchmarks.sites.site_pair import write_node_files
 from examples import cifar10
-from p2pcodistill.core.telemetry.log import EventTail
 
-WAYS = ("alone", "codistilled", "averaged", "global", "flower", "pooled")
+WAYS = ("alone", "codistilled", "averaged", "global", "orthogonal", "flower", "pooled")
 GRAPHS = ("ring", "torus:4x4", "exponential", "full")
 
 
@@ -146,15 +145,11 @@ def measure(folder: Path, job: Job, way: str) -> list[dict[str, float]]:
     }
     if way == "global":
         settings["global_model"] = {}
+    elif way == "orthogonal":
+        settings["global_model"] = {"outer_optimizer": "orthogonal"}
     write_node_files(folder, PhotoSite.__module__, settings, sites=job.sites)
     if way == "flower":
-        address, environment = flower_surroundings(folder)
-        clients = [[PhotoSite.__module__, str(result), address] for result in results]
-        run_modules(
-            [["benchmarks.learning.flower_peer", "server", str(folder), address], *clients],
-            folder,
-            environment,
-        )
+        run_flower(folder, PhotoSite.__module__, results)
     elif way in ("alone", "pooled"):
         for site in map(PhotoSite, results):
             while site.update():
@@ -164,17 +159,7 @@ def measure(folder: Path, job: Job, way: str) -> list[dict[str, float]]:
         nodes = [["p2pcodistill", "node", str(result.with_suffix(".toml"))] for result in results]
         run_modules(nodes, folder, {"PYTHONPATH": str(ROOT)})
         print((folder / "output.log").read_text()[-4000:], file=sys.stderr)
-    return [json.loads(result.read_text()) | _traffic(result.with_suffix("")) for result in results]
-
-
-def _traffic(run_folder: Path) -> dict[str, float]:
-    """What a node has uploaded, and by how many steps it was usually past a checkpoint when that came into use."""
-    if not run_folder.exists():
-        return {}
-    events = [*EventTail(run_folder / "events.jsonl").read()]
-    lags = [each["step"] - each["teacher_step"] for each in events if each["event"] == "teacher-swapped"]
-    sent = [each["num_bytes_sent"] for each in events if each["event"] == "traffic-measured"]
-    return {"bytes": sent[-1]} | ({"lag_steps": statistics.median(lags)} if lags else {})
+    return [json.loads(result.read_text()) | traffic_of(result.with_suffix("")) for result in results]
 
 
 def main(arguments: list[str]) -> None:

@@ -5,11 +5,14 @@ from __future__ import annotations
 import os
 import resource
 import socket
+import statistics
 import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+
+from p2pcodistill.core.telemetry.log import EventTail
 
 ROOT = Path(__file__).parents[2]
 FLOWER = Path(os.environ.get("FLOWER_FOLDER", ROOT / ".venv-peers" / "flower"))
@@ -57,3 +60,20 @@ def run_modules(modules: Sequence[Sequence[str]], folder: Path, environment: Map
             process.wait()
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
     return round(after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime, 1)
+
+
+def run_flower(folder: Path, client_module: str, results: Sequence[Path]) -> None:
+    """Run its server on the node files in `folder`, and a client for each of the `results`, which is its first argument."""
+    address, environment = flower_surroundings(folder)
+    server = ["benchmarks.learning.flower_peer", "server", str(folder), address]
+    run_modules([server, *([client_module, str(result), address] for result in results)], folder, environment)
+
+
+def traffic_of(run_folder: Path) -> dict[str, float]:
+    """What a node has uploaded, and by how many steps it was usually past a checkpoint when that came into use."""
+    if not run_folder.exists():
+        return {}
+    events = [*EventTail(run_folder / "events.jsonl").read()]
+    lags = [each["step"] - each["teacher_step"] for each in events if each["event"] == "teacher-swapped"]
+    sent = [each["num_bytes_sent"] for each in events if each["event"] == "traffic-measured"]
+    return {"bytes": sent[-1]} | ({"lag_steps": statistics.median(lags)} if lags else {})

@@ -14,10 +14,18 @@ from benchmarks import __main__ as runner
 from benchmarks import summary
 from p2pcodistill import __version__
 from tools import benchmark_tables as page
-from tools import photos, unlike_sites
+from tools import natural_sites, photos, unlike_sites
 from tools.blocks import digest_in
 
-NO_BENCHMARKS = {"__main__", "flower_peer", "photo_site", "hivemind_peer", "topologies", "torchft_peer"}
+NO_BENCHMARKS = {
+    "__main__",
+    "flower_peer",
+    "natural_site",
+    "photo_site",
+    "hivemind_peer",
+    "topologies",
+    "torchft_peer",
+}
 """Programs that benchmarks start, and one that draws a picture."""
 
 
@@ -27,13 +35,18 @@ def shown() -> str:
 
 def test_the_page_shows_the_summaries() -> None:
     assert page.PAGE.read_text() == shown(), "run `make docs`"
-    names = (*page.TABLES, "pretraining-runs")
+    names = (*page.TABLES, "natural-sites", "pretraining-runs")
     assert [name for name in names if f"<!-- benchmarks: {name} -->" not in page.PAGE.read_text()] == []
 
 
 def test_the_picture_of_unlike_sites_shows_their_summary() -> None:
     losses = unlike_sites.losses_of(summary.stored("unlike_sites"))
     assert digest_in(unlike_sites.PICTURE) == unlike_sites.digest(losses), "run `make docs`"
+
+
+def test_the_picture_of_natural_sites_shows_their_summary() -> None:
+    results = natural_sites.results_of(summary.stored("natural_sites"))
+    assert digest_in(natural_sites.PICTURE) == natural_sites.digest(results), "run `make docs`"
 
 
 def test_the_pictures_of_photos_show_their_summary() -> None:

@@ -1,0 +1,120 @@
+"""The table and the picture of the benchmark `natural_sites`. They show what its summary holds, and nothing else."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from statistics import fmean
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from benchmarks.summary import Run, by_case_and_seed
+
+PICTURE = Path(__file__).parent.parent / "docs/images/natural-sites.png"
+_GREY, _BLUE = "#6b7580", "#0b6bcb"
+_JOBS = {
+    "speakers": "speakers, % wrong",
+    "air": "air quality, 100 x squared error",
+    "office": "Office-Caltech10, % wrong",
+    "reviews": "reviews, % wrong",
+}
+_OURS = {"codistilled": "codistilled", "averaged": "`--average --wait`", "global": "global model"}
+_ARMS = {
+    "alone": "alone",
+    **_OURS,
+    **{f"{arm}-nodes": f"{words}, real nodes" for arm, words in _OURS.items()},
+    "fedavg": "FedAvg",
+    "flower": "FedAvg by Flower",
+    "tuned": "FedAvg, fine-tuned",
+    "best_server": "best simple server",
+    "pooled": "pooled data",
+}
+
+Seeds: TypeAlias = Mapping[int, Mapping[str, Any]]
+Results: TypeAlias = Mapping[str, Mapping[str, Seeds]]
+
+
+def results_of(runs: Sequence[Run]) -> Results:
+    """The measured lines by job, arm and seed, in the order of the table."""
+    lines = sorted(by_case_and_seed(runs, "natural_sites").items())
+    results: dict[str, dict[str, Seeds]] = {}
+    for job in _JOBS:
+        for arm in _ARMS:
+            if seeds := {seed: line for (case, seed), line in lines if case == f"{job}-{arm}"}:
+                results.setdefault(job, {})[arm] = seeds
+    return results
+
+
+def digest(results: Results) -> str:
+    """Of all figures that the picture may show."""
+    return hashlib.sha256(json.dumps(results).encode()).hexdigest()
+
+
+def _errors(seeds: Seeds, field: str) -> list[float]:
+    return [100 * fmean(line[field]) for line in seeds.values()]
+
+
+def _with_range(errors: Sequence[float]) -> str:
+    return f"{fmean(errors):.1f}" + f" ± {(max(errors) - min(errors)) / 2:.1f}" * (len(errors) > 1)
+
+
+def _worst(seeds: Seeds, alone: Seeds) -> str:
+    """The largest rise of a site's own error over training alone, as a mean over the seeds that both have."""
+    rises = [np.subtract(seeds[seed]["own"], alone[seed]["own"]) for seed in seeds if seed in alone]
+    return f"{100 * np.mean(rises, axis=0).max():+.1f}" if rises and seeds is not alone else ""
+
+
+def table(results: Results) -> list[list[str]]:
+    """The heading, and a row for each arm of each job."""
+    rows = [
+        ["job", "arm", "own data", "new sites", "worst site against alone", "upload", "CPU time", "seeds"]
+    ]
+    for job, arms in results.items():
+        for place, (arm, seeds) in enumerate(arms.items()):
+            sent = [fmean(line["bytes"]) for line in seeds.values() if "bytes" in line]
+            rows.append(
+                [
+                    "" if place else _JOBS[job],
+                    _ARMS[arm],
+                    *(_with_range(_errors(seeds, field)) for field in ("own", "new")),
+                    _worst(seeds, arms.get("alone", {})),
+                    f"{fmean(sent) / 1e6:.2f} MB" if sent else "",
+                    f"{fmean(line['cpu_s'] for line in seeds.values()):.0f} s",
+                    str(len(seeds)),
+                ]
+            )
+    return rows
+
+
+def draw(results: Results) -> None:
+    """Write a picture with a panel for each job. A dot is the mean of an arm, on a line that spans its seeds."""
+    from matplotlib.figure import Figure
+
+    shown = [arm for arm in _ARMS if arm != "flower" and not arm.endswith("-nodes")]
+    figure = Figure(figsize=(2.0 + 2.5 * len(results), 5.6), dpi=110, layout="constrained")
+    panels = figure.subplots(2, len(results), sharey=True, squeeze=False)
+    for row, field in zip(panels, ("own", "new"), strict=True):
+        for axes, (job, arms) in zip(row, results.items(), strict=True):
+            for place, arm in enumerate(shown):
+                if seeds := arms.get(arm) or arms.get(f"{arm}-nodes"):
+                    errors, colour = _errors(seeds, field), _BLUE if arm in _OURS else _GREY
+                    axes.plot([min(errors), max(errors)], [place, place], color=colour, linewidth=2)
+                    axes.plot(fmean(errors), place, "o", color=colour, markersize=7)
+                    axes.annotate(
+                        f"{fmean(errors):.1f}", (max(errors), place), (6, -3.5), textcoords="offset points"
+                    )
+            axes.margins(x=0.2, y=0.08)
+            axes.locator_params(axis="x", nbins=4)
+            axes.tick_params(axis="y", length=0)
+            axes.spines[["top", "right", "left"]].set_visible(False)
+            if field == "own":
+                axes.set_title(_JOBS[job].replace(", ", "\n"), fontsize=10)
+        row[0].set_ylabel("on a site's own data" if field == "own" else "on new sites", fontweight="bold")
+    panels[0, 0].set_yticks(range(len(shown)), [_ARMS[arm].replace("`", "") for arm in shown])
+    panels[0, 0].invert_yaxis()
+    figure.supxlabel("mean and range of the seeds; lower is better, and blue is p2pcodistill", fontsize=10)
+    figure.suptitle("Test error at unequal natural sites", fontweight="bold", fontsize=11)
+    figure.savefig(PICTURE, metadata={"Description": digest(results)})
