@@ -37,6 +37,9 @@ class CodistillationConfig(StrictModel):
     averaging_share: Annotated[float, Field(ge=0, le=1)] | Literal["auto"] = 0.0
     """Also learn from the neighbours' weights. `auto`: take as much of them as this site's validation allows. A number:
     move by this share of the way towards their mean, if they started from the same weights. 0: never."""
+    local: tuple[str, ...] = ()
+    """Names or patterns of tensors that stay at this site, such as `["head.*"]`, besides the `local` of `join`. They are
+    never sent or overwritten, and may differ in shape between sites. This also holds in a global model."""
     final_average_wait_s: NonNegativeFloat = 60.0
     """With `averaging_share`: after the last step, wait at most this long for the teachers' last weights, and end with the
     mean of all if it is better on held-out data; 0: end with the site's own."""
@@ -97,6 +100,7 @@ class CodistillationConfig(StrictModel):
         needing_weights = {
             "written_text_weight": self.written_text_weight > 0,
             "averaging_share": bool(self.averaging_share),
+            "local": bool(self.local),
             "published_average_decay": self.published_average_decay > 0,
             'start = "teacher"': self.start == "teacher",
             "teacher_batch_share": self.teacher_batch_share < 1,
