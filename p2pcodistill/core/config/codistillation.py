@@ -37,7 +37,7 @@ class CodistillationConfig(StrictModel):
     averaging_share: Annotated[float, Field(ge=0, le=1)] | Literal["auto"] = 0.0
     """Also learn from the neighbours' weights. `auto`: take as much of them as this site's validation allows. A number:
     move by this share of the way towards their mean, if they started from the same weights. 0: never."""
-    local: tuple[str, ...] = ()
+    local: Annotated[tuple[str, ...], Field(strict=False)] = ()
     """Names or patterns of tensors that stay at this site, such as `["head.*"]`, besides the `local` of `join`. They are
     never sent or overwritten, and may differ in shape between sites. This also holds in a global model."""
     final_average_wait_s: NonNegativeFloat = 60.0
