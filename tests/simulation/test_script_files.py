@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
+import sqlite3
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.script import mirrored
 from p2pcodistill.simulation.scripts import folders
@@ -246,3 +248,38 @@ def test_saving_over_an_old_model_is_refused_beforehand(
     )
     with pytest.raises(ConfigError, match="folder") if is_refused else contextlib.nullcontext():
         originals.require_safe()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has leases")
+def test_others_may_save_a_leased_file_and_the_script_still_may_not(project: Path) -> None:
+    originals, file = originals_of(project, ""), project / "out/big.csv"
+
+    def append(environment: dict[str, str]) -> None:
+        command = f"env -i /bin/sh -c 'echo >> {file}'; true"
+        writer = subprocess.Popen(command, shell=True, env=os.environ | environment, start_new_session=True)
+        try:
+            while writer.poll() is None:
+                originals.require_no_writer()
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(writer.pid, signal.SIGKILL)
+            writer.wait()
+        originals.require_no_writer()
+
+    originals.lease()
+    try:
+        append({})
+        assert file.read_bytes() == LARGE + b"\n"
+        with pytest.raises(GroupError, match=r"big\.csv"):
+            append(originals.environment(project / "runs/site", None))
+    finally:
+        originals.release()
+    assert file.read_bytes() == LARGE + b"\n"
+
+
+def test_a_large_database_is_opened_as_a_copy(project: Path) -> None:
+    with contextlib.closing(sqlite3.connect(file := project / "rows.db")) as database:
+        database.execute("create table rows as select zeroblob(2000000)")
+    before = file.read_bytes()
+    complaints, own, _ = run(project, "import sqlite3; sqlite3.connect('rows.db').execute('drop table rows')")
+    assert not complaints and "rows.db" in own and file.read_bytes() == before

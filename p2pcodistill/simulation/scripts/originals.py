@@ -1,7 +1,8 @@
 """The user's files while a simulation runs: the old ones stay as they are, and new ones that all runs share are named.
 
 `guard` sees what Python writes, and confines other programs. Native libraries are stopped by leases: Linux holds up whoever
-opens a leased file for writing, and tells the holder, which has 45 seconds to end that process.
+opens a leased file for writing, and tells the holder, which has 45 seconds to end that process. Other processes, such
+as the user's editor, are let through.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
+
+import psutil
 
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.simulation.files import SCENARIO_FILE
@@ -84,17 +87,31 @@ class Originals:
             for *_, path in sorted(set(ranked), reverse=True)[:_MAX_LEASES]:
                 try:
                     self._leases[path] = descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
-                    fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)  # SIGIO would end this process
-                    fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+                    _take_lease(descriptor)
                 except OSError:
                     if path in self._leases:
                         os.close(self._leases.pop(path))
 
     def require_no_writer(self) -> None:
-        """Raise GroupError if a process waits to write to a leased file."""
+        """Raise GroupError if a script's process waits to write to a leased file. If another does, or a file server has
+        recalled the lease, give it up, and take it again as soon as that is possible."""
         for path, descriptor in self._leases.items():
             if fcntl.fcntl(descriptor, fcntl.F_GETLEASE) == fcntl.F_UNLCK:
-                raise GroupError(guard.refusal(path))
+                if any(map(self._is_of_script, _waiting_for(descriptor))):
+                    raise GroupError(guard.refusal(path))
+                with suppress(OSError):  # it has been given up already
+                    fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+                with suppress(OSError):  # the file is still open for writing
+                    _take_lease(descriptor)
+
+    def _is_of_script(self, pid: int) -> bool:
+        """Whether this process, or one that has started it, has the `environment` of a site."""
+        with suppress(psutil.Error, ValueError):
+            for each in (process := psutil.Process(pid), *process.parents()):
+                with suppress(psutil.Error):
+                    if json.dumps(self._temporary) in each.environ().get(guard.GUARD_VARIABLE, ""):
+                        return True
+        return False
 
     def release(self) -> None:
         """Give up the leases, and remove the programs' temporary files."""
@@ -106,6 +123,22 @@ class Originals:
         """The files that all runs see, and that were written since this object was made."""
         files = _files(_roots(self._scenario, self.started_in))
         return sorted({str(path) for path, status in files if status.st_mtime > self._since_s})
+
+
+def _take_lease(descriptor: int) -> None:
+    """To give up a lease also resets its signal."""
+    fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)  # SIGIO would end this process
+    fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+
+
+def _waiting_for(descriptor: int) -> list[int]:
+    """The processes that the lease of this open file holds up. `/proc/locks` lists them under the lease's number."""
+    own = re.search(
+        r"^lock:\s+\d+: (LEASE .*)", Path(f"/proc/self/fdinfo/{descriptor}").read_text(), re.MULTILINE
+    )
+    locks = [line.partition(": ")[::2] for line in Path("/proc/locks").read_text().splitlines()]
+    numbers = {number for number, lock in locks if own and lock == own[1]}
+    return [int(lock.split()[4]) for number, lock in locks if number in numbers and "->" in lock]
 
 
 def _text(scenario: ScenarioConfig) -> str:

@@ -57,6 +57,9 @@ class Guard:
         if event == "open":
             if arguments[2] & (os.O_WRONLY | os.O_RDWR) and not arguments[2] & os.O_EXCL:
                 self._before_write(arguments[0], truncates=bool(arguments[2] & os.O_TRUNC))
+        elif event == "sqlite3.connect":  # which opens its file for writing, even to read it
+            with contextlib.suppress(PermissionError):
+                self._before_write(arguments[0], truncates=False)
         elif event == "os.truncate" or (event in _RENEWING and arguments[-1] in (-1, None)):
             self._before_write(arguments[0], truncates=False)
         elif event in ("os.remove", "os.rename", "shutil.rmtree") and arguments[-1] in (-1, None):
