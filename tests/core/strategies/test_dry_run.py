@@ -249,3 +249,29 @@ def test_a_model_that_cannot_be_copied_is_refused(tmp_path: Path) -> None:
         model.log = log  # type: ignore[assignment]
         with pytest.raises(ConfigError, match="cannot be copied"):
             first_loss(model, model(INPUTS))
+
+
+@pytest.mark.parametrize("outputs", ["classes", "multi-label"])
+def test_probabilities_pass_neither_for_the_students_logits_nor_for_the_teachers(outputs: Any) -> None:
+    class Opaque(torch.autograd.Function):
+        """As in compiled code, the graph does not show the last function."""
+
+        forward = staticmethod(lambda _, given: given.clone())
+
+    def loss(own: Callable[[Tensor], Tensor], theirs: Callable[[Tensor], Tensor]) -> Tensor:
+        codistiller = Codistiller(
+            model := linear(0),
+            CodistillationConfig(),
+            exchange=Teachers(),
+            teachers=[{"a": 1.0}],
+            forward=lambda model, inputs, _: (theirs(model(inputs)), None),
+            outputs=outputs,
+        )
+        return codistiller.loss(Opaque.apply(own(model(INPUTS))), INPUTS)
+
+    squash = nn.Softmax(1) if outputs == "classes" else nn.Sigmoid()
+    assert loss(torch.clone, torch.clone) == 0
+    with pytest.raises(ConfigError, match="loss got probabilities"):
+        loss(squash, torch.clone)
+    with pytest.raises(ConfigError, match="model returns probabilities"):
+        loss(torch.clone, squash)

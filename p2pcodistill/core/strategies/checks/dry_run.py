@@ -7,6 +7,7 @@ also looks for several mistakes that would not fail, but teach nonsense.
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -32,6 +33,7 @@ _PASSING_TEXTS = (
     "CUDNN",
     "unable to find an engine",  # also without memory for a workspace
 )
+_MIN_GRAPHS = 32
 _REARRANGING = ("View", "Squeeze", "Select", "Slice", "Permute", "MaskedFill", "ToCopy")
 
 
@@ -53,6 +55,7 @@ def dry_run(
             "the model has changed since p2pcodistill.join: call join after moving, casting, resizing or adapting the "
             "model, and register buffers that change their shape with persistent=False"
         )
+    _allow_more_graphs()
     if not gate.outputs.are_squared(config.loss):
         _require_logits(gate.outputs, logits)
     own = {id(parameter) for parameter in student.parameters()}
@@ -76,6 +79,13 @@ def dry_run(
             f"the gate cannot compute a loss from the logits and targets ({in_one_line(error)}): pass the outputs= that "
             f"they mean, or a criterion= that takes exactly these two, {WHERE}"
         ) from error
+
+
+def _allow_more_graphs() -> None:
+    """Dynamo keeps eight graphs of a function, and then runs it eagerly, or raises. A compiled part of the model needs
+    further ones as a teacher and in a mixture, for each shape, which must not use up those of the script."""
+    if (dynamo := sys.modules.get("torch._dynamo")) is not None:
+        dynamo.config.recompile_limit = max(dynamo.config.recompile_limit, _MIN_GRAPHS)
 
 
 def _run_teacher(
@@ -112,16 +122,8 @@ def _run_teacher(
             f"the model cannot be run as a teacher on this batch ({in_one_line(error)}): give p2pcodistill.join a forward= "
             "that gets the student's logits from the inputs given to loss"
         ) from error
-    if (
-        outputs.are_classes
-        and config.loss != "squared-error"
-        and not isinstance(theirs, HeadLogits)
-        and are_probabilities(outputs.classes_last(theirs))
-    ):
-        raise ConfigError(
-            "teachers run in eval mode, in which the model returns probabilities: give p2pcodistill.join a forward= that "
-            "returns logits"
-        )
+    if config.loss != "squared-error" and not any(isinstance(each, HeadLogits) for each in (logits, theirs)):
+        _refuse_probabilities(outputs, logits.detach(), theirs, is_copy=bank.is_like_student(name))
     if [_version_of(tensor) for tensor in given] != versions:
         raise ConfigError(
             "the model changes its inputs in place, and its teachers would change them again: let it work on a copy, for "
@@ -169,9 +171,35 @@ def _require_logits(outputs: Outputs, logits: Tensor) -> None:
         )
 
 
+def _refuse_probabilities(outputs: Outputs, own: Tensor, theirs: Tensor, *, is_copy: bool) -> None:
+    """Raise ConfigError if the student's or a teacher's logits are none. A fresh copy shows a sigmoid by comparison."""
+    of_student = of_teacher = False
+    if outputs.are_classes:
+        of_student, of_teacher = (are_probabilities(outputs.classes_last(each)) for each in (own, theirs))
+    elif outputs.kind == "multi-label" and is_copy:
+        of_student, of_teacher = _is_sigmoid_of(own, theirs), _is_sigmoid_of(theirs, own)
+    if of_teacher:
+        raise ConfigError(
+            "teachers run in eval mode, in which the model returns probabilities: let it return logits, or give "
+            "p2pcodistill.join a forward= that does, and pass logits to loss, too"
+        )
+    if of_student:
+        raise ConfigError(
+            "loss got probabilities, but the teachers return logits: pass it the student's logits, too, such as "
+            f"output.{'log' if outputs.are_classes else 'logit'}()"
+        )
+
+
+def _is_sigmoid_of(probabilities: Tensor, logits: Tensor) -> bool:
+    """Dropout may keep the two from being equal."""
+    near, far = ((probabilities - each).float().abs().mean() for each in (logits.sigmoid(), logits))
+    return bool(near < 0.2 * far and probabilities.min() >= 0 and probabilities.max() <= 1)
+
+
 def are_probabilities(logits: Tensor) -> bool:
-    """Whether the first positions have distributions instead of logits."""
+    """Whether the first positions have distributions instead of logits. Those that a mask has blanked do not count."""
     first_PC = logits.flatten(0, -2)[:64].float()
+    first_PC = first_PC[first_PC.ne(0).any(-1)]
     return len(first_PC) > 0 and bool((first_PC >= 0).all() and ((first_PC.sum(-1) - 1).abs() < 0.01).all())
 
 
