@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import atexit
 import hashlib
+import logging
+import os
 import time
 from collections.abc import Callable
 from typing import Any
@@ -12,14 +15,15 @@ from torch import Tensor
 
 from p2pcodistill.assembly.this_site import Simulation, read_simulation
 from p2pcodistill.core.codistill.codistiller import POLL_S
+from p2pcodistill.core.codistill.kept_model import KeptModel
 from p2pcodistill.core.codistill.training_log import Number
 from p2pcodistill.core.strategies.base import Evaluate, unmeasured
 from p2pcodistill.core.teachers.bank import map_tensors
 from p2pcodistill.core.teachers.head_logits import HeadLogits
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.core.telemetry.training_events import Evaluated, WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.federated.own_model.events import OTHER_MODEL_LOGGED, StartFingerprinted
+from p2pcodistill.federated.own_model.events import OTHER_MODEL_LOGGED, RESTORED_LATE, StartFingerprinted
 
 _NUM_SAMPLED = 1 << 14
 _MAX_CHOSEN_SEED = 1 << 40
@@ -36,6 +40,7 @@ class SimulatedCodistiller(Codistiller):
         while not simulation.start_file.exists():
             time.sleep(POLL_S)
         super().__init__(*arguments, **options)
+        self.is_compared = True
         self._joined_weights = self._fingerprint_weights()
         self._first_weights: str | None = None
         self._final_weights: tuple[torch.dtype, str | None] | None = None
@@ -44,10 +49,6 @@ class SimulatedCodistiller(Codistiller):
         self._hook = None
         if not isinstance(model := self.context.model, torch.jit.ScriptModule):  # which takes no hooks
             self._hook = model.register_forward_pre_hook(_Hook(self._note_call), with_kwargs=True)
-
-    @property
-    def _calls_validate(self) -> bool:
-        return True  # the verdict needs its loss, and `_report_start` has tried it
 
     def _note_call(self, arguments: Any, keywords: dict[str, Any]) -> None:
         if self._has_stepped or torch.is_grad_enabled() in self._inputs:
@@ -113,6 +114,13 @@ class SimulatedCodistiller(Codistiller):
                 self._warn(OTHER_MODEL_LOGGED)
         super().log(loss=loss, val_loss=val_loss, **metrics)
 
+    def close(self) -> None:
+        """See `Codistiller`."""
+        kept = self.kept_model
+        super().close()
+        if kept is not None:
+            atexit.register(_tell_late_restoring, kept, kept.last)
+
     @property
     def _dtype(self) -> torch.dtype:
         return next(self.context.model.parameters()).dtype
@@ -120,6 +128,13 @@ class SimulatedCodistiller(Codistiller):
     def _fingerprint_weights(self) -> str | None:
         trained = [weight for weight in self.context.model.parameters() if weight.requires_grad]
         return _fingerprint(trained[:4] + trained[-4:])
+
+
+def _tell_late_restoring(kept: KeptModel, judged: Evaluated | None) -> None:
+    """The log is closed by now, so `simulate` finds this line in the script's output."""
+    found = kept.validation(judged.step) if judged and kept.pid == os.getpid() else None
+    if judged and found and abs(found.val_loss - judged.val_loss) > 0:  # which NaN is not
+        logging.getLogger("p2pcodistill").warning(RESTORED_LATE)
 
 
 class _Hook:

@@ -18,6 +18,7 @@ from p2pcodistill.assembly.joining import check_options, join
 from p2pcodistill.assembly.simulated import check_trial
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.assembly.updates import Updates, describe_site
+from p2pcodistill.core.codistill.kept_model import Sample
 from p2pcodistill.core.codistill.setup_checks import sample_of
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.teachers.part import Published
@@ -79,6 +80,9 @@ class Codistillation(Callback):  # type: ignore[misc]
         self._budget: Budget | None = None
         self._validation: ValidationLoss | None = None
         self._step = 0
+        self._best: tuple[tuple[str, float], Sample] | None = (
+            None  # a checkpoint's path and score, and its weights
+        )
         self._global_samples: dict[str, Tensor] = {}
         self._hidden = _hide_single_rank()
 
@@ -128,6 +132,7 @@ class Codistillation(Callback):  # type: ignore[misc]
         pl_module.codistiller.context.judge.serve(
             validate=self._validation,
             advice="give the trainer a validation loader, and log val_loss in validation_step",
+            is_loss=False,
         )
         if self._budget is not None:
             self._budget.follow()
@@ -228,7 +233,27 @@ class Codistillation(Callback):  # type: ignore[misc]
         save_results(trainer, pl_module)
         if pl_module.codistiller.global_model is not None:
             self._global_samples = _samples_of(pl_module)
+        self._judge_best_checkpoint(pl_module.codistiller)
         self._end(pl_module)
+
+    def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: Any) -> None:
+        saver, kept = trainer.checkpoint_callback, self._codistiller and self._codistiller.kept_model
+        if kept and getattr(saver, "monitor", None) and (score := saver.best_model_score) is not None:
+            best = saver.best_model_path, float(score)
+            is_new = self._best is None or self._best[0] != best
+            if is_new and score is saver.current_score:  # or else it is from before a restart
+                self._best = best, kept.sample()
+
+    def _judge_best_checkpoint(self, codistiller: Codistiller) -> None:
+        """Whoever lets Lightning keep the best checkpoint goes on with that, and not with the last weights."""
+        best, self._best, kept = self._best, None, codistiller.kept_model
+        if best and kept and kept.last and codistiller.is_compared:
+            kept.saved = best[1]
+            found = kept.validation(codistiller.num_steps)
+            if found and found.val_loss != kept.last.val_loss:
+                self._warn(
+                    "the verdict is about the best checkpoint, which ModelCheckpoint keeps, and not the last weights"
+                )
 
     def on_test_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self._global_samples and self._codistiller is None:

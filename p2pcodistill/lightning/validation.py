@@ -41,10 +41,11 @@ class ValidationLoss:
 
     def __call__(self, model: nn.Module) -> Tensor | None:
         """The mean of what the steps log or return as their loss; None if they tell none."""
-        batches = self._sample.batches(self._trainer.lightning_module.codistiller)
+        codistiller = self._trainer.lightning_module.codistiller
+        batches = self._sample.batches(codistiller)
         with _leaving_no_trace(model):
             losses = [self._step(batch, index) for index, batch in enumerate(batches)]
-        return mean_loss([loss for loss in losses if loss is not None])
+        return mean_loss([loss for loss in losses if loss is not None], codistiller)
 
     def _step(self, batch: Any, index: int) -> Tensor | None:
         trainer = self._trainer

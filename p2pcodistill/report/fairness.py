@@ -3,10 +3,11 @@ differ in nothing else. Each reason against that is a sentence that says what to
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
+from p2pcodistill.core.teachers.trend import falls
 from p2pcodistill.core.telemetry.state.ending import ending_of
-from p2pcodistill.federated.own_model.events import OTHER_MODEL_LOGGED, StartFingerprinted
+from p2pcodistill.federated.own_model.events import OTHER_MODEL_LOGGED, RESTORED_LATE, StartFingerprinted
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 
@@ -21,6 +22,15 @@ def obstacles(site: str, together: ArmResult, alone: ArmResult, outcome: str) ->
     """Why the runs of `site`, which have finished, do not bear out the `outcome` that their losses suggest."""
     ours, lone = together.sites[site], alone.sites[site]
     yield from (why for run in (ours, lone) for why in run.state.warnings if why.startswith(PROGRAM_REFUSED))
+    if is_score((ours, lone), (*together.sites.values(), *alone.sites.values())):
+        yield (
+            "the figure rises as the model learns, so higher seems to be better: let validate= and val_loss give a loss, "
+            "such as 1 minus the score. If it is a loss that overfits at once, also log it before the first step"
+        )
+    if any(run.last_evaluation and run.last_evaluation.is_outdated for run in (ours, lone)):
+        yield "the model was given other weights after its last validation: log val_loss after that, too"
+    if any(RESTORED_LATE in run.state.warnings for run in (ours, lone)):
+        yield RESTORED_LATE
     if ours.start and lone.start:
         yield from unlike_starts(ours.start, lone.start)
     yield from _of_global_model(site, ours) if together.has_global_model else _of_teachers(ours, outcome)
@@ -35,6 +45,25 @@ def obstacles(site: str, together: ArmResult, alone: ArmResult, outcome: str) ->
         )
     if any(run.evaluations[-1][0] < run.num_steps / 2 for run in (ours, lone)):
         yield "the last validation was in the first half of the training: log val_loss after the last step, too"
+
+
+def is_score(own: Sequence[SiteHistory], of_script: Sequence[SiteHistory]) -> bool:
+    """Whether higher is better for the figure of a site's `own` runs. If their ranks have not found that out, all runs
+    `of_script` vote: a single model may learn nothing, or overfit from the start."""
+
+    def found(runs: Sequence[SiteHistory]) -> list[bool | None]:
+        return [run.last_evaluation and run.last_evaluation.is_loss for run in runs]
+
+    if False in found(own):
+        return True
+    for votes in (
+        found(own),
+        found(of_script),
+        [falls(each for _, each in run.evaluations) for run in of_script],
+    ):
+        if votes.count(False) != votes.count(True):
+            return votes.count(False) > votes.count(True)
+    return False
 
 
 def unlike_starts(one: StartFingerprinted, other: StartFingerprinted) -> Iterator[str]:

@@ -134,6 +134,7 @@ class SiteHistory:
     """Training recorded its end, and was not stopped early. See also `reached_end`."""
     start: StartFingerprinted | None = None
     """What a script in a simulation first began with."""
+    last_evaluation: Evaluated | None = None
     has_evaluated_global_model: bool = False
     """Whether the last evaluation came after the site had taken the final global model."""
 
@@ -186,6 +187,7 @@ class SiteHistory:
                     history.num_keyframes_published += event.kind == "keyframe"
                 case Evaluated():
                     _put(history.evaluations, event.step, _number(event.val_loss))
+                    history.last_evaluation = event
                     history.num_steps = max(history.num_steps, event.step)
                     metrics = {name: _number(value) for name, value in event.metrics.items()}
                     history.evaluation_details[event.step] = EvaluationDetail(

@@ -427,7 +427,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
                 return None  # sharded ranks could not go on after an error
             with self.compute_loss_context_manager(), self.accelerator.autocast():
                 losses.append(other.compute_loss(model, self._prepare_inputs(batch)).mean())
-        return mean_loss(losses)
+        return mean_loss(losses, self.codistiller)
 
     def _describe_site(self) -> None:
         """Tell the global model what the trainer only knows by now, unless the script has said it."""

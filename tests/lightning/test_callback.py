@@ -290,3 +290,23 @@ def test_a_trial_without_validation_ends_before_it_trains(
     with pytest.raises(ConfigError, match="validation loader"):
         fit(exchange := ScriptedExchange(), tmp_path, monkeypatch, max_epochs=1, limit_val_batches=0)
     assert not exchange.published
+
+
+@pytest.mark.parametrize("monitor", ["val_loss", None])
+def test_a_verdict_is_about_the_best_checkpoint_if_that_is_kept(
+    monitor: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Overfitting(Classifier):
+        def on_train_start(self) -> None:
+            self.codistiller.is_compared = True
+
+        def validation_step(self, inputs: Tensor) -> None:
+            self.log("val_loss", 2.0 + abs(self.current_epoch - 1))
+
+    exchange, inputs = ScriptedExchange(), DataLoader(torch.eye(3), batch_size=3)
+    best = lightning.pytorch.callbacks.ModelCheckpoint(tmp_path / "best", monitor=monitor)
+    trainer = make_trainer(exchange, tmp_path, monkeypatch, integration.Codistillation(), best, max_epochs=4)
+    trainer.fit(Overfitting(), inputs, inputs)
+    last = [event for event in exchange.events if isinstance(event, Evaluated)][-1]
+    assert (last.step, last.val_loss) == (4, 2.0 if monitor else 4.0)
+    assert any("best checkpoint" in getattr(event, "why", "") for event in exchange.events) == bool(monitor)

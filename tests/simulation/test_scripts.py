@@ -476,6 +476,7 @@ def test_the_best_way_is_named_and_programs_get_one_verdict_for_each_site() -> N
     [
         (programs.CONFINED_FILE, "rm: cannot remove 'data/a': Permission denied", "unknown"),
         (programs.CONFINED_FILE, "PermissionError: [Errno 13] Permission denied: 'data/a'", "unknown"),
+        (programs.CONFINED_FILE, "OSError: [Errno 18] Invalid cross-device link: 'a/x' -> 'b/x'", "unknown"),
         (programs.UNCONFINED_FILE, "dmesg: Permission denied", "better"),
     ],
 )

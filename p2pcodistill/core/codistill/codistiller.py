@@ -32,6 +32,7 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.codistill.calling import needs_targets
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.exchange import Exchange
+from p2pcodistill.core.codistill.kept_model import KeptModel
 from p2pcodistill.core.codistill.late_weights import LateWeights
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.saved_state import pack, unpack
@@ -60,7 +61,7 @@ from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.core.telemetry.training_events import Evaluated, WorkerWarned
 from p2pcodistill.errors import ConfigError, GroupError
 
 POLL_S = 0.01
@@ -108,6 +109,11 @@ class CoreCodistiller:
         self._has_validate = validate is not None and shared is None
         self._averages_by_validation = config.averaging_share == "auto"
         self._logged: tuple[int, float] | None = None  # the script's last `val_loss`, and its step
+        self._logs_validations = False
+        self.is_compared = False
+        """Whether a verdict will rest on the last validation."""
+        self.kept_model: KeptModel | None = None
+        """On rank 0, once the script has logged a `val_loss`. A global model has none: that is the result."""
         self._finished_in: int | None = None  # the process that has called `finish`
         self._validate = validate
         self._exchange = exchange
@@ -544,7 +550,7 @@ class CoreCodistiller:
     def poll(self) -> None:
         """While the site `is_held`, on every rank: look for what it waits for, once."""
         if self._finishing is not None:
-            if self.try_final_mean(self._finishing) is not None:
+            if self._try_endings(self._finishing) is not None:
                 self._finishing = None
                 self._collaboration.after_finish()
         elif self._collaboration.is_held:
@@ -593,32 +599,42 @@ class CoreCodistiller:
 
         Args:
             evaluate: Returns the validation loss of the model as it is then, in place of `validate`. With it, members
-                that make the global model much worse at this site are named.
+                that make the global model much worse at this site are named. A score, for which higher is better, decides
+                nothing.
         """
         self._check_call("finish")
         if not self._collaboration.has_start:  # there has been no update
             self.poll()
-        validates = (
-            self._has_validate and self._calls_validate and self.is_connected and not self.stop_requested
-        )
-        logs = validates and self._lacks_final_loss()
-        if logs and evaluate is unmeasured and self._averages_by_validation:
+        judge, is_done = self.context.judge, self.is_connected and not self.stop_requested
+        if is_done and self._calls_validate:
+            judge.check_function()
+        if is_done and (self._endings or self.is_compared):
+            evaluate = self._checked(evaluate)
+        logs = is_done and self._has_validate and self._calls_validate and self._lacks_final_loss()
+        if logs and evaluate is unmeasured and self._averages_by_validation and judge.is_available:
             evaluate = self._validation_loss
+        self._report_kept_model()
         self._collaboration.before_finish()
         self.publish()
         if self._collaboration.endings or evaluate is not unmeasured:
             self._finishing = evaluate
             self.wait()
-        if logs and not (self.is_held or self.stop_requested):
-            loss = self._validation_loss()
-            if self.context.judge.is_available:
-                self.log(val_loss=loss)
+        if logs and not (self.is_held or self.stop_requested) and (figure := self._figure()) is not None:
+            self.log(val_loss=figure)
         self._finished_in = os.getpid()
 
     @property
     def _calls_validate(self) -> bool:
         """A function that has never run must not get the chance to fail just before the script saves its model."""
-        return self.context.fit is not None or self._averages_by_validation
+        return self.context.fit is not None or self._averages_by_validation or self.is_compared
+
+    def _checked(self, evaluate: Evaluate) -> Evaluate:
+        """`unmeasured` in place of a score."""
+        return unmeasured if evaluate is unmeasured else self.context.judge.checked(evaluate) or unmeasured
+
+    def _figure(self) -> float | None:
+        with self.context.judge.asking("report"):
+            return self.context.judge.figure()
 
     def _validation_loss(self) -> float:
         with self.context.judge.asking("report"):
@@ -627,13 +643,35 @@ class CoreCodistiller:
     def _lacks_final_loss(self) -> bool:
         """A loss that the script has logged after its last update stands, unless it is that of `validate`, and the
         weights may still change."""
+        self._report_kept_model()
         logged = self._ranks.broadcast_object(self._logged)
         if logged is None or logged[0] != self._num_steps:
             return True
-        return bool(self._endings) and math.isclose(logged[1], self._validation_loss(), rel_tol=1e-4)
+        figure = self._figure() if self._endings or self.is_compared else None  # the judge then knows it
+        return bool(self._endings) and figure is not None and math.isclose(logged[1], figure, rel_tol=1e-4)
+
+    def _report_kept_model(self) -> None:
+        """Let the last validation in the log be that of the model as it is now, or say that it is of other weights."""
+        kept = self.kept_model
+        if kept is None or self.stop_requested or (event := kept.validation(self._num_steps)) is None:
+            return
+        if event.is_loss is None:
+            event = replace(event, is_loss=self.context.judge.is_loss(event.val_loss))
+        if event != kept.last and self._exchange is not None:
+            kept.last = event
+            self._exchange.report(event)
+            self._logged = (
+                None if event.is_outdated or not self._logged else (self._logged[0], event.val_loss)
+            )
 
     def close_at_exit(self) -> None:
         """For `atexit`: `close`, if the script has called `finish`, and has not failed since."""
+        if (
+            self.kept_model is not None
+            and self.kept_model.pid == os.getpid()
+            and not hasattr(sys, "last_value")
+        ):
+            self._report_kept_model()
         if self._finished_in == os.getpid() and not hasattr(sys, "last_value"):
             self.close()
 
@@ -701,6 +739,8 @@ class CoreCodistiller:
         Args:
             has_changed: Publish in any case, because the model has other weights since then, such as the best ones.
         """
+        if has_changed and self.kept_model is not None:
+            self.kept_model.has_changed = True
         self.exchange_s += self._collaboration.publish_last(self._num_steps, has_changed=has_changed)
 
     @property
@@ -722,6 +762,9 @@ class CoreCodistiller:
             student has changed: it has the mean, a harmful mean of the last steps was undone, or a strategy of your own has
             changed it.
         """
+        return self._try_endings(self._checked(evaluate) if self.may_take_final_mean else evaluate)
+
+    def _try_endings(self, evaluate: Evaluate) -> bool | None:
         while self.may_take_final_mean:
             has_changed = self._endings[0](evaluate, self._num_steps)
             if has_changed is None:
@@ -756,6 +799,10 @@ class CoreCodistiller:
         Args:
             event: One of `telemetry.training_events`.
         """
+        if isinstance(event, Evaluated) and self._logs_validations:
+            event = replace(event, is_loss=self.context.judge.is_loss(event.val_loss))
+            if self.kept_model is not None:
+                self.kept_model.note(event)
         if self._exchange is not None:
             self._exchange.report(event)
 
@@ -769,7 +816,7 @@ class CoreCodistiller:
             loss: The training loss since the last call that had one.
             val_loss: The loss on held-out data. Unless `join` was given a criterion, the gate takes it into account, too
                 (see `note_held_out_loss`): it should be the mean cross-entropy per prediction in nats, or for numbers the
-                mean squared error.
+                mean squared error. A figure that rises as the model learns decides nothing.
             **metrics: Other measurements on the same held-out data, by name.
 
         Raises:
@@ -781,13 +828,9 @@ class CoreCodistiller:
             )
         if self.context.judge.is_asking:
             return
-        if val_loss is not None and self.context.gate.criterion is None:
-            self.note_held_out_loss(val_loss)
-        if val_loss is not None and self.context.fit is not None:
-            self.context.fit.note_logged_loss(to_float(val_loss), self._num_steps)
+        if val_loss is not None and self.is_connected:
+            self._note_validation(to_float(val_loss))
         if self._exchange is not None and self._ranks.rank == 0:
-            if val_loss is not None:
-                self._logged = self._num_steps, to_float(val_loss)
             self._log.add(
                 self._num_steps,
                 loss=loss,
@@ -797,6 +840,17 @@ class CoreCodistiller:
                 metrics=metrics,
                 num_tokens=self.num_tokens if self.counts_tokens else None,
             )
+
+    def _note_validation(self, figure: float) -> None:
+        loss = figure if self.context.judge.note_logged(figure, self._num_steps) else None
+        if self.context.gate.criterion is None:
+            self._collaboration.note_held_out_loss(loss)
+        if self.context.fit is not None:
+            self.context.fit.note_logged_loss(loss, self._num_steps)
+        if self._ranks.rank == 0:
+            if not (self._logs_validations or self._collaboration.endings):
+                self.kept_model = KeptModel(self.context.model)
+            self._logged, self._logs_validations = (self._num_steps, figure), True
 
     def state_dict(self, *, sharded: bool = False) -> dict[str, Any]:
         """This rank's part of a training checkpoint, for `torch.save` or `torch.distributed.checkpoint`.
@@ -867,6 +921,9 @@ class CoreCodistiller:
         """
         atexit.unregister(self.close_at_exit)
         self._stop_watching()
+        if sys.exception() is None:
+            self._report_kept_model()
+        self.kept_model = None
         self._collaboration.close()
         if self._exchange is not None:
             is_finished = not self.stop_requested and sys.exception() is None

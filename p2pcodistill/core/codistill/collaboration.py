@@ -45,8 +45,8 @@ class Collaboration:
         """Whether the built-in strategies have any use for the batches that are passed to `loss`."""
         return True
 
-    def note_held_out_loss(self, loss: float) -> None:
-        """The student has this `loss` on held-out data, which may not be finite."""
+    def note_held_out_loss(self, loss: float | None) -> None:
+        """The student has this `loss` on held-out data, which may not be finite. None: its figure may be a score."""
 
     # --- between two updates -----------------------------------------------------------------------------------------
 

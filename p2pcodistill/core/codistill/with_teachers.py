@@ -148,9 +148,9 @@ class WithTeachers(Collaboration):
         """See `Collaboration`."""
         return bool(self._bank.teachers) and self._config.fixed_weight > 0
 
-    def note_held_out_loss(self, loss: float) -> None:
+    def note_held_out_loss(self, loss: float | None) -> None:
         """The gate learns of the loss at the next round."""
-        if math.isfinite(loss):
+        if loss is None or math.isfinite(loss):
             self.rounds.held_out_loss = loss
 
     def sync(self, step: int) -> None:

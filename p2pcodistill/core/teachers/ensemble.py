@@ -104,12 +104,10 @@ class Ensemble:
             )
         return loss
 
-    def opposite_loss(self, student_loss: float) -> float:
-        """That of the opposite predictions. Raises UnusableError if the validation reads outputs that are not mixed."""
-        loss = self.loss({}, is_opposite=True)
-        if loss == student_loss and self._on_any_rank(self._has_other_outputs):
+    def require_dependence(self, student_loss: float) -> None:
+        """Raise UnusableError if the validation reads outputs that are not mixed: opposite logits change nothing."""
+        if self._on_any_rank(self._has_other_outputs) and self.loss({}, is_opposite=True) == student_loss:
             raise UnusableError("it does not depend on the logits that the model returns")
-        return loss
 
     def loss(self, odds: Mapping[str, float], *, is_opposite: bool = False) -> float:
         """A `MixtureLoss`. Raises UnusableError."""
@@ -178,8 +176,8 @@ class Ensemble:
         # A teacher may cache tensors, and those from inference mode could not be overwritten by its next version.
         with torch.inference_mode(False), torch.no_grad(), self._before_loss(note):
             output = call(self._bank.teachers[name].module.get_submodule(path))
-        logits = self._logits_in(output)
-        scored[:] = (_without_copy(each, logits) for each in scored)
+            logits = _own_copy(self._logits_in(output))
+            scored[:] = (_without_copy(each, logits) for each in scored)
         prediction = _Prediction(logits, scored)
         self._keep(name, key, prediction)
         return prediction
@@ -196,18 +194,24 @@ class Ensemble:
             outputs = Outputs(self._outputs.kind, min(1, logits.ndim - 1))
             return self._mix(outputs, logits, [(next(scored, None), odds) for scored, odds in waiting])
 
+        was_watched = self._is_watching
         with self._before_loss(mix_scored):
             output = run()
         logits = self._logits_in(output)
         if all(leaf is None or leaf is logits for leaf in pytree.tree_leaves(output)):
-            self._keep(None, key, output)
-        else:
-            self._has_other_outputs = True
-        return output
+            self._keep(None, key, output := pytree.tree_map(_own_copy, output))
+            return output
+        self._has_other_outputs = True
+        return self._of_student(run, theirs, key) if self._is_watching and not was_watched else output
+
+    @property
+    def _is_watching(self) -> bool:
+        """To watch all operations takes time, and compiled code needs further graphs for it. So it is only done for a
+        model that returns more than logits, whose first call then shows whether it computes a loss."""
+        return self._computes_loss or (self._has_other_outputs and not self._has_predictions)
 
     def _before_loss(self, change: Callable[[Tensor], Tensor]) -> contextlib.AbstractContextManager[Any]:
-        """To watch all operations takes time, so the first call shows whether that is needed."""
-        if self._computes_loss or not self._has_predictions:
+        if self._is_watching:
             return _BeforeLoss(self._functions, change)
         return contextlib.nullcontext()
 
@@ -263,12 +267,18 @@ def changes_outputs(bank: TeacherBank, name: str, inputs: Any, outputs: Outputs)
     return True
 
 
+def _own_copy(logits: Tensor | None) -> Tensor | None:
+    """The next call of a module that is compiled with CUDA graphs overwrites the outputs of the last."""
+    return None if logits is None else logits.clone()
+
+
 def _without_copy(scored: Tensor, logits: Tensor | None) -> Tensor:
-    """Models compute their loss from a copy of their logits in float32, which need not be kept."""
+    """Models compute their loss from a copy of their logits in float32, which need not be kept. Others are cloned."""
     if type(logits) is Tensor and type(scored) is Tensor and logits.numel() == scored.numel():
         same = logits.reshape(scored.shape)
-        return same if torch.equal(scored.to(same.dtype), same) else scored
-    return scored
+        if torch.equal(scored.to(same.dtype), same):
+            return same
+    return scored.clone()
 
 
 def _entrances(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:

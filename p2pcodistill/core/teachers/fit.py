@@ -59,7 +59,7 @@ class TeacherFit:
         self._schedule = FitSchedule()
         self._probe: tuple[int, dict[str, int], Predictions] | None = None  # since when, and of whom
         self._broken: set[str] = set()  # not finite, which the gate has to see and report
-        self._has_repeated = self._is_from_validation = self._has_tried = False
+        self._has_repeated = self._is_from_validation = self._is_from_function = self._has_tried = False
 
     @property
     def is_reliable(self) -> bool:
@@ -79,14 +79,19 @@ class TeacherFit:
             self._num_classes = batch.logits.shape[self._gate.outputs.class_axis]
             self._judge.classes.add(batch.logits, batch.targets)
 
-    def note_logged_loss(self, loss: float, step: int) -> None:
-        """The script has logged this validation loss."""
-        if math.isfinite(loss):
+    def note_logged_loss(self, loss: float | None, step: int) -> None:
+        """The script has logged this validation loss; None stands for a figure that may be a score."""
+        if loss is None:
+            self._logged_loss = None
+        elif math.isfinite(loss):
             self._logged_loss = loss
             self._judge.check_logged_loss(loss, step)
 
     def after_step(self, step: int) -> None:
         """On every rank, once teachers have been swapped: fit the weights, or begin to probe, if that is due."""
+        if self._is_from_function and self._judge.has_score:
+            self.weights, self._schedule, self._gate.accepted_losses = {}, FitSchedule(), {}
+            self._is_from_validation = self._is_from_function = False
         judge, schedule, outputs = self._judge, self._schedule, self._gate.outputs
         if outputs.kind == "none":
             return
@@ -263,6 +268,7 @@ class TeacherFit:
         self.weights |= weights | dict.fromkeys(self._broken, 0.0)
         self._gate.accept([name for name in weights if self.weights[name] and not is_memorised])
         self._is_from_validation = source.endswith("validation")
+        self._is_from_function = source == "own validation"
         if self.is_reliable:
             self._gate.outdated = frozenset()
         is_first_pass = self.repeats.would_notice and not self._has_repeated

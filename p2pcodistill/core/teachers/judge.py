@@ -7,7 +7,7 @@
             after = judge.candidate_loss()
 
 The validation is a function of the model, or batches that a loop has shown or can draw. All ranks make the same calls,
-between two updates, and get the same answers.
+between two updates, and get the same answers. A function that turns out to give a score, and no loss, decides nothing.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.teachers.bank import Forward, TeacherBank, forward_stateless
 from p2pcodistill.core.teachers.batch import Batch, KeptBatch
 from p2pcodistill.core.teachers.copying import in_eval_mode, same_random_numbers
+from p2pcodistill.core.teachers.direction import SAME_FIGURE, Direction, guessing
 from p2pcodistill.core.teachers.ensemble import Ensemble, changes_outputs
 from p2pcodistill.core.teachers.ensemble import UnusableError as UnusableError
 from p2pcodistill.core.teachers.gate import Gate
@@ -38,6 +39,7 @@ from p2pcodistill.core.teachers.replay import Replay, ReplayCheck
 from p2pcodistill.core.teachers.sharding import reshard
 from p2pcodistill.core.teachers.shown_batches import ShownBatches
 from p2pcodistill.core.teachers.time_budget import TimeBudget
+from p2pcodistill.core.teachers.trend import MAX_SCORE, falls
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
@@ -53,6 +55,11 @@ _RETRY_STEPS = 100
 """What has failed is tried again after twice the steps so far, and so many more."""
 _OTHER_LOSS = 0.1
 """A logged validation loss that differs from the default loss by this share is another kind of loss."""
+_FIRST_CHECK_STEP = 10
+"""From then on, it is checked ever more rarely whether the function gives a loss."""
+_CHECK_TIME_SHARES = {True: 0.01, False: 0.01, None: 1 / 3}
+"""By what is known of that."""
+_SCORE_ADVICE = "a loss, such as 1 minus the score"
 _ADVICE = "pass join validate=, a function from a model to your validation loss"
 
 
@@ -65,6 +72,13 @@ def check_validate(validate: Validate | None) -> None:
         raise ConfigError(
             f"validate= cannot be called with a model alone ({error}): pass a function that takes one, and returns its loss"
         ) from None
+
+
+def _noted(direction: Direction, figure: Any) -> Any:
+    """Ranks other than 0 may return anything."""
+    if isinstance(figure, float | Tensor):
+        direction.note(float(figure.detach() if isinstance(figure, Tensor) else figure))
+    return figure
 
 
 class Judge:
@@ -113,15 +127,28 @@ class Judge:
         self._trusts_criterion = True
         self._has_mixed = False
         self._told: set[str] = set()
+        self._function, self._evaluation = Direction(), Direction()  # of `validate`, and of `finish`
+        self._first_step: int | None = None
+        self._direction_step = _FIRST_CHECK_STEP
+        self._of_trainer: Direction | None = None  # of what a trainer logs and evaluates
+        self._logged: list[float] = []
+        self._logs_plain_loss: bool | None = None
 
     # --- what a training loop supplies -----------------------------------------------------------------------------------
 
-    def serve(self, *, advice: str, validate: Validate | None = None, draw: Draw | None = None) -> None:
-        """Take a trainer's validation, unless the script has given its own. If it fails, that is only warned of."""
+    def serve(
+        self, *, advice: str, validate: Validate | None = None, draw: Draw | None = None, is_loss: bool = True
+    ) -> None:
+        """Take a trainer's validation, unless the script has given its own. If it fails, that is only warned of.
+
+        `is_loss` is False if the trainer does not know what it validates and logs."""
         self.advice, self.draw = advice, draw
         self.has_been_served |= validate is not None or draw is not None
         if not self._is_scripts:
-            self._validate = validate
+            self._validate, self._function = validate, Direction(is_certain=is_loss)
+            self._of_trainer = self._function
+        else:
+            self._of_trainer = Direction(is_certain=is_loss)
 
     def show(self, batch: Batch, step: int, *, is_trainers: bool) -> None:
         """On any rank: take a validation batch. Those of one step are one validation, which replaces the last."""
@@ -171,6 +198,15 @@ class Judge:
             self.shown_step = step
         elif may_agree:
             self._agree_on_batches()
+        if self._first_step is None:
+            self._first_step = step
+        if may_agree and step >= self._direction_step and self._may_be_score:
+            is_loss = self._function.is_loss
+            is_due = self._function.step < 0 or (is_loss is False and "score" not in self._told)
+            if is_due or self.has_time(step, "direction", _CHECK_TIME_SHARES[is_loss]):
+                self.check_function(is_last=False)
+                wait_steps = max(_FIRST_CHECK_STEP, step - self._first_step)
+                self._direction_step = step + wait_steps * (3 if self._function.is_loss else 1)
 
     def _agree_on_batches(self) -> None:
         """The newest validation counts, with the worst finding of any rank."""
@@ -195,15 +231,139 @@ class Judge:
 
     def check_logged_loss(self, loss: float, step: int) -> None:
         """Warn if the script logs another kind of validation loss than that by which its batches are judged."""
+        plain, is_same = self._compare_with_shown(loss, step)
+        if is_same is False and self._validate is None and self.gate.criterion is None:
+            self.warn(
+                "other loss",
+                f"the logged val_loss is {loss:.3g}, but the teachers' weights are fitted by the unweighted loss "
+                f"on the labels, which is {plain:.3g}, so teachers may make yours worse: {self.advice}",
+            )
+
+    def _compare_with_shown(self, loss: float, step: int) -> tuple[float, bool | None]:
+        """The loss of the batches that were shown at this step, and whether `loss` is the same; None without any."""
         losses = self.shown.losses() if step == self.shown.step else []
-        if losses and self._validate is None and self.gate.criterion is None:
-            plain, noise = statistics.fmean(losses), 2 * statistics.pstdev(losses) / math.sqrt(len(losses))
-            if not math.isclose(loss, plain, rel_tol=_OTHER_LOSS, abs_tol=noise):
+        if not losses:
+            return math.nan, None
+        plain, noise = statistics.fmean(losses), 2 * statistics.pstdev(losses) / math.sqrt(len(losses))
+        return plain, math.isclose(loss, plain, rel_tol=_OTHER_LOSS, abs_tol=noise)
+
+    def check_precision(self, loss: Tensor) -> None:
+        """Warn if the validation has computed this loss in 16 bits."""
+        if loss.dtype in (torch.float16, torch.bfloat16):
+            self.warn(
+                "precision",
+                f"the validation computes its loss in {loss.dtype}, which is too coarse to show what a neighbour adds: "
+                "compute it from logits.float()",
+            )
+
+    # --- losses and scores -----------------------------------------------------------------------------------------------
+
+    @property
+    def has_score(self) -> bool:
+        """Whether higher seems to be better for the function, which is therefore not asked."""
+        return self._function.is_loss is False
+
+    @property
+    def _may_be_score(self) -> bool:
+        return self._can_call and not (self._function.is_certain or self._only_shows)
+
+    def check_function(self, *, is_last: bool = True) -> None:
+        """On every rank: find out whether the function gives a loss, and the same one twice. An early score may be
+        chance, so the node is told when it is found again, or if this check `is_last`."""
+        if not self._may_be_score:
+            return
+        with self.asking("direction"):
+            guessed = self._while_guessing(
+                lambda: self._mean_of_given(self._figure_of(self._validate_in_eval_mode))
+            )
+            if (own := self._call_plainly()) is None or guessed is None:
+                return
+            is_first = self._function.step < 0
+            if (
+                is_first
+                and not is_last
+                and abs((again := self.candidate_loss()) - own) > SAME_FIGURE * abs(own)
+            ):
                 self.warn(
-                    "other loss",
-                    f"the logged val_loss is {loss:.3g}, but the teachers' weights are fitted by the unweighted loss "
-                    f"on the labels, which is {plain:.3g}, so teachers may make yours worse: {self.advice}",
+                    "repeat",
+                    f"the validation gives one model {own:.5g} and {again:.5g}, so neighbours are judged partly by chance: "
+                    "let it read the same rows with the same masks or crops, as a loader does without persistent_workers",
                 )
+        was_score = self.has_score
+        self._function.check(own, guessed, self._step)
+        if self.has_score and (was_score or is_last):
+            self._tell_score("validate" if self._is_scripts else "the validation", own, guessed)
+
+    def checked(self, evaluate: Callable[[], float]) -> Callable[[], float] | None:
+        """On every rank: the `evaluate` that ends a training, or None if it gives a score."""
+        found = self._of_trainer or self._evaluation
+
+        def measure() -> float:
+            figure: float | None = self.ranks.broadcast_object(self._figure_of(evaluate))
+            return math.nan if figure is None else figure
+
+        if self._of_trainer is None and found.step != self._step and not self.bank.student.is_sharded:
+            with self.asking("direction"):
+                guessed, own = self._while_guessing(measure), measure()
+            assert guessed is not None, "it always gives a number"
+            found.check(own, guessed, self._step)
+            if found.is_loss is False:
+                self._tell_score("evaluate", own, guessed)
+        return None if found.is_loss is False else lambda: _noted(found, evaluate())
+
+    def _while_guessing(self, measure: Callable[[], float | None]) -> float | None:
+        """The higher figure of two opposite guesses, as one may be unlucky on few rows. A sharded model does not guess: a
+        failure at one rank would end the job."""
+        if self.bank.student.is_sharded:
+            return math.nan
+        with guessing(self._model, 1, self.check_precision):
+            first = measure()
+        if first is None or not first <= MAX_SCORE:
+            return first
+        with guessing(self._model, -1, self.check_precision):
+            return max(first, measure() or first)
+
+    def _figure_of(self, function: Callable[[], float | Tensor | None]) -> float | None:
+        """This rank's; NaN if the function fails."""
+        figure: float | None = math.nan
+        with contextlib.suppress(UnusableError), self._running(may_fail=True):
+            try:
+                figure = None if (result := function()) is None else float(result)
+            except OverflowError:  # a perplexity
+                figure = math.inf
+        return figure
+
+    def _tell_score(self, name: str, own: float, guessed: float) -> None:
+        found = f"gives the model {own:.3g}, and random predictions {guessed:.3g}"
+        found = found if guessed < own else f"has risen to {own:.3g} in training"
+        self.warn(
+            "score",
+            f"{name} {found}, so higher is better, and it decides nothing: let it give {_SCORE_ADVICE}",
+        )
+
+    def note_logged(self, figure: float, step: int) -> bool:
+        """On any rank: the script has logged this `val_loss`. Returns whether it may count as a loss."""
+        self._logged.append(figure)
+        if (is_same := self._compare_with_shown(figure, step)[1]) is not None:
+            self._logs_plain_loss = is_same and self._logs_plain_loss is not False
+        if (is_loss := self.is_loss(figure)) is not None:
+            return is_loss
+        if falls(self._logged) is not False:
+            return not (self.has_score and falls(self._logged) is None)
+        if len(self._logged) > 2 and self._validate is None:
+            self.warn(
+                "logged score",
+                f"the logged val_loss has risen from {self._logged[0]:.3g} to {figure:.3g}, so it decides nothing: if "
+                f"higher is better, log {_SCORE_ADVICE}; if the model overfits, also log it before the first step",
+            )
+        return False
+
+    def is_loss(self, figure: float) -> bool | None:
+        """Whether this figure of the site's log is known to be a loss, or to be a score."""
+        for each in (self._function, self._evaluation):
+            if each.has_given(figure):
+                return each.is_loss
+        return (self._logs_plain_loss or None) if self._of_trainer is None else self._of_trainer.is_loss
 
     # --- what strategies ask ---------------------------------------------------------------------------------------------
 
@@ -217,6 +377,10 @@ class Judge:
     @property
     def has_function(self) -> bool:
         """Whether the validation is a function, which may take any time."""
+        return self._can_call and not self.has_score
+
+    @property
+    def _can_call(self) -> bool:
         return self._validate is not None and self._works("function")
 
     @property
@@ -248,6 +412,13 @@ class Judge:
         if self.has_function and (loss := self._call_plainly()) is not None:
             return loss
         return self._loss_on_batches()
+
+    def figure(self) -> float | None:
+        """For the log: `loss`, or the function's score. None if there is no validation."""
+        if self.has_score and self._can_call:
+            return self._call_plainly()
+        loss = self.loss()
+        return loss if self.is_available else None
 
     def candidate_loss(self) -> float:
         """`loss` for other weights, once it has worked for the student's own. If a function fails now, they are to blame."""
@@ -311,7 +482,7 @@ class Judge:
             self._agree_on_batches()
             if loss is None and not (self._has_batches and self.shown_step == self._step):
                 raise UnusableError("it gives no loss")
-            return loss
+            return None if loss is None else self._function.note(loss)
         except UnusableError as error:
             self._give_up("function", "the validation", error, self.advice)
             return None
@@ -320,23 +491,26 @@ class Judge:
 
     def _call(self, *, may_fail: bool) -> float | None:
         """The mean of what the ranks' functions return, if any does."""
-        assert self._validate is not None, "there is a function"
-        with self._running(may_fail=may_fail), in_eval_mode(self._model):
-            result = self._validate(self._model)
+        with self._running(may_fail=may_fail):
+            result = self._validate_in_eval_mode()
             try:
                 total = 0.0 if result is None else float(result)
             except (TypeError, ValueError, RuntimeError):
                 raise ConfigError(
                     f"validate has returned a {type(result).__name__}: let it return one number, the validation loss"
                 ) from None
-        if isinstance(result, Tensor) and result.dtype in (torch.float16, torch.bfloat16):
-            self.warn(
-                "precision",
-                f"validate returns a {result.dtype}, which is too coarse to show what a neighbour adds: compute the "
-                "loss from logits.float()",
-            )
-        share = mean_of_ranks(self.ranks, result is not None)
-        return mean_of_ranks(self.ranks, total) / share if share else None
+        if isinstance(result, Tensor):
+            self.check_precision(result)
+        return self._mean_of_given(None if result is None else total)
+
+    def _mean_of_given(self, figure: float | None) -> float | None:
+        share = mean_of_ranks(self.ranks, figure is not None)
+        return mean_of_ranks(self.ranks, figure or 0.0) / share if share else None
+
+    def _validate_in_eval_mode(self) -> float | Tensor | None:
+        assert self._validate is not None, "there is a function"
+        with in_eval_mode(self._model):
+            return self._validate(self._model)
 
     def _do_batches_explain(self, loss: float) -> bool:
         """Whether the function has shown batches, and its `loss` is not known to differ from theirs."""
@@ -361,14 +535,8 @@ class Judge:
                     "that change into the model, or let validate pass its batches to codistiller.loss and return None",
                 )
             if not (self._has_mixed or is_trial):  # an untrained student is no better than its opposite
-                opposite = ensemble.opposite_loss(own)
+                ensemble.require_dependence(own)
                 self._has_mixed = True
-                if 0 <= opposite < own / 2 and self._is_scripts and self.gate.outputs.kind != "numbers":
-                    self.warn(
-                        "score",
-                        f"validate gives the model {own:.3g}, and the opposite predictions {opposite:.3g}. If higher is "
-                        "better, as for an accuracy, the worst teachers are chosen: return 1 minus the score",
-                    )
         return self._falling_back()(lambda odds: ensemble.loss(odds) if odds else own)
 
     @contextlib.contextmanager
@@ -434,6 +602,7 @@ class Judge:
         """If the code `may_fail`, any rank's error becomes an UnusableError on all. That cannot be if the model is
         sharded: the others are gathering weights, and this rank's next collectives would meet theirs."""
         may_fail = may_fail and not self.bank.student.is_sharded
+        torch.clear_autocast_cache()  # within the script's autocast, it holds casts of earlier weights
         try:
             with same_random_numbers(self.bank.device):
                 yield

@@ -150,7 +150,9 @@ class ShownBatches:
             predicted = {}
             for name, model in models.items():
                 logits, states[name] = self._forward(model, own_containers(inputs), states.get(name))
-                predicted[name] = full_tensor(logits)
+                logits = full_tensor(logits)
+                # With CUDA graphs, the next model's call overwrites this output.
+                predicted[name] = logits.clone() if teachers and isinstance(logits, Tensor) else logits
             own = self._gate.comparable(predicted.pop(""))
             try:
                 into.add(self._spread(Batch(own, inputs, targets, mask)), predicted)

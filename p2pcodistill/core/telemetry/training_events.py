@@ -115,6 +115,10 @@ class Evaluated(Event):
     metrics: dict[str, float] = field(default_factory=dict)
     num_rows: int | None = None
     """Of the held-out data; None if the task does not tell."""
+    is_loss: bool | None = None
+    """Of a script's figure: whether lower is known to be better, or higher."""
+    is_outdated: bool = False
+    """Whether the script has since given its model other weights, which it has not validated."""
     is_logged: bool = True
     """False if the codistiller has measured it by itself, with a function that the training loop gave it."""
 

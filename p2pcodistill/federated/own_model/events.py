@@ -10,6 +10,10 @@ from p2pcodistill.core.telemetry.event import Event
 OTHER_MODEL_LOGGED = (
     "the last val_loss is of other weights than the global model's: load no best checkpoint after finish()"
 )
+RESTORED_LATE = (
+    "the script goes back to the weights of an earlier validation after the run has ended: do that before "
+    "codistiller.finish(), or let Lightning's ModelCheckpoint monitor val_loss"
+)
 OTHER_MODEL_TESTED = (
     "the script tests other weights than the global model's, such as this site's best checkpoint: leave out ckpt_path, "
     "and pass the module"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack, closing
@@ -23,7 +24,7 @@ from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import GroupError
-from p2pcodistill.federated.own_model.events import OTHER_MODEL_TESTED, StartFingerprinted
+from p2pcodistill.federated.own_model.events import OTHER_MODEL_TESTED, RESTORED_LATE, StartFingerprinted
 from p2pcodistill.report.fairness import PROGRAM_REFUSED
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.simulation.faults import joiners
@@ -39,6 +40,8 @@ from p2pcodistill.simulation.scripts.originals import Originals
 _CONNECT_S = 10.0
 """How long sites wait for their links. Some never come about, as between two sites behind NAT."""
 _OLD_FILES = "move its old checkpoints away, and let it save in p2pcodistill.site().folder"
+_DENIAL = re.compile("permission denied|cross-device link", re.IGNORECASE)
+"""The first version of Landlock, up to Linux 5.18, answers any move or link between two folders with EXDEV."""
 _TRACEBACK = "Traceback (most recent call last)"
 
 
@@ -172,7 +175,7 @@ def require_result(job: Job, place: NodeFiles) -> None:
 def pass_on_late_warning(place: NodeFiles) -> None:
     """Add to the site's events what only its script's output shows. Few scripts notice that a program has failed."""
     output = RunPaths(place.run_folder).group_log.read_text(errors="replace")
-    warnings = [OTHER_MODEL_TESTED] if OTHER_MODEL_TESTED in output else []
+    warnings = [each for each in (OTHER_MODEL_TESTED, RESTORED_LATE) if each in output]
     warnings += _refusal(place, output.splitlines())
     if (place.run_folder / programs.UNCONFINED_FILE).exists():
         warnings.append(
@@ -186,11 +189,14 @@ def pass_on_late_warning(place: NodeFiles) -> None:
 
 def _refusal(place: NodeFiles, lines: list[str]) -> list[str]:
     """What to say of the first of the script's `lines` that tells of a confined program's denial, if any does."""
-    denied = next((line for line in lines if "permission denied" in line.lower()), None)
+    denied = next(filter(_DENIAL.search, lines), None)
     if denied is None or not (place.run_folder / programs.CONFINED_FILE).exists():
         return []
+    advice = "let it write in p2pcodistill.site().folder"
+    if "denied" not in denied.lower():
+        advice = "let it copy files to other folders instead of moving or linking them"
     return [
-        f"{PROGRAM_REFUSED} ({denied[-200:]}): let it write in p2pcodistill.site().folder, or set "
+        f"{PROGRAM_REFUSED} ({denied[-200:]}): {advice}, or set "
         f"{programs.TRUST_VARIABLE}=yes, which lets programs change your files"
     ]
 

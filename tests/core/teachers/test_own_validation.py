@@ -48,19 +48,6 @@ def test_an_error_rate_over_windows_serves_and_a_tie_gives_nothing(bias: float, 
     }
 
 
-@pytest.mark.parametrize(
-    ("kind", "score"),
-    [
-        ("classes", lambda net: (net(HELD).argmax(1) == HELD.argmax(1)).float().mean()),
-        ("multi-label", lambda net: 100 * (net(HELD) * HELD > 0).float().mean()),
-    ],
-)
-def test_a_score_in_place_of_a_loss_is_told_once(kind: str, score: Any) -> None:
-    site = taught(score, kind=kind, clock=lambda: 0.0).train(30, validates=False)
-    assert ["1 minus the score" in event.why for event in site.all(WorkerWarned)] == [True]
-    assert not taught(lambda net: 1 - score(net), kind=kind).all(WorkerWarned)
-
-
 class WithLoss(nn.Module):
     """It counts its passes over validation rows."""
 
@@ -112,10 +99,11 @@ def test_all_mixtures_draw_the_same_numbers_and_training_keeps_its_own() -> None
         return loss
 
     after = taught(validate).draw(1)[0]
-    assert len(drawn) > 4 and len(set(drawn[3:])) == 1 and torch.equal(after, taught(None).draw(1)[0])
+    assert len(drawn) > 7 and len(set(drawn[3:-3])) == 1, "between the trial and the check for a score"
+    assert torch.equal(after, taught(None).draw(1)[0])
 
 
-@pytest.mark.parametrize(("call_s", "num_fits"), [(0.01, 10), (1.0, 3), (30.0, 1)])
+@pytest.mark.parametrize(("call_s", "num_fits"), [(0.01, 10), (1.0, 4), (30.0, 1)])
 def test_fits_after_the_first_take_under_a_tenth_of_the_time(call_s: float, num_fits: int) -> None:
     seconds = {"training": 0.0, "validation": 0.0}
 
@@ -129,7 +117,8 @@ def test_fits_after_the_first_take_under_a_tenth_of_the_time(call_s: float, num_
         site.train(1, validates=False)
     assert len(site.all(TeachersWeighed)) == num_fits
     is_told = any("fewer rows" in event.why for event in site.all(WorkerWarned))
-    assert is_told == (seconds["validation"] > 0.1 * seconds["training"]) == (num_fits == 1)
+    checks_s = 3 * call_s  # once: whether it gives a loss, and the same one twice
+    assert is_told == (seconds["validation"] - checks_s > 0.1 * seconds["training"]) == (num_fits == 1)
 
 
 @pytest.mark.parametrize(
@@ -198,7 +187,7 @@ def test_a_ruined_teacher_is_reported_and_shows_the_validation_no_nan() -> None:
 
 
 def test_the_gate_accepts_the_version_that_has_earned_a_weight_but_no_worse_one() -> None:
-    site = taught(lambda net: -net(HELD).softmax(1)[:, 0].mean(), model(3), {"a": model(3, bias=8)})
+    site = taught(lambda net: 1 - net(HELD).softmax(1)[:, 0].mean(), model(3), {"a": model(3, bias=8)})
     assert site.codistiller.teacher_weights and site.loss(*site.draw(64)) > 0
     site.publish("a", model(-3, bias=8), 2000)
     assert site.train(7, validates=False).all(TeacherGated)
@@ -243,9 +232,76 @@ def test_one_early_fit_does_not_decide_a_short_run() -> None:
     assert site.weights == {"a": 2.0}
 
 
-def test_a_loss_of_sixteen_bits_is_warned_of() -> None:
-    (warning,) = taught(lambda net: LOSSES["classes"](net).bfloat16()).all(WorkerWarned)
+@pytest.mark.parametrize(
+    "validate",
+    [
+        lambda net: LOSSES["classes"](net).bfloat16(),
+        lambda net: LOSSES["classes"](net).bfloat16().item() / 3,
+        lambda net: functional.cross_entropy(net(HELD).bfloat16(), HELD.argmax(1)).float(),
+    ],
+)
+def test_a_loss_of_sixteen_bits_is_warned_of(validate: Any) -> None:
+    (warning,) = taught(validate).all(WorkerWarned)
     assert "logits.float()" in warning.why
+
+
+def test_a_validation_whose_masks_are_not_rewound_is_warned_of() -> None:
+    worker = torch.Generator().manual_seed(0)
+
+    def validate(net: nn.Module, generator: torch.Generator | None = None) -> Tensor:
+        return functional.cross_entropy(
+            net(HELD * (torch.rand(HELD.shape, generator=generator) > 0.01)), LABELS
+        )
+
+    assert not taught(validate).all(WorkerWarned)
+    assert "persistent_workers" in taught(lambda net: validate(net, worker)).all(WorkerWarned)[-1].why
+
+
+def test_a_step_within_autocast_validates_the_present_weights() -> None:
+    site = taught(lambda net: LOSSES["classes"](lambda rows: net(rows).float()))
+    with torch.autocast("cpu", torch.bfloat16):
+        site.student(HELD)
+        site.student.weight.data.mul_(3)
+        with (judge := site.codistiller.context.judge).asking():
+            loss = judge.loss()
+    assert loss == pytest.approx(LOSSES["classes"](model(3)).item(), rel=0.01)
+
+
+def test_outputs_that_the_next_call_overwrites_are_mixed_as_they_were() -> None:
+    pool = torch.empty(HELD.shape)
+
+    class Graphed(WithLoss):
+        """As with CUDA graphs, all copies answer in the same memory."""
+
+        def forward(self, inputs: Tensor) -> Tensor:
+            return pool.copy_(self.skill * inputs) if len(inputs) == len(HELD) else self.skill * inputs
+
+    site = taught(LOSSES["classes"], Graphed(1), {"wrong": Graphed(-3), "better": Graphed(3)})
+    assert site.weights == {"wrong": 0.0, "better": 2.0} and not site.all(WorkerWarned)
+
+
+def test_a_compiled_part_gets_no_graph_for_a_mixture_and_keeps_room_for_those_of_the_script() -> None:
+    graphs = []
+
+    def compiled(skill: float) -> nn.Module:
+        return nn.Sequential(
+            torch.compile(WithoutCount(skill), backend=backend, fullgraph=True, dynamic=False)
+        )
+
+    def backend(graph: Any, _: Any) -> Any:
+        graphs.append(graph)
+        return graph.forward
+
+    class WithoutCount(WithLoss):
+        def forward(self, inputs: Tensor) -> Tensor:
+            return self.skill * inputs
+
+    with torch._dynamo.config.patch(recompile_limit=8):
+        site = taught(LOSSES["classes"], compiled(1), {"a": compiled(3)})
+        assert site.weights == {"a": 2.0} and not site.all(WorkerWarned)
+        assert len(graphs) <= 6, "it took eight while all operations were watched"
+        for num_rows in range(2, 8):  # the script then has eight of its own
+            site.student(HELD[:num_rows])
 
 
 @pytest.mark.parametrize("key", ["cache", "past_key_values"])
@@ -267,7 +323,8 @@ def test_what_a_model_compiles_stays_compiled_and_what_it_replicates_is_its_own(
     class Wrapper(nn.Sequential):
         def forward(self, inputs: Tensor) -> Tensor:
             replica = self[0]._replicate_for_data_parallel()
-            seen.add((bool(mark(torch.zeros(()))), getattr(replica.forward, "__self__", None) is replica))
+            if not self[0]._forward_hooks:  # which make it guess, once
+                seen.add((bool(mark(torch.zeros(()))), getattr(replica.forward, "__self__", None) is replica))
             return self[0](inputs)
 
     assert taught(LOSSES["classes"], Wrapper(model(1)), {"a": Wrapper(model(3))}).weights == {"a": 2.0}

@@ -1,0 +1,84 @@
+"""The last validation in the log is that of the model which the script keeps."""
+
+from __future__ import annotations
+
+import atexit
+import copy
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from core.teachers import test_fit
+from core.teachers.test_fit import Site, model
+from core.teachers.test_own_validation import LOSSES
+
+from p2pcodistill.assembly.simulated import SimulatedCodistiller
+from p2pcodistill.assembly.this_site import Simulation
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import Evaluated
+from p2pcodistill.federated.own_model.events import RESTORED_LATE
+from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.fairness import obstacles
+from p2pcodistill.report.history import SiteHistory
+
+
+def loss_of(skill: float) -> Any:
+    return pytest.approx(LOSSES["classes"](model(skill)).item())
+
+
+def trained(**options: Any) -> Site:
+    """Its second epoch is the best."""
+    site = Site(model(1), {"a": model(3)}, **options)
+    for skill in (1, 3, 9):
+        site.student.load_state_dict(model(skill).state_dict())
+        site.train(2, validates=False).codistiller.log(val_loss=LOSSES["classes"](site.student), skill=skill)
+    return site
+
+
+@pytest.mark.parametrize("validate", [None, LOSSES["classes"]])
+@pytest.mark.parametrize("calls", ["restore finish", "finish restore close", "restore close_at_exit"])
+def test_a_restored_epoch_has_its_own_figures(calls: str, validate: Any) -> None:
+    site = trained(validate=validate)
+    for call in calls.split():
+        if call == "restore":
+            site.student.load_state_dict(model(3).state_dict())
+        else:
+            getattr(site.codistiller, call)()
+    last = site.all(Evaluated)[-1]
+    assert (last.step, last.val_loss, last.metrics, last.is_outdated) == (6, loss_of(3), {"skill": 3}, False)
+
+
+def test_a_model_that_has_only_been_cast_or_has_trained_on_adds_nothing() -> None:
+    cast, later = trained(), trained().train(1, validates=False)
+    cast.student.half()
+    later.student.load_state_dict(model(10).state_dict())
+    for site in (cast, later):
+        before = copy.deepcopy(site.all(Evaluated))
+        site.codistiller.finish()
+        assert site.all(Evaluated) == before
+
+
+@pytest.mark.parametrize("validate", [None, LOSSES["classes"]])
+def test_unknown_weights_are_validated_or_get_no_verdict(validate: Any) -> None:
+    site = trained(validate=validate)
+    site.student.load_state_dict(model(4).state_dict())
+    site.codistiller.finish()
+    site.codistiller.close()
+    history = SiteHistory.of(map(to_record, site.all(Evaluated)))
+    arm = ArmResult("a", "codistilled", 0, {"site": history})
+    assert ["other weights" in why for why in obstacles("site", arm, arm, "tie")] == [True] * (not validate)
+    assert history.final_val_loss == loss_of(4 if validate else 9)
+
+
+@pytest.mark.parametrize("skill", [3, 9])
+def test_a_simulation_hears_of_an_epoch_that_is_restored_after_the_end(
+    skill: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(test_fit, "Codistiller", partial(SimulatedCodistiller, Simulation(start_file=Path())))
+    site, at_exit = trained(), []
+    monkeypatch.setattr(atexit, "register", lambda *call: at_exit.append(partial(*call)))
+    site.codistiller.close()
+    site.student.load_state_dict(model(skill).state_dict())
+    at_exit[0]()
+    assert (RESTORED_LATE in caplog.messages) == (skill == 3)
