@@ -22,7 +22,7 @@ from p2pcodistill.assembly.config import ExchangeSpec
 from p2pcodistill.assembly.joining import read_group_spec
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.group.job.key import is_in_job
-from p2pcodistill.core.group.joining import connect, prepare_launch
+from p2pcodistill.core.group.joining import connect, prepare_launch, reach
 from p2pcodistill.core.strategies.shared_examples import Shared, SharedPredictions
 from p2pcodistill.core.teachers.bank import Forward, forward_stateless
 from p2pcodistill.core.teachers.part import ModelPart, Published
@@ -76,7 +76,9 @@ def evaluate_teachers(
             )
     part = ModelPart.of(model, published)
     others = {name: ModelPart.of(other, published) for name, other in teacher_models.items()}
-    exchange = connect(launch, part, others, is_rank_zero=True, spec_type=ExchangeSpec)
+    exchange = connect(
+        reach(launch, is_rank_zero=True, spec_type=ExchangeSpec), part, others, is_rank_zero=True
+    )
     spec = exchange.spec
     teachers = {name: 1.0 for table in spec.teachers for name in table}
     codistiller = Codistiller(

@@ -36,6 +36,7 @@ from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.core.teachers.bank import Forward
 from p2pcodistill.core.teachers.criterion import Criterion
 from p2pcodistill.core.teachers.judge import Validate, check_validate
+from p2pcodistill.core.teachers.local import patterns_of
 from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.writing import Write
@@ -76,6 +77,7 @@ def join(
     criterion: Criterion | None = None,
     validate: Validate | None = None,
     published: Published = "all",
+    local: Sequence[str] = (),
     shared: Shared | None = None,
     teacher_models: Mapping[str, nn.Module] = MappingProxyType({}),
     make_teacher: Callable[[], nn.Module] | None = None,
@@ -120,6 +122,10 @@ def join(
         published: What travels; the same at all sites. With `"trained"`, that is only the parameters that need a gradient,
             and the buffers that belong to them: for fine-tuning with adapters or frozen layers. Teachers then share the
             frozen weights with `model`, and a site with others is refused.
+        local: Names of tensors that stay at this site, or patterns such as `"head.*"`, besides those of
+            `codistillation.local`. They are never sent or overwritten, and may differ in shape between sites. Teachers use
+            the site's own, and a global model consists of the rest. Names are those of `model.state_dict()` without the
+            prefixes of DDP and `torch.compile`.
         shared: Examples that all sites know. Sites then exchange what their models predict on these, and nothing else. The
             models may differ, and need to be classifiers.
         teacher_models: For each teacher whose architecture differs from that of `model`, an instance of it, by the
@@ -163,10 +169,10 @@ def join(
     """
     if (simulation := read_simulation()) is not None:
         num_tokens = simulation.budget(tokens_of(num_tokens))
-    local = LocalTraining(optimizer, weight, class_counts, num_steps, num_tokens)
+    training = LocalTraining(optimizer, weight, class_counts, num_steps, num_tokens)
     joined = core.join(
         model,
-        extension=_Features(model, local, strategies, private),
+        extension=_Features(model, training, strategies, private),
         optimizer=optimizer,
         outputs=outputs,
         class_axis=class_axis,
@@ -174,6 +180,7 @@ def join(
         criterion=criterion,
         validate=validate,
         published=published,
+        local=local,
         shared=shared,
         teacher_models=teacher_models,
         make_teacher=make_teacher,
@@ -204,7 +211,7 @@ class _Features(core.Extension):
     capacity = staticmethod(capacity_of)
 
     model: nn.Module
-    local: LocalTraining
+    training: LocalTraining
     strategies: Sequence[Strategy]
     private: PrivateTraining | None
 
@@ -222,9 +229,9 @@ class _Features(core.Extension):
             needs_weight = (
                 table and table.weight is None and not table.has_outer_optimizer and privacy is None
             )
-            num_rows = self.local.weight
+            num_rows = self.training.weight
             if needs_weight and num_rows is None:
-                self.local = replace(self.local, weight=1.0)
+                self.training = replace(self.training, weight=1.0)
                 exchange.report(WorkerWarned(_UNWEIGHED))
             roster = roster_of(spec.site, spec.teachers, spec.former)
             options["collaboration"] = self.choose(privacy, spec.global_model, roster, spec.checkpoint_folder)
@@ -247,11 +254,11 @@ class _Features(core.Extension):
     ) -> GlobalModel | None:
         """The global model, if the site has that table; None for a site that learns from teachers. Raises ConfigError."""
         private = private_global_model(
-            self.private, privacy, self.model, self.local.optimizer, self.strategies, global_model, roster
+            self.private, privacy, self.model, self.training.optimizer, self.strategies, global_model, roster
         )
         if global_model is None:
             return None
-        chosen = private or GlobalModel(global_model, roster, self.local)
+        chosen = private or GlobalModel(global_model, roster, self.training)
         chosen.checkpoint_folder = checkpoint_folder
         return chosen
 
@@ -267,6 +274,7 @@ def make_codistiller(
     model: nn.Module,
     config: CodistillationConfig,
     *,
+    local: Sequence[str] = (),
     shared: Shared | None = None,
     classes: Sequence[str] | None = None,
     vocabulary: Mapping[str, int] | None = None,
@@ -279,17 +287,20 @@ def make_codistiller(
     **options: Any,
 ) -> Codistiller:
     """What `join` does without a node. `options` are its other keywords, and those of `Codistiller` about the exchange."""
-    local = LocalTraining(**{field.name: options.pop(field.name, None) for field in fields(LocalTraining)})
-    features = _Features(model, local, options.get("strategies", ()), private)
+    training = LocalTraining(**{field.name: options.pop(field.name, None) for field in fields(LocalTraining)})
+    features = _Features(model, training, options.get("strategies", ()), private)
     options["collaboration"] = features.choose(
         privacy, global_model, roster_of(site, options["teachers"], former), checkpoint_folder
     )
-    options |= {"progress": Progress(local.num_steps, local.num_tokens), "optimizer": local.optimizer}
+    options |= {
+        "progress": Progress(training.num_steps, training.num_tokens),
+        "optimizer": training.optimizer,
+    }
     if shared is not None:
         return Codistiller(
             model, config, shared=predictions_of(model, shared, options.get("forward")), **options
         )
-    part = ModelPart.of(model, options.get("published", "all")).meaning(
+    part = ModelPart.of(model, options.get("published", "all"), (*patterns_of(local), *config.local)).meaning(
         classes=classes, vocabulary=vocabulary
     )
     is_asked_for = global_model is not None and "own_model_share" in global_model.model_fields_set
@@ -317,6 +328,7 @@ def check_options(options: Mapping[str, Any], caller: str) -> None:
         raise TypeError(f"{caller} has no keyword {unknown[0]!r}: it takes {', '.join(known)}")
     Outputs.of(options.get("outputs"), options.get("class_axis", -1))
     check_validate(options.get("validate"))
+    patterns_of(options.get("local"))
 
 
 def find_site() -> str | None:

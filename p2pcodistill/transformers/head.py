@@ -41,6 +41,10 @@ class TrainerHead:
 
     def fit(self, codistiller: Codistiller) -> None:
         """On every rank: compute the head, and make it the start of the global model. Raises like `Codistiller.sum`."""
+        if codistiller.context.teachers.student.local:
+            raise ConfigError(
+                "head_from_sums needs the same whole model at all sites: leave out either it or local"
+            )
         rows, validation = self._rows_of(self._trainer.train_dataset), None
         if _has_rows(self._trainer.eval_dataset):
             with contextlib.suppress(ConfigError):  # it need not have labels

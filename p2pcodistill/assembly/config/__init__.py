@@ -40,7 +40,7 @@ from p2pcodistill.core.config.strict import (
 )
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import MAX_MEMBERS, GlobalModelConfig
-from p2pcodistill.federated.privacy.config import PrivacyConfig, PrivacySpec
+from p2pcodistill.federated.privacy.config import NO_LOCAL_TENSORS, PrivacyConfig, PrivacySpec
 from p2pcodistill.federated.sums.config import SumsConfig
 
 
@@ -98,6 +98,16 @@ class NodeConfig(CoreConfig):
                     f"{key} is for sites that keep models of their own, but with [global_model], all have the same: remove "
                     "one of the two"
                 )
+        return self
+
+    @model_validator(mode="after")
+    def _check_local(self) -> Self:
+        if self.codistillation.local and self.privacy is not None:
+            raise ConfigError(NO_LOCAL_TENSORS)
+        if self.codistillation.local and self.uses_task and self.sums is not None:
+            raise ConfigError(
+                "with [sums], a built-in task needs the same whole model at all sites: remove [sums] or codistillation.local"
+            )
         return self
 
     @model_validator(mode="after")

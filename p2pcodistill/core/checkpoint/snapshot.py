@@ -7,6 +7,7 @@ the statistics it was trained with. Tied tensors are recognised by identity and 
 
 from __future__ import annotations
 
+import glob
 import hashlib
 import math
 import re
@@ -49,6 +50,9 @@ _DIGESTS = {
 cause: a model for other classes also has other frozen weights, and another model often another tokenizer."""
 _COLUMN_MARK = re.compile(r"column:(numbers|categories):(.*)", re.DOTALL)
 _MAX_SHOWN_CHARS = 60
+_MAX_PROPOSED = 4
+_ADDED = "p2pcodistill."
+"""Begins the names of the tensors that are not the model's."""
 _RECOMPUTED = "_checkpoint_wrapped_module."
 """What activation checkpointing adds to the names of parameters, though not to those in a state dict."""
 _SCHEMA_DOMAIN = b"p2pcodistill schema 1\0"
@@ -123,15 +127,20 @@ class Schema:
             return
         _check_columns(self, theirs)
         theirs_and_own = theirs.tensors.keys() | self.tensors.keys()
-        for name in sorted(theirs_and_own, key=lambda name: (_rank_of(name), name)):
+        for name in sorted(theirs_and_own, key=lambda name: (_rank_of(name), name.startswith(_ADDED), name)):
             there: tuple[Any, ...] | None = theirs.tensors.get(name)
             here: tuple[Any, ...] | None = self.tensors.get(name)
             if there == here:
                 continue
             if (rank := _rank_of(name)) < len(_DIGESTS):
-                raise SchemaMismatchError(f"all sites must {[*_DIGESTS.values()][rank]}")
-            needed = "train the same architecture"
-            if there is not None and here is not None and there[1] == here[1]:
+                kind, needed = [*_DIGESTS.items()][rank]
+                if kind == "classes_":
+                    needed += self._propose_local(theirs) or ", or keep their heads at home with local="
+                raise SchemaMismatchError(f"all sites must {needed}")
+            needed = "train the same architecture" + self._propose_local(theirs)
+            if there is None or here is None:
+                needed = "train the same architecture, and keep the same tensors local"
+            elif there[1] == here[1]:
                 there, here, needed = (there[0],), (here[0],), "keep their weights in the same dtype"
             raise SchemaMismatchError(
                 f"the tensor {name!r} is {_describe(there)} there and {_describe(here)} here: all sites must {needed}"
@@ -139,6 +148,17 @@ class Schema:
         raise SchemaMismatchError(
             "the tensors' ties differ from this site's model: all sites must train the same architecture"
         )
+
+    def _propose_local(self, theirs: Schema) -> str:
+        """How the sites could keep the tensors at home whose shapes differ; "" if those are many, or leave no matrix."""
+        shapes = {name: shape for name, (_, shape) in self.tensors.items() if not name.startswith(_ADDED)}
+        unlike = [name for name, shape in shapes.items() if theirs.tensors.get(name, ("", shape))[1] != shape]
+        paths = sorted({name.rpartition(".")[0] + "." if "." in name else name for name in unlike})
+        has_rest = any(len(shape) > 1 and not name.startswith(tuple(paths)) for name, shape in shapes.items())
+        if not (has_rest and 0 < len(paths) <= _MAX_PROPOSED):
+            return ""
+        patterns = ", ".join(f'"{glob.escape(path)}{"*" * path.endswith(".")}"' for path in paths)
+        return f", or keep what differs at home with local=[{patterns}], in join or under [codistillation]"
 
 
 @dataclass(frozen=True)

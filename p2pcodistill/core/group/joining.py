@@ -27,12 +27,13 @@ from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.group.capacity import Capacity
 from p2pcodistill.core.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
-from p2pcodistill.core.group.job.attach import attach, told_in_one_line
+from p2pcodistill.core.group.job.attach import Attachment, attach, told_in_one_line
 from p2pcodistill.core.group.job.key import is_in_job
 from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.core.strategies.checks.opacus import refuse_opacus
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
+from p2pcodistill.core.teachers.local import patterns_of
 from p2pcodistill.core.teachers.outputs import Outputs
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import BeginAgainError, ConfigError, GroupError, UserError, may_pass
@@ -66,6 +67,7 @@ def join(
     model: nn.Module,
     *,
     extension: Extension | None = None,
+    local: Sequence[str] = (),
     shared: Shared | None = None,
     teacher_models: Mapping[str, nn.Module] = MappingProxyType({}),
     classes: Sequence[str] | None = None,
@@ -80,9 +82,20 @@ def join(
     refuse_opacus(model)
     Optimizers.of(options.get("optimizer"))  # raises before the node is involved
     published = options.get("published", "all")
+    patterns = patterns_of(local)
+    if patterns and shared is not None:
+        raise ConfigError("with shared=, no tensor leaves the site anyway: leave out local=")
 
-    def part_of(module: nn.Module) -> ModelPart:
-        return ModelPart.of(module, published).meaning(classes=classes, vocabulary=vocabulary)
+    def parts_for(spec: CoreSpec | None) -> tuple[ModelPart, dict[str, ModelPart]]:
+        """What travels of the model, and of the `teacher_models`."""
+        of_file = () if spec is None else spec.codistillation.local
+        meaning: dict[str, Any] = {"classes": classes, "vocabulary": vocabulary}
+        if predictions is None:
+            own = ModelPart.of(model, published, (*patterns, *of_file)).meaning(**meaning)
+        else:
+            own = predictions.part
+        unlike = teacher_models.items() if has_node else ()
+        return own, {name: own.of_teacher(other, published).meaning(**meaning) for name, other in unlike}
 
     launch = read_launch(extension.launch_type)
     has_node = launch is not None or is_in_job()
@@ -92,7 +105,7 @@ def join(
             options.get("outputs"), options.get("class_axis", -1)
         )  # raises before the node is involved
     predictions = predictions_of(model, shared, options.get("forward"))
-    part = part_of(model) if predictions is None else predictions.part
+    part, others = parts_for(launch)
     options |= {"shared": predictions, "progress": Progress(num_steps, num_tokens)}
     if not has_node:
         _logger.warning("no p2pcodistill node has started this script: it trains alone, without teachers")
@@ -101,8 +114,15 @@ def join(
     is_rank_zero = not dist.is_initialized() or dist.get_rank() == 0
     if published == "all" and predictions is None and is_rank_zero:
         _tell_of_frozen(part.module)
-    others = {name: part_of(other) for name, other in teacher_models.items()}
-    exchange = connect(launch, part, others, is_rank_zero=is_rank_zero, spec_type=extension.spec_type)
+    reached = reach(launch, is_rank_zero=is_rank_zero, spec_type=extension.spec_type)
+    if isinstance(reached, Attachment) and reached.spec.codistillation.local:  # a job only hears of them now
+        try:
+            part, others = parts_for(reached.spec)
+        except ConfigError:
+            if reached.link is not None:
+                reached.link.close(0, "has a model that codistillation.local does not fit")
+            raise
+    exchange = connect(reached, part, others, is_rank_zero=is_rank_zero)
     spec = exchange.spec
     group = new_gloo_group()
     try:
@@ -161,20 +181,21 @@ def prepare_launch(launch: LaunchSpec) -> None:
     sys.excepthook = functools.partial(_tell_node_why, launch, sys.excepthook)
 
 
-def connect(
-    launch: LaunchSpec | None,
-    part: ModelPart,
-    others: Mapping[str, ModelPart],
-    *,
-    is_rank_zero: bool,
-    spec_type: type[CoreSpec],
-) -> GroupExchange:
-    """The exchange of this rank, which belongs to a node's `launch` or else to a job. Its teachers have models like `part`,
-    except for the `others`. Raises GroupError if this launch has one already, and what `attach` raises."""
+def reach(
+    launch: LaunchSpec | None, *, is_rank_zero: bool, spec_type: type[CoreSpec]
+) -> LaunchSpec | Attachment:
+    """What this rank has of its node, whether it belongs to a `launch` or else to a job. Raises GroupError if this launch
+    has joined already, and what `attach` raises."""
     if launch is not None and is_rank_zero:
         _join_once(launch)
     with told_in_one_line():
-        reached = launch or attach(CONNECT_TIMEOUT_S, spec_type)
+        return launch or attach(CONNECT_TIMEOUT_S, spec_type)
+
+
+def connect(
+    reached: LaunchSpec | Attachment, part: ModelPart, others: Mapping[str, ModelPart], *, is_rank_zero: bool
+) -> GroupExchange:
+    """The exchange of this rank. Its teachers have models like `part`, except for the `others`."""
     return GroupExchange(
         reached,
         is_rank_zero=is_rank_zero,

@@ -23,6 +23,7 @@ from p2pcodistill.core.checkpoint.snapshot import START, Schema
 from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.gate import MEAN, Verdict
+from p2pcodistill.core.teachers.local import LentTensors
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.precision import PackedTensor, Precision, copy_packed
 from p2pcodistill.core.telemetry.training_events import TeacherGated, TeacherReadmitted
@@ -152,6 +153,15 @@ class TeacherBank:
         if tries_means and self._kind is not None:
             part, _ = copy_packed(student, "float32", None)
             self._slots[MEAN] = Teacher(part, self._kind, {})
+        self._lent = [
+            LentTensors(student.module, slot.module, student.local & slot.part.local)
+            for slot in self._slots.values()
+        ]
+
+    def follow_local(self) -> None:
+        """After each update: give all copies the student's local tensors."""
+        for lent in self._lent:
+            lent.renew()
 
     @property
     def versions(self) -> dict[str, Version]:
@@ -331,6 +341,7 @@ class TeacherBank:
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Restore the carried states of those that are still teachers. Their weights have to be loaded again."""
+        self.follow_local()
         for name, teacher in self.teachers.items():
             if name in saved:
                 teacher.state = map_tensors(lambda tensor: tensor.to(self.device), saved[name]["state"])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import msgpack
@@ -28,12 +28,14 @@ _PEFT_SETTINGS = (
 """Keys of PEFT's configurations that change what the same trained tensors compute, other than by a factor."""
 
 
-def describe_frozen(module: nn.Module, frozen: Mapping[str, Tensor]) -> tuple[str, BaseTag | None]:
+def describe_frozen(
+    module: nn.Module, frozen: Mapping[str, Tensor], local: Collection[str] = ()
+) -> tuple[str, BaseTag | None]:
     """The digest of the `frozen` tensors of `module` ("" without any), and its tag, if it has frozen weights or adapters.
 
     The digest is of names and shapes, and of the parameters' values. These count as bfloat16, so that one site may hold in
     float32 what another has in bfloat16. Those of packed weights do not count: packing may differ between processors, as may
-    buffers that are computed.
+    buffers that are computed. Adapters that are `local` may have any factor.
     """
     unused = _unused_copies(module)
     by_value, by_sign, is_half = [], [], False
@@ -47,7 +49,7 @@ def describe_frozen(module: nn.Module, frozen: Mapping[str, Tensor]) -> tuple[st
             is_half |= tensor.dtype == torch.float16
         by_value.append((name, tuple(tensor.shape), values))
         by_sign.append((name, tuple(tensor.shape), signs))
-    settings = sorted(set(_adapter_settings(module)))
+    settings = sorted(set(_adapter_settings(module, local)))
     if not frozen and not settings:
         return "", None
     digest = _hash(by_value).hex()[:32] if frozen else ""
@@ -58,7 +60,7 @@ def _hash(described: Any) -> bytes:
     return hashlib.sha256(msgpack.packb(described)).digest()
 
 
-def _adapter_settings(module: nn.Module) -> Iterator[tuple[str, str]]:
+def _adapter_settings(module: nn.Module, local: Collection[str]) -> Iterator[tuple[str, str]]:
     """(where, value) of each factor and setting. Factors are read from the layers, so it does not matter whether they come
     from `lora_alpha`, `use_rslora` or `alpha_pattern`."""
     own_name = own_names(module)
@@ -70,7 +72,12 @@ def _adapter_settings(module: nn.Module) -> Iterator[tuple[str, str]]:
             if not hasattr(type(part), "adapter_layer_names"):
                 factors = {"": factors} if "lora_A" in (*part._parameters, *part._modules) else {}
             for adapter, factor in factors.items() if isinstance(factors, dict) else ():
-                if isinstance(factor, int | float):
+                weights = {
+                    own_name(name)
+                    for name, _ in (part.named_parameters(path) if local else ())
+                    if "lora_" in name and (not adapter or adapter in name.split("."))
+                }
+                if isinstance(factor, int | float) and not (weights and weights.issubset(local)):
                     yield own_name(f"{path}.{adapter}"), f"{factor:.6g}"
         configs = attributes.get("peft_config", attributes.get("_peft_config"))
         for adapter, config in configs.items() if isinstance(configs, dict) else ():

@@ -1,13 +1,15 @@
-"""The part of a model that sites exchange: all of it, or only what is trained.
+"""The part of a model that sites exchange: all of it or only what is trained, and in either case nothing local.
 
 What trains, what travels and what teaches are separate things. If only the trained part travels, frozen weights stay at
 home: a teacher is a copy of the model that shares them with the student, and the schema has a digest of them instead.
+Local tensors stay at home, too, but may be trained, and no digest covers them (see `local`).
 Teachers, publishers and averages all work on a part, so each may have a model of its own.
 """
 
 from __future__ import annotations
 
 import functools
+import glob
 import hashlib
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -35,13 +37,12 @@ from p2pcodistill.core.checkpoint.snapshot import (
 from p2pcodistill.core.distributed.shards import Cut, cut_like, cut_of, full_tensor, to_local
 from p2pcodistill.core.teachers.copying import copy_frozen
 from p2pcodistill.core.teachers.frozen import describe_frozen
+from p2pcodistill.core.teachers.local import SMALL_BUFFER_BYTES, find_local, has_local_head, has_local_tokens
 from p2pcodistill.core.teachers.sharding import copy_sharded, has_shards, make_like, reshard
 from p2pcodistill.errors import ConfigError
 
 Published: TypeAlias = Literal["all", "trained"]
 """What of a model travels."""
-_SMALL_BUFFER_BYTES = 1 << 16
-"""Frozen modules may count or cache in small buffers, so that each copy needs its own. The large ones are packed weights."""
 
 
 @dataclass(frozen=True)
@@ -60,31 +61,66 @@ class ModelPart:
     """Names of empty tensors in its snapshots, which hold digests of what else all sites must have in common."""
     base_tag: BaseTag | None = None
     """What the digest does not say of frozen weights and adapters."""
+    local: frozenset[str] = frozenset()
+    """The names of the site's own tensors. They are not among `names`, and do not count as frozen."""
 
     @classmethod
-    def of(cls, model: nn.Module | ModelPart, published: Published = "all") -> ModelPart:
-        """The part of `model` that travels. Raises ConfigError if nothing is trained."""
+    def of(
+        cls, model: nn.Module | ModelPart, published: Published = "all", patterns: Sequence[str] = ()
+    ) -> ModelPart:
+        """The part of `model` that travels, if `patterns` name its local tensors. Raises ConfigError if that is nothing."""
         if isinstance(model, ModelPart):
             return model
         module = unwrap(model)
         reshard(module)
-        if published == "all" or all(parameter.requires_grad for parameter in module.parameters()):
+        local = find_local(module, patterns)
+        tensors = {name: tensor for name, tensor in own_tensors(module) if name not in local}
+        weights = {name: tensor for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter)}
+        is_whole = published == "all" or not any(map(_is_frozen_weight, weights.values()))
+        if is_whole and not local:
             return cls(module, base_tag=describe_frozen(module, {})[1])
-        own_name = own_names(module)
-        names = frozenset(own_name(name) for name in _trained_names(module))
-        if not any(parameter.requires_grad for parameter in module.parameters()):
+        names = frozenset(tensors)
+        if not is_whole:
+            names &= {*map(own_names(module), _trained_names(module))}
+        if local and names.isdisjoint(weights):
+            raise ConfigError(
+                f"the local patterns ({', '.join(patterns)}) leave no trained weight to exchange: narrow them, or train "
+                "other layers as well"
+            )
+        if not (local or any(parameter.requires_grad for parameter in module.parameters())):
             raise ConfigError(
                 "no weight of the model is trained: let those that should be have requires_grad=True, and call "
                 "p2pcodistill.join after that"
             )
-        frozen = dict(_frozen_tensors(module, names))
-        digest, base_tag = describe_frozen(module, frozen)
-        part = cls(module, names, digest, _versions_of(frozen), base_tag=base_tag)
+        frozen = dict(_frozen_tensors(module, names | local))
+        digest, base_tag = describe_frozen(module, frozen, local)
+        part = cls(module, names, digest, _versions_of(frozen), base_tag=base_tag, local=local)
         part.schema()  # raises if the trained part cannot travel
         return part
 
+    def of_teacher(self, model: nn.Module | ModelPart, published: Published) -> ModelPart:
+        """What travels of a teacher with another architecture. It takes this site's local tensors where they fit."""
+        if isinstance(model, ModelPart) or not self.local:
+            return ModelPart.of(model, published)
+        own = {name: tensor.shape for name, tensor in own_tensors(self.module) if name in self.local}
+        fitting = [name for name, tensor in own_tensors(unwrap(model)) if own.get(name) == tensor.shape]
+        return ModelPart.of(model, published, [*map(glob.escape, fitting)])
+
+    def with_local(self) -> ModelPart:
+        """For work at home, which must never be published: a part that also has the local tensors that may change."""
+        if self.names is None or not self.local:
+            return self
+        reshard(self.module)
+        changing = {name for name, tensor in own_tensors(self.module) if not _is_frozen_weight(tensor)}
+        return replace(self, names=self.names | (self.local & changing), local=self.local - changing)
+
     def meaning(self, *, classes: Sequence[str] | None, vocabulary: Mapping[str, int] | None) -> ModelPart:
-        """The same part, whose schema also says what the model's classes and tokens are, as far as they are known."""
+        """The same part, whose schema also says what the model's classes and tokens are, as far as they are known,
+        and are not the site's own."""
+        if classes and has_local_head(self.module, self.local, len(classes)):
+            classes = None
+        if vocabulary and has_local_tokens(self.module, self.local, len(vocabulary)):
+            vocabulary = None
         known = {
             "classes": classes and [*map(str, classes)],
             "tokenizer": vocabulary and sorted(vocabulary.items()),
@@ -197,8 +233,8 @@ class ModelPart:
         return self.read().schema
 
     def copy(self, shard_dtype: torch.dtype | None = None) -> ModelPart:
-        """The same part of a frozen copy, which shares with this module what does not travel. A sharded one keeps its own
-        matrices in `shard_dtype`."""
+        """The same part of a frozen copy, which shares with this module what is frozen and does not travel. A sharded one
+        keeps its own matrices in `shard_dtype`. `local.LentTensors` lets it follow the local tensors."""
         reshard(self.module)
         if self.make_copy is not None:
             return self._in(make_like(self.module, self.make_copy))
@@ -208,15 +244,21 @@ class ModelPart:
             )
         shared = [
             tensor
-            for _, tensor in (() if self.names is None else _frozen_tensors(self.module, self.names))
-            if isinstance(tensor, nn.Parameter) or tensor.nbytes >= _SMALL_BUFFER_BYTES
+            for name, tensor in (() if self.names is None else _frozen_tensors(self.module, self.names))
+            if (
+                _is_frozen_weight(tensor)
+                if name in self.local
+                else isinstance(tensor, nn.Parameter) or tensor.nbytes >= SMALL_BUFFER_BYTES
+            )
         ]
         if self.is_sharded:
             return self._in(copy_sharded(self.module, shared=shared, dtype=shard_dtype))
         return self._in(copy_frozen(self.module, shared=shared))
 
     def _in(self, copied: nn.Module) -> ModelPart:
-        return ModelPart(copied, self.names, self.digest, marks=self.marks, base_tag=self.base_tag)
+        return ModelPart(
+            copied, self.names, self.digest, marks=self.marks, base_tag=self.base_tag, local=self.local
+        )
 
     def check_frozen(self) -> None:
         """Raise ConfigError if weights that do not travel have changed since `of`: teachers share them.
@@ -227,7 +269,7 @@ class ModelPart:
             return
         if self.is_sharded:
             reshard(self.module)
-        frozen = dict(_frozen_tensors(self.module, self.names))
+        frozen = dict(_frozen_tensors(self.module, self.names | self.local))
         if any(isinstance(tensor, nn.Parameter) and tensor.requires_grad for tensor in frozen.values()):
             why = "now train"
         elif (versions := _versions_of(frozen)) != self._versions and describe_frozen(self.module, frozen)[
@@ -262,6 +304,10 @@ def _trained_names(module: nn.Module) -> Iterator[str]:
 
 def _frozen_tensors(module: nn.Module, names: frozenset[str]) -> Iterator[tuple[str, Tensor]]:
     return ((name, tensor) for name, tensor in own_tensors(module) if name not in names)
+
+
+def _is_frozen_weight(tensor: Tensor) -> bool:
+    return isinstance(tensor, nn.Parameter) and not tensor.requires_grad
 
 
 def _versions_of(tensors: Mapping[str, Tensor]) -> dict[str, int]:

@@ -50,7 +50,7 @@ class OwnModel:
         outputs: OutputKind | None = "classes",
         class_axis: int = -1,
     ) -> None:
-        self._part = ModelPart.of(model, "trained")
+        self._part = ModelPart.of(model, "trained").with_local()
         self._teacher = _Teacher(self._part.copy())
         self.codistiller = Codistiller(
             self._part,

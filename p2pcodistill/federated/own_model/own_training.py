@@ -89,7 +89,7 @@ def student_of(codistiller: Codistiller) -> OwnModel:
 def shift_last_bias(codistiller: Codistiller) -> None:
     """Give the model the site's class frequencies, if it was trained for those of all. The bias of its logits is taken to be
     its last trained vector with a number for each class."""
-    part, shift_K = codistiller.context.teachers.student, codistiller.logit_shift
+    part, shift_K = _changed_part(codistiller), codistiller.logit_shift
     if shift_K is None:
         return
     state, own = part.read(), part.state()
@@ -125,7 +125,7 @@ def make_own_model(
     report = report or codistiller.report
     try:
         with (
-            _restored(codistiller.context.teachers.student, loop.groups),
+            _restored(_changed_part(codistiller), loop.groups),
             loop.student_of(codistiller) as own,
         ):
             progress = _Progress(codistiller, loop, folder, f"{digest} {num_steps} {[*loop.peak_rates]}")
@@ -179,8 +179,12 @@ def _train(
     return True
 
 
+def _changed_part(codistiller: Codistiller) -> ModelPart:
+    return codistiller.context.teachers.student.with_local()
+
+
 def _is_finite(codistiller: Codistiller) -> bool:
-    part = codistiller.context.teachers.student
+    part = _changed_part(codistiller)
     buffers = part.read().buffers
     is_finite = all(bool(own.isfinite().all()) for name, own in part.state().items() if name not in buffers)
     return bool(codistiller.context.ranks.min_max(is_finite)[0])
@@ -201,7 +205,7 @@ class _Progress:
     """A file for each rank, with its part of the weights. It can be made again, so one that does not fit is ignored."""
 
     def __init__(self, codistiller: Codistiller, loop: Loop, folder: Path, made_from: str) -> None:
-        self._part, self._ranks = codistiller.context.teachers.student, codistiller.context.ranks
+        self._part, self._ranks = _changed_part(codistiller), codistiller.context.ranks
         self._loop = loop
         self._path = folder / f"rank-{self._ranks.rank}-of-{self._ranks.world_size}.pt"
         self._key = self._ranks.broadcast_object(hashlib.sha256(made_from.encode()).hexdigest())

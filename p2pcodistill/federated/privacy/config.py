@@ -15,6 +15,11 @@ MAX_STEPS = 100_000
 """The accountant's memory grows with the steps."""
 ROW = "row"
 
+NO_LOCAL_TENSORS = (
+    "[privacy] does not cover local tensors, which could bring what they have learnt elsewhere into every gradient: remove "
+    "local= and codistillation.local"
+)
+
 
 class PrivacyConfig(StrictModel):
     """This site trains with differential privacy (DP-SGD). It needs `[global_model]`; other sites may do without it."""

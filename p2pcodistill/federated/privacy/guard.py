@@ -15,7 +15,7 @@ from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.history import Roster
 from p2pcodistill.federated.global_model.training.local_training import LocalTraining
-from p2pcodistill.federated.privacy.config import PrivacyPlan, without_private_paths
+from p2pcodistill.federated.privacy.config import NO_LOCAL_TENSORS, PrivacyPlan, without_private_paths
 
 
 class GuardedGlobalModel(GlobalModel):
@@ -35,6 +35,8 @@ class GuardedGlobalModel(GlobalModel):
         self._accepted: dict[str, Tensor] = {}
 
     def setup(self, context: Context, strategies: Sequence[Strategy]) -> Context:
+        if context.teachers.student.local:
+            raise ConfigError(NO_LOCAL_TENSORS)
         context = super().setup(context, strategies)
         self.accept()
         return context

@@ -21,13 +21,20 @@ from p2pcodistill.training.trainer.model_file import save_model, saved_as
 
 def export_checkpoint(run: RunPaths, digest: str, folder: Path) -> Path:
     """Write a checkpoint of `run` into a new `folder`, and return the path of the model. A built-in task that the node has
-    launched saves it as it saves its final model. Any other model becomes one safetensors file. Raises UserError."""
+    launched saves it as it saves its final model. Any other model becomes one safetensors file, and so does one
+    that lacks its local tensors. Raises UserError."""
     tensors = read_tensors(CheckpointStore(run.checkpoints), digest)
     path = RunPaths(folder).model
     spec = None
     if run.group_spec.is_file():
         spec = parse_model(GroupSpec, read_json(run.group_spec), source=str(run.group_spec))
-    if spec is None or spec.group.script or spec.group.module or not spec.task.is_built_in:
+    if (
+        spec is None
+        or spec.group.script
+        or spec.group.module
+        or spec.codistillation.local
+        or not spec.task.is_built_in
+    ):
         folder.mkdir(parents=True)
         save_file(
             {name: each for name, each in tensors.items() if not name.startswith("p2pcodistill.")}, path

@@ -33,7 +33,7 @@ class FinalWeights:
         self._final = {
             name: (weight, sample_of(to_local(weight)))
             for name, weight in self._part.parameters().items()
-            if weight.requires_grad and _has_numbers(weight)
+            if weight.requires_grad and name not in self._part.local and _has_numbers(weight)
         }
 
     def late_change(self) -> str | None:

@@ -16,6 +16,7 @@ from p2pcodistill.core.strategies.distillation import distil_from
 from p2pcodistill.core.teachers.bank import State
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.device_memory import require_device_memory
+from p2pcodistill.core.teachers.local import LentTensors
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.precision import PackedTensor, copy_packed
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
@@ -49,6 +50,7 @@ class FrozenTeacher(Teaching):
         """Whether the script shows its logits. Without these, nobody can teach."""
         self._part: ModelPart | None = None
         self._packed: Mapping[str, PackedTensor] = {}
+        self._lent: LentTensors | None = None
         self._has_weights = False
         self._state: State = None
         self._num_updates = 0
@@ -116,6 +118,8 @@ class FrozenTeacher(Teaching):
         """Begin or end the trial."""
         self._inference.after_update(step)
         self._num_updates += 1
+        if self._lent is not None:
+            self._lent.renew()
         if self._is_usable and self._num_updates <= TRIAL_UPDATE:
             self._agree()
         is_due = self._num_updates + 1 == TRIAL_UPDATE and self._context.gate.outputs.kind != "none"
@@ -130,6 +134,7 @@ class FrozenTeacher(Teaching):
             if self._num_updates < TRIAL_UPDATE:  # later, the memory of the trial would count as taken
                 require_device_memory(student, precision, 1)
             self._part, self._packed = copy_packed(student, precision, None)
+            self._lent = LentTensors(student.module, self._part.module, student.local)
             for module in self._part.module.modules():
                 if isinstance(module, _NormBase):  # no running statistics belong to the weights that it gets
                     module.train()
@@ -153,6 +158,7 @@ class FrozenTeacher(Teaching):
 
     def _drop(self) -> None:
         self._part, self._packed, self._state, self._has_weights = None, {}, None, False
+        self._lent = None
 
 
 def _why(error: Exception) -> str:

@@ -87,7 +87,8 @@ class TableNetwork(nn.Module):
         told = {
             name: (weight, Statistics(buffers["own_moments"], buffers["own_frequent"]))
             for name, (weight, buffers) in sorted(members.items())
-            if bool(buffers["own_moments"].isfinite().all())
+            if {"own_moments", "own_frequent"} <= buffers.keys()  # they may be local
+            and bool(buffers["own_moments"].isfinite().all())
         }
         if told:
             total, (_, first) = sum(weight for weight, _ in told.values()), next(iter(told.values()))
