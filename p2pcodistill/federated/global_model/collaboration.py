@@ -40,6 +40,7 @@ from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy, unmeasured
 from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS, steps_of
 from p2pcodistill.core.strategies.optimizers import Optimizers
+from p2pcodistill.core.teachers.local import has_local_head
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model import vectors
@@ -71,6 +72,7 @@ from p2pcodistill.federated.global_model.pace import Pace
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.series import SeriesFollower
 from p2pcodistill.federated.global_model.shares import class_rarities
+from p2pcodistill.federated.global_model.training.constants import Constants
 from p2pcodistill.federated.global_model.training.final_weights import FinalWeights
 from p2pcodistill.federated.global_model.training.frozen_teacher import FrozenTeacher
 from p2pcodistill.federated.global_model.training.local_training import (
@@ -104,6 +106,7 @@ class GlobalModel(Collaboration):
         self._config = config
         self._roster = roster
         self._local = local
+        self._has_local_head = False
         self.describe_site()
         self._orders = Orders(is_held=True)
         self._coordinator: Coordinator | None = None
@@ -134,8 +137,8 @@ class GlobalModel(Collaboration):
 
     @property
     def wants_class_counts(self) -> bool:
-        """Whether it is worth counting the classes of the site's data."""
-        return self._config.may_correct_label_shift
+        """Whether it is worth counting the classes of the site's data. A local head is for its own classes."""
+        return self._config.may_correct_label_shift and not self._has_local_head
 
     def describe_site(self, **known: Any) -> None:
         """Before the first `poll`: replace the `optimizer`, `weight`, `class_counts`, `num_steps` or `num_tokens` of `join`,
@@ -167,6 +170,10 @@ class GlobalModel(Collaboration):
         self._context = context
         self._ranks = context.ranks
         self._part = context.teachers.student
+        num_classes = self._class_counts and len(self._class_counts)
+        self._has_local_head = has_local_head(self._part.module, self._part.local, num_classes or None)
+        self.describe_site()
+        self._constants = Constants(self._part, self._warn)
         assert context.exchange is not None, "a site on its own has no global model"
         self._link = cast("MemberExchange", context.exchange)
         self._is_rank_zero = context.ranks.rank == 0
@@ -245,6 +252,7 @@ class GlobalModel(Collaboration):
         step -= self._first_step
         self._num_updates += 1
         self._saving.advance()
+        self._constants.after_update(functools.partial(self._weights.read, None))
         self._has_shown_global_model = False
         self._weights.note_update(self._num_updates)
         if self._num_updates == TRIED_AFTER_UPDATES:
@@ -259,6 +267,7 @@ class GlobalModel(Collaboration):
         else:  # this update was made without the others' contributions, and is replaced by them
             self.poll()
         self._exchange_if_stopped()
+        self._constants.before_update()
         return time.perf_counter() - start_s
 
     def _turns_ending_at(self, step: int) -> frozenset[int]:
@@ -377,6 +386,7 @@ class GlobalModel(Collaboration):
                 self._has_begun = True
                 self._interval = Interval()
                 self._has_rest = False
+                self._tell_of_lost_local(orders.step)
                 self._state.own = None
         if orders.resets_optimizer:
             self._recover()
@@ -392,6 +402,18 @@ class GlobalModel(Collaboration):
             self.logit_shift = shift_K.to(self._context.teachers.device)
         if job is not None and self._background is not None:
             self._background.start(job)
+
+    def _tell_of_lost_local(self, step: int) -> None:
+        """When training begins after `step` updates of the site, or from a checkpoint that holds some."""
+        checkpoint = self._run_start.manifest
+        is_late = step > 0 or (checkpoint is not None and bool(checkpoint.members))
+        if is_late and self._is_rank_zero and self._state.own is None and self._part.local:
+            weights = self._part.parameters()
+            if lost := [name for name in weights if name in self._part.local and weights[name].requires_grad]:
+                self._warn(
+                    f"this site goes on from the global model, which lacks its local tensors, such as {lost[0]!r}: unless "
+                    "the script has loaded them from a training checkpoint, they begin untrained"
+                )
 
     def _recover(self) -> None:
         """On every rank, after a dropped interval: reset the optimizers, and restore the buffers of the last sound one.
@@ -503,15 +525,22 @@ class GlobalModel(Collaboration):
             self._launch()
         self._sync()
         self._exchange_if_stopped()
+        self._constants.after_write()
 
     def _launch(self) -> None:
         """Once, on every rank: build on the start, and on the training checkpoint if one was loaded."""
         self._is_launched = True
         history = None if self._state.own is None else self._state.own.get("history", "{}")
         if self._run_start.enter(
-            history, self._weights, self._optimizers, has_budget=bool(self._budget_tokens)
+            history,
+            self._weights,
+            self._optimizers,
+            has_budget=bool(self._budget_tokens),
+            but=self._constants.of_losses,
         ):
+            own = self._state.start.buffers
             self._state.start = StartWeights.read(self._context, self._weights, self._owners)
+            self._constants.note_replaced(own, self._state.start.buffers)
             self._state.own = None
             self._state.gone = []
         self._background = background_for(self._layout.num_weights, self._config, self._link)
@@ -612,7 +641,7 @@ class GlobalModel(Collaboration):
         if self._coordinator is None or (self._coordinator.is_busy() and not is_urgent):
             return None
         self._coordinator.collect()
-        return interim_of(self._coordinator.member, self._part, step, is_urgent=is_urgent)
+        return interim_of(self._coordinator.member, self._part, self._constants, step, is_urgent=is_urgent)
 
     def global_weights(self) -> contextlib.AbstractContextManager[None]:
         """See `Codistiller.global_weights`."""
@@ -623,8 +652,8 @@ class GlobalModel(Collaboration):
         if self._coordinator is not None:
             self._coordinator.collect()
         self._has_shown_global_model = True
-        known = None if self._coordinator is None else self._coordinator.member.known
-        return global_model_in(self._weights, known, self._state.start.buffers)
+        member = None if self._coordinator is None else self._coordinator.member
+        return global_model_in(self._weights, member, self._constants, self._state.start.buffers)
 
     def _keeper(self, *, for_loss: bool = False) -> Keeper | None:
         """On rank 0, once the member is free: what writes checkpoints; `for_loss`, only if there is time for one."""
@@ -647,7 +676,7 @@ class GlobalModel(Collaboration):
     def measure_checkpoint(self, evaluate: Evaluate) -> None:
         """On rank 0 alone, if the model is not sharded: write a checkpoint with the loss of the global model."""
         if self._coordinator is not None and (keeper := self._keeper(for_loss=True)) is not None:
-            with in_place(self._coordinator.member, self._part):
+            with in_place(self._coordinator.member, self._part, self._constants):
                 keeper.save(Notes(val_loss=evaluate(), is_exact=True))
 
     # --- the end -----------------------------------------------------------------------------------------------------
@@ -684,6 +713,7 @@ class GlobalModel(Collaboration):
         harmful = {} if evaluate is unmeasured else self._find_harmful(evaluate, result)
         self._adopt(result)
         if self._ending is not None and result is not None:
+            self._constants.tell_of_frozen()
             self.result = replace(
                 self._ending.describe(result), harmful=harmful, has_unseen_data=self._has_unseen_data()
             )
@@ -701,6 +731,8 @@ class GlobalModel(Collaboration):
     def _adopt(self, result: Result | None, without: str | None = None) -> None:
         """Give all ranks the global model that rank 0 has as its `result`, `without` the contribution of one member."""
         buffers = self._state.start.buffers | ({} if result is None else result.buffers)
+        if self._coordinator is not None:
+            buffers |= self._constants.own_buffers(self._coordinator.member)
         self._weights.write_with_buffers(self._global_model(without), buffers)
         if self._coordinator is not None:
             self._coordinator.correction.clear(self._owners.all_turns)

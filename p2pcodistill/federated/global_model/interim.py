@@ -15,9 +15,9 @@ from torch import Tensor
 
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model.contribution import Metadata
-from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.pace import FAR_AHEAD_INTERVALS, intervals_ahead
+from p2pcodistill.federated.global_model.training.constants import Constants
 from p2pcodistill.federated.global_model.training.weights import Weights
 from p2pcodistill.federated.global_model.vectors import as_tensor, empty
 
@@ -30,7 +30,9 @@ class Interim(NamedTuple):
     in_place: Callable[[], contextlib.AbstractContextManager[None]]
 
 
-def interim_of(member: Member, part: ModelPart, step: int, *, is_urgent: bool) -> Interim | None:
+def interim_of(
+    member: Member, part: ModelPart, constants: Constants, step: int, *, is_urgent: bool
+) -> Interim | None:
     """See `GlobalModel.interim`. The `member` must not be at work, and `part` not be sharded."""
     own, others = member.own.metadata, member.others
     reached = min(step, own.step)
@@ -43,7 +45,7 @@ def interim_of(member: Member, part: ModelPart, step: int, *, is_urgent: bool) -
     if any(-ahead >= FAR_AHEAD_INTERVALS for ahead in ahead_of.values()):
         return None
     steps = {name: others[name].step if name in others else 0 for name in behind}
-    return Interim(steps, functools.partial(in_place, member, part))
+    return Interim(steps, functools.partial(in_place, member, part, constants))
 
 
 def _owes_exchange(metadata: Metadata, ahead: float) -> bool:
@@ -55,27 +57,29 @@ def _owes_exchange(metadata: Metadata, ahead: float) -> bool:
 
 
 @contextlib.contextmanager
-def in_place(member: Member, part: ModelPart) -> Iterator[None]:
+def in_place(member: Member, part: ModelPart, constants: Constants) -> Iterator[None]:
     """On rank 0 alone: within this context, `part` is the global model as `member` knows it."""
     layout, known = member.origin.layout, member.known
     weights = Weights(part, layout)
     vector_N = known.owners.new_vector()
     known.owners.each(known.sum().fill, vector_N)
+    buffers = known.buffers() | constants.own_buffers(member)
     with weights.kept():
-        weights.write((layout.split(as_tensor(known.owners.gathered(vector_N))) | known.buffers()).items())
+        weights.write((layout.split(as_tensor(known.owners.gathered(vector_N))) | buffers).items())
         yield
 
 
 @contextlib.contextmanager
 def global_model_in(
-    weights: Weights, known: ContributionSum | None, buffers: Mapping[str, Tensor]
+    weights: Weights, member: Member | None, constants: Constants, buffers: Mapping[str, Tensor]
 ) -> Iterator[None]:
-    """The same on every rank, with the sum that is `known` to rank 0. `buffers` have the shapes of those that travel."""
+    """The same on every rank, with the `member` of rank 0. `buffers` have the shapes of those that travel."""
     vector_N = weights.paired(empty(weights.held.num_weights))
     buffers = {name: tensor.clone() for name, tensor in buffers.items()}
-    if known is not None:
+    if member is not None:
+        known = member.known
         known.owners.each(known.sum().fill, vector_N)
-        buffers |= known.buffers()
+        buffers |= known.buffers() | constants.own_buffers(member)
     weights.barrier()
     with weights.kept():
         weights.write_with_buffers(weights.from_owners(vector_N), buffers)

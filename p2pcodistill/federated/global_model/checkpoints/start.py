@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Any
 
@@ -44,9 +44,15 @@ class RunStart:
         self.manifest = _open_start(self.store, self._digest, roster) if self.store and self._digest else None
 
     def enter(
-        self, saved_history: str | None, weights: Weights, optimizers: Optimizers | None, *, has_budget: bool
+        self,
+        saved_history: str | None,
+        weights: Weights,
+        optimizers: Optimizers | None,
+        *,
+        has_budget: bool,
+        but: Container[str],
     ) -> bool:
-        """Put the checkpoint into the `weights`, unless training resumes from it. Returns whether it has.
+        """Put all of the checkpoint `but` some tensors into the `weights`, unless training resumes. Returns whether it has.
 
         `saved_history` is that of the training checkpoint that rank 0 has loaded. With a budget, one from before the
         rollback still serves for the place in the data. A loop that counts its own steps cannot be taken back, so this
@@ -78,7 +84,7 @@ class RunStart:
             return False
         tensors = read_tensors(self.store, self._digest)
         require_fit(tensors, context.teachers.student.read(), self._digest)
-        weights.write(tensors.items())
+        weights.write(item for item in tensors.items() if item[0] not in but)
         return True
 
 
