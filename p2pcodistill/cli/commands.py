@@ -103,7 +103,7 @@ def run(
     options, unknown = parser.parse_known_args(arguments)
     if unknown:
         parser.error(f"unrecognized arguments: {' '.join(unknown)}{getattr(options, 'if_unknown', '')}")
-    vars(options).update(replaced)
+    vars(options).update(replaced, words=arguments)
     try:
         if sys.platform == "win32":
             raise UserError("Windows is not supported: use Linux, or WSL on Windows")

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from p2pcodistill.cli.new_run import advising_new_run
 from p2pcodistill.cli.output import drop_output
 from p2pcodistill.cli.parsing import AVERAGE, Commands, add_set, require_file_first
 from p2pcodistill.errors import ConfigError, escaped
@@ -220,7 +221,11 @@ def _node(options: argparse.Namespace) -> int:
             drop_output()
         return outcome.exit_status
 
-    with describing(options.describe), evaluating(options.evaluate):
+    with (
+        describing(options.describe),
+        evaluating(options.evaluate),
+        advising_new_run(options.words, config, base_folder),
+    ):
         return asyncio.run(run())
 
 

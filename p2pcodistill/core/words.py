@@ -1,5 +1,6 @@
 """Counts, names and tables as plain text."""
 
+import re
 from collections.abc import Sequence
 
 
@@ -18,6 +19,13 @@ def named(site: str) -> str:
 def run_named(run: str, *, article: str = "the ") -> str:
     """Such as `the run trial`. The default name would stutter there."""
     return "the default run" if run == "run" else f"{article}run {run}"
+
+
+def next_run_name(run: str) -> str:
+    """Such as `trial-2` after `trial`, and then `trial-3`. It is the same at all sites, and no longer than names may be."""
+    found = re.fullmatch(r"(.+)-([1-9][0-9]{0,5})", run)
+    stem, number = (found[1], int(found[2])) if found else (run, 1)
+    return f"{stem[:56]}-{number + 1}"
 
 
 def aligned_lines(rows: Sequence[Sequence[str]], *, numbers_from: int | None = None) -> list[str]:

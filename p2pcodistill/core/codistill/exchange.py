@@ -13,6 +13,7 @@ from p2pcodistill.core.checkpoint.follower import Follower
 from p2pcodistill.core.checkpoint.log import Index, LogFrame
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.series.base import Series
 from p2pcodistill.core.series.teachers import TeacherFragments
@@ -30,7 +31,7 @@ class Inbox:
     on its way. `known_ages_s` tells how many seconds ago versions were announced, if that was before this launch.
     `trusted_from` lists teachers whose key was revoked: versions before this one no longer teach. `finished` teachers
     will announce nothing more. If the node `has_recovered` this site's own lost frames, it publishes nothing more of this
-    launch.
+    launch. `run_finished` says that the site has finished this run before.
     """
 
     offers: Mapping[str, Offer] = field(default_factory=dict)
@@ -40,6 +41,7 @@ class Inbox:
     known_ages_s: Mapping[str, Mapping[Version, float]] = field(default_factory=dict)
     finished: frozenset[str] = frozenset()
     has_recovered: bool = False
+    run_finished: RunFinished | None = None
 
     @property
     def newest(self) -> dict[str, Version]:

@@ -61,11 +61,13 @@ class TeacherRounds:
         self.is_impatient = True
         """Whether the next step is to be followed by a round in any case: it is the first, or the ranks have agreed that
         their steps are slow."""
+        self._has_resumed = False
         self._begun: tuple[int, float]  # the step and time of the last round
         self.restart(0)
 
     def restart(self, step: int) -> None:
         """The next update is the first after `step`, whatever was agreed before."""
+        self._has_resumed |= step > 0
         self.is_impatient, self._begun = True, (step, self._ages.now_s)
 
     @property
@@ -106,6 +108,11 @@ class TeacherRounds:
             or self._candidates.wants(inbox.offers)
         )
 
+    def _refuse_second_training(self) -> None:
+        """Raise SecondTrainingError on rank 0 if training has begun at step 0 in a run that has finished."""
+        if self.is_rank_zero and not self._has_resumed and (finished := self._exchange.inbox().run_finished):
+            raise finished.refusal
+
     def begin(self, step: int) -> None:
         """Propose what this rank knows. The last round must have been concluded."""
         last_step, last_s = self._begun
@@ -127,7 +134,8 @@ class TeacherRounds:
         self._agreement.propose(votes, self._gate.take_tally(), self._bulletin.encode())
 
     def conclude(self, step: int) -> None:
-        """Carry out what the current round has decided, if there is one."""
+        """Carry out what the current round has decided, if there is one. Each step calls this before it publishes."""
+        self._refuse_second_training()
         decision = self._agreement.conclude()
         if decision is None:
             return
@@ -157,6 +165,7 @@ class TeacherRounds:
 
     def find_teachers(self, step: int) -> None:
         """Load the checkpoints that the node holds as teachers. Waits until they are decoded."""
+        self._has_resumed |= step > 0
         self.conclude(step)
         self.run(step)  # finds them
         self._candidates.wait()

@@ -308,6 +308,13 @@ class KeepStatement:
 
 
 @dataclass(frozen=True, slots=True)
+class KeepFinish:
+    """Remember across restarts that this site has finished its run. If it was `told_by` a peer, tell the ranks at once."""
+
+    told_by: str
+
+
+@dataclass(frozen=True, slots=True)
 class PassToService:
     """Give this message of a ready peer to the service that takes it, or refuse it if the site has no such service."""
 
@@ -338,6 +345,7 @@ Action: TypeAlias = (
     | OfferOwnChain
     | OfferFrame
     | KeepStatement
+    | KeepFinish
     | PassToService
     | Report
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import lru_cache
 
 from p2pcodistill.core.checkpoint.manifest import (
@@ -32,11 +32,19 @@ class Finishing:
     """
 
     def __init__(
-        self, site: str, run: str, members: Mapping[str, PublicIdentity], versions: Mapping[str, Version]
+        self,
+        site: str,
+        run: str,
+        members: Mapping[str, PublicIdentity],
+        versions: Mapping[str, Version],
+        teachers: Collection[str] = (),
     ) -> None:
         """`versions` are the newest ones that members are known to have published; they change outside, as do the keys."""
         self._site, self._run, self._members, self._versions = site, run, members, versions
         self._statements: dict[str, Finished] = {}
+        self._teachers = teachers
+        self.ever: dict[str, Finished] = {}
+        """The last statement of each member, even if it has been launched again. A teacher without frames has none."""
         self._incarnations: dict[str, int] = {}  # from each member's last hello
         self._heard: dict[str, int] = {}  # the highest that was known of each member before its last hello
         self._num_statements: dict[str, int] = {}  # accepted since each member's last hello
@@ -53,7 +61,7 @@ class Finishing:
 
     def disown(self, member: str) -> None:
         """`member` has new keys: what it said under the old ones does not count."""
-        for known in (self._statements, self._incarnations, self._heard, self._num_statements):
+        for known in (self._statements, self.ever, self._incarnations, self._heard, self._num_statements):
             known.pop(member, None)
 
     def hear(self, peer: str, statement: Finished) -> bool:
@@ -89,6 +97,8 @@ class Finishing:
                 f"{peer} says that {member} has finished, but {member} has not signed that"
             ) from None
         self._statements[member] = statement
+        if member in self._versions or member not in self._teachers:
+            self.ever[member] = statement
         self._num_statements[member] = num_statements + 1
         return True
 

@@ -6,7 +6,7 @@ is refused, reported and forgotten.
 
 This module hands each event to whoever keeps the state that it concerns: `sessions` who may speak, `announcements`,
 `finishing` and `statements` what others have signed, `fetching` and `serving` which chunks are under way, and `publishing`
-and `relaying` who is told of frames, and `withholding` and `relay_filter` who must not be.
+and `relaying` who is told of frames, and `withholding`, `relay_filter` and `finished_run` who must not be.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from p2pcodistill.core.gossip.announcements import Accepted, Announcements, Veri
 from p2pcodistill.core.gossip.codec import send
 from p2pcodistill.core.gossip.events import Action, Report
 from p2pcodistill.core.gossip.fetching.transfers import Transfers
+from p2pcodistill.core.gossip.finished_run import FinishedRun
 from p2pcodistill.core.gossip.finishing import Finishing
 from p2pcodistill.core.gossip.handshake import Handshake, common_version
 from p2pcodistill.core.gossip.messages import Announce, Hello
@@ -104,7 +105,8 @@ class Gossip:
             max_frame_bytes=role.max_frame_bytes,
             verify=verify,
         )
-        self._finishing = Finishing(site, run, members, self._announcements.versions)
+        self._finishing = Finishing(site, run, members, self._announcements.versions, self._teachers)
+        self._finished_run = FinishedRun(role, stored_state)
         self._transfers = Transfers(
             site,
             {teacher: held[teacher] for teacher in teachers if teacher in held},
@@ -248,7 +250,7 @@ class Gossip:
             actions.append(action)
             if type(action) is events.AbandonFrame:
                 actions += self._sharing.abandon(action.frame_id)
-        return self._relay_filter.screen(self._withholding.screen(actions, now_s))
+        return self._relay_filter.screen(self._withholding.screen(self._finished_run.screen(actions), now_s))
 
     def _handle(self, event: events.Event, now_s: float) -> list[Action]:
         match event:
@@ -260,6 +262,8 @@ class Gossip:
                     actions = self._recovery.store(frame_id, held)
                     self._serving.hold(self._site, self._publishing.kept, now_s)
                     return actions
+                if download is not None:
+                    self._finished_run.note_fetched(download.origin)
                 return self._sharing.store(frame_id, held, now_s)
             case events.Ticked():
                 self._transfers.tick(now_s)
@@ -275,7 +279,7 @@ class Gossip:
                 self._serving.lose(frame_id, now_s)
             case events.FramePublished(signed):
                 self._recovery.publish(signed)
-                actions = self._publishing.publish(signed)
+                actions = [*self._finished_run.publish(), *self._publishing.publish(signed)]
                 self._serving.hold(self._site, self._publishing.kept, now_s)
                 return actions
             case events.PeerOpened(peer):
@@ -299,7 +303,8 @@ class Gossip:
             case events.KeyframeUnavailable():
                 return self._publishing.forgo_keyframe()
             case events.TrainingFinished():
-                return [*self._sharing.finish_training(now_s), *self._publishing.finish()]
+                kept = self._finished_run.finish()
+                return [*kept, *self._sharing.finish_training(now_s), *self._publishing.finish()]
             case events.IncarnationRaised(incarnation):
                 self._publishing.incarnation = max(self.incarnation, incarnation)
             case events.Declared(topic, body):
@@ -376,7 +381,7 @@ class Gossip:
                     return self._sharing.hear_route(peer, message)
                 self._on_detour[peer] = is_slow
             case messages.Finished():
-                return self._sharing.finish(peer, message)
+                return [*self._sharing.finish(peer, message), *self._finished_run.hear(peer, message)]
             case messages.Outdated():
                 return self._relay_filter.hear(peer, message)
         return []
@@ -475,6 +480,8 @@ class Gossip:
 
     def _enter(self, peer: str, hello: Hello, now_s: float) -> list[Action]:
         self._finishing.greet(peer, hello.incarnation)
+        self._finished_run.greet(peer, hello)
+        said = self._finishing.ever.get(peer)
         version = common_version(self._handshake.terms, hello.terms) or 0
         self._transfers.open(peer, knows_routes=version >= messages.ROUTES_VERSION)
         may_hold_own = (
@@ -485,6 +492,7 @@ class Gossip:
         )
         return [
             *self._relay_filter.open(peer, hello),
+            *([send(peer, said)] if said else ()),  # it may have a new folder
             *(self._recovery.open(peer, now_s) if may_hold_own else ()),
             *self._publishing.open(peer, _credible(hello.known_incarnation_of_you, self.incarnation), now_s),
             *self._sharing.open(peer),
@@ -494,6 +502,7 @@ class Gossip:
         self._announcements.close(peer)
         self._on_detour.pop(peer, None)
         self._withholding.close(peer)
+        self._finished_run.close(peer)
         self._relay_filter.close(peer)
         self._transfers.close(peer)
         self._publishing.close(peer)

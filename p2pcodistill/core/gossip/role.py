@@ -56,3 +56,5 @@ class StoredState:
     """The frames of other origins that the origin itself has signed. With these, students of one origin help each other."""
     pinned_schemas: Mapping[str, bytes] = field(default_factory=dict)
     statements: Collection[Statement] = ()
+    has_finished: bool = False
+    """Whether the site has finished this run at any time."""

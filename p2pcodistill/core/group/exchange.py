@@ -29,6 +29,7 @@ from p2pcodistill.core.checkpoint.follower import EarlierChain, Follower
 from p2pcodistill.core.checkpoint.log import Index, LogFrame
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.core.codistill.exchange import NO_VERSION, Inbox
 from p2pcodistill.core.config.site import CoreSpec, LaunchSpec
@@ -113,6 +114,9 @@ class RankExchange:
         self._trusted_from: dict[str, Version] = {}
         self._finished: frozenset[str] = frozenset()
         self._stop_requested = self._has_recovered = False
+        self._run_finished: RunFinished | None = None
+        self.trains = True
+        """Ranks that train nothing cannot inherit anything, so they are not told that the run has finished before."""
         self.ask_service: Callable[[ServiceRequest | CheckpointWanted], None] | None = None
         """Sends a request to the node without waiting; None on ranks other than 0."""
         self.service_client: ServiceClient | None = None
@@ -140,6 +144,7 @@ class RankExchange:
                 known_ages_s,
                 self._finished,
                 self._has_recovered,
+                self._run_finished if self.trains else None,
             )
 
     def prepare(self, offer: Offer) -> Future[Reference]:
@@ -232,6 +237,7 @@ class RankExchange:
                 since_s.setdefault(Version(known.incarnation, known.step), self._clock() - known.age_s)
             self._revoked.update(welcome.revoked)
             self._finished = frozenset()
+            self._run_finished = welcome.finished
 
     def obey(self, order: NodeOrder) -> None:
         """Take a message of the node."""
@@ -249,6 +255,8 @@ class RankExchange:
                 self._receiver.copy(order)
             case OwnFramesRecovered():
                 self._has_recovered = True
+            case RunFinished():
+                self._run_finished = order
             case StopRequested():
                 self._stop_requested = True
             case FrameOffered(offer):

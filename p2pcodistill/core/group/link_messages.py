@@ -15,6 +15,7 @@ import msgpack
 
 from p2pcodistill.core.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.offer import Offer, offer_fields, read_offer
+from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes, Record
 from p2pcodistill.errors import MalformedError
 
@@ -104,6 +105,7 @@ class Welcome:
     offers: tuple[Offer, ...]
     known: tuple[VersionKnown, ...] = ()
     revoked: tuple[str, ...] = ()
+    finished: RunFinished | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,7 +201,7 @@ _FirstRankMessage: TypeAlias = (
     Joined | FrameReady | ReferenceReady | ChainBroken | EventHappened | Stepping | Left | ServiceRequest
 )
 RankMessage: TypeAlias = _FirstRankMessage | CheckpointWanted
-NodeOrder: TypeAlias = (
+_FirstNodeOrder: TypeAlias = (
     FrameOffered
     | VersionKnown
     | TrustChanged
@@ -212,9 +214,16 @@ NodeOrder: TypeAlias = (
     | OwnFramesRecovered
     | CopyWanted
 )
+NodeOrder: TypeAlias = _FirstNodeOrder | RunFinished
 """What the node sends after its welcome."""
 NodeMessage: TypeAlias = Welcome | NodeOrder
-_TYPES: tuple[type[Any], ...] = (*get_args(_FirstRankMessage), *get_args(NodeMessage), CheckpointWanted)
+_TYPES: tuple[type[Any], ...] = (
+    *get_args(_FirstRankMessage),
+    Welcome,
+    *get_args(_FirstNodeOrder),
+    CheckpointWanted,
+    RunFinished,
+)
 """New types go last, since a job and its node may be of different releases."""
 _PLAIN_TYPES: dict[str, tuple[type, ...]] = {
     "str": (str,),
@@ -234,6 +243,7 @@ def encode_link_message(message: RankMessage | NodeMessage) -> bytes:
         fields = (offer_fields(message.offer),)
     elif isinstance(message, Welcome):
         fields = ([*map(offer_fields, message.offers)], [*map(astuple, message.known)], message.revoked)
+        fields += () if message.finished is None else astuple(message.finished)
     else:
         fields = astuple(message)
     return bytes(msgpack.packb([_TYPES.index(type(message)), *fields]))
@@ -249,11 +259,12 @@ def decode_link_message(data: bytes, event_types: EventTypes = CORE_EVENTS) -> R
             raise ValueError("unknown type")
         cls = _TYPES[index]
         if cls is Welcome:
-            offers, known, revoked = fields
+            offers, known, revoked, *finished = fields
             return Welcome(
                 tuple(_read_offer(*offer) for offer in offers),
                 tuple(VersionKnown(*version) for version in known),
                 tuple(map(str, revoked)),
+                RunFinished(*finished) if finished else None,
             )
         if cls is FrameOffered:
             return FrameOffered(_read_offer(*fields[0]))

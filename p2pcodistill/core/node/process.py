@@ -28,6 +28,8 @@ from p2pcodistill.core.checkpoint.store.store import FrameStore
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.config.site import ConfigT
 from p2pcodistill.core.gossip import events as gossip
+from p2pcodistill.core.gossip.finished_run import leaves_weights
+from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.group.link_messages import (
     ChainBroken,
     EventHappened,
@@ -156,6 +158,7 @@ class Node(Generic[ConfigT, StateT]):
         else:
             self._workers = workers_of(config, plan, self._folder, self._events, self._stop, hooks)
         role = plan.role()
+        self._recall_finish(role)
         former = plan.roster.former_keys
         keys = FormerKeys(
             plan.keys, former, [one.signed for name in former for one in self._store.frames(name)]
@@ -185,6 +188,16 @@ class Node(Generic[ConfigT, StateT]):
             reload=reload,
             stop=self._stop.requested,
         )
+
+    def _recall_finish(self, role: Role) -> None:
+        """Let the store remember an end that the log shows, since the next launch hides it there. Up to 0.6.0, stores did
+        not know of the end at all."""
+        state, name = self.state, role.name
+        has_taken_part = leaves_weights(role, has_published=bool(self._store.frames(name)))
+        if state.has_finished and state.state not in ("failed", "restarting") and has_taken_part:
+            # Only a script can come without training checkpoints. A shortfall may need all members to run again.
+            is_complete = self._config.has_own_training and not ending_of(state).shortfalls
+            self._store.save_finish((name, *state.teachers) if is_complete else ())
 
     # --- lifecycle -------------------------------------------------------------------------------------------------
 
@@ -375,7 +388,8 @@ class Node(Generic[ConfigT, StateT]):
     def _welcome(self) -> Welcome:
         void = self.trust.roster.having(Status.KEYLESS, Status.REVOKED)
         offers = self._site.offers
-        return Welcome(offers.newest(), (*offers.known(), *offers.loose(self._site.role.name)), void)
+        known = (*offers.known(), *offers.loose(self._site.role.name))
+        return Welcome(offers.newest(), known, void, self._site.run_finished)
 
     async def _hear(self, message: RankNews) -> None:
         match message:

@@ -29,6 +29,7 @@ from p2pcodistill.core.checkpoint.manifest import (
     SignedManifest,
     Version,
 )
+from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.checkpoint.store import room
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.gossip import events as gossip
@@ -58,6 +59,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import PeerConnected, PeerDisconnected, Refused, VersionAnnounced
 from p2pcodistill.core.transport.base import Cause, Closed, Opened, Received, Rejected, TransportEvent
 from p2pcodistill.core.transport.refusals import RefusalLog
+from p2pcodistill.core.words import next_run_name, run_named
 from p2pcodistill.errors import (
     MalformedError,
     NoRoomError,
@@ -108,6 +110,7 @@ class Site:
             },
             pinned_schemas=store.pinned_schemas,
             statements=kept.load() if kept else (),
+            has_finished=store.finished_with is not None,
         )
         self.gossip = Gossip(
             role, stored_state, topics=topics, window_bytes=world.window_bytes, verify=world.verify
@@ -148,6 +151,7 @@ class Site:
             keep_checkpoint=self._keep_checkpoint,
         )
         self._finished_teachers: tuple[str, ...] = ()
+        self._told_of_finish_by = ""
         self._series_bytes: dict[str, int] = {}  # by origin: the size of its checkpoints in fp16
         self._fitting: set[str] = set()  # those of these origins for which the store has room
         self._pruned_s = -math.inf
@@ -155,6 +159,18 @@ class Site:
         self._flushing: Work[None] | None = None
         for service in services:
             service.attach(self)
+
+    @property
+    def run_finished(self) -> RunFinished | None:
+        """What ranks have to know if the site has finished this run before."""
+        role, finished_with = self.role, self._store.finished_with
+        if finished_with is None:
+            return None
+        where = f", as {self._told_of_finish_by} remembers" if self._told_of_finish_by else ""
+        is_complete = bool(finished_with) and {*finished_with} == {role.name, *role.teachers}
+        return RunFinished(
+            f"{run_named(role.run)} has finished before{where}", next_run_name(role.run), is_complete
+        )
 
     # --- what happens to it ------------------------------------------------------------------------------------------
 
@@ -274,6 +290,8 @@ class Site:
 
     async def _announce(self, signed: SignedManifest) -> None:
         """A frame of this site's ranks is in the store."""
+        if self._store.finished_with:  # the run goes on
+            await self.world.aside(self._store.save_finish)
         await self.feed_locked(gossip.FramePublished(signed))
         is_checkpoint = signed.part is not Part.FRAGMENT
         if (
@@ -350,9 +368,16 @@ class Site:
                 self.offers.withdraw(self.role.name)
                 store.drop(self.role.name)
             case gossip.OfferOwnChain():
+                if self._store.finished_with is None:  # its ranks see whether the contribution is final
+                    await world.aside(store.save_finish)
                 self.offers.extend(self.role.name)
                 self.signer.unmute(at_once=not world.ranks.is_heard)
                 await world.ranks.send(OwnFramesRecovered())
+            case gossip.KeepFinish(told_by):
+                self._told_of_finish_by = told_by
+                await world.aside(store.save_finish)
+                if told_by and (finished := self.run_finished) is not None:
+                    await world.ranks.send(finished)
             case gossip.KeepStatement(statement):
                 if self._kept is not None:
                     await world.aside(self._kept.keep, statement)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION
 from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
 from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
@@ -117,6 +118,9 @@ class Member:
         self.news: frozenset[int] = frozenset()
         """The turns in which the global model has changed by more than early frames since somebody last cleared them."""
         self._has_checkpoint = saved is not None
+        self.began_at_zero = False
+        """Whether the loop has made its first update as that of step 0, and has not skipped the published steps."""
+        self._finished_run: RunFinished | None = None  # if this launch has found it so
         self._own_refusal: RefusedError | None = None
         self._unjudged: dict[str, tuple[Offer, Contribution | RefusedError]] = {}
         self.deferred: dict[str, tuple[Offer, Contribution]] = {}
@@ -362,6 +366,11 @@ class Member:
         self.own = replace(own, metadata=replace(own.metadata, has_importance=has_importance))
         without = self.vetting.without(own.metadata, *also)
         if without == own.metadata.history.without:
+            if saved is None and published is not None and published.metadata.is_final and own.metadata.step:
+                # A larger budget is spent from where the run is, whatever the loop counts.
+                if own.metadata.is_final or not own.metadata.work.budget_tokens:
+                    self._finished_run = self._exchange.inbox().run_finished
+                self.refuse_second_training()
             if saved is not None:
                 self._resume_outer(saved)
                 self.partitions.resume(saved.own, self.own)
@@ -386,6 +395,15 @@ class Member:
         self.arrivals.leave_out(self.roster.site)
         self.steps.apply(self.roster.site, self.own)
         return True
+
+    def refuse_second_training(self) -> None:
+        """Raise SecondTrainingError if the site comes to its finished run without a training checkpoint, and trains from
+        step 0. A loop that skips the published steps may make more, or take in what other members still bring."""
+        finished = self._finished_run
+        if finished is not None and (
+            self.began_at_zero or (finished.is_complete and self.own.metadata.is_final)
+        ):
+            raise finished.refusal
 
     def _resume_outer(self, saved: Saved) -> None:
         before = saved.own.metadata

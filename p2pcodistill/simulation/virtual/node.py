@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine, Generator
 from dataclasses import replace
 from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
 
+from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.messages import Payload
@@ -194,6 +195,10 @@ class VirtualNode:
     def loose_fragments(self) -> tuple[VersionKnown, ...]:
         """See `Offers.loose`: those of this site."""
         return () if self._site is None else self._site.offers.loose(self.name)
+
+    def run_finished(self) -> RunFinished | None:
+        """See `Site`."""
+        return None if self._site is None else self._site.run_finished
 
     def report_traffic(self) -> None:
         """Log the traffic so far, if the site has links."""

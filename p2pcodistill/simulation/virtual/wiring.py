@@ -51,7 +51,7 @@ class VirtualExchange(RankExchange):
             machine.clock,
         )
         self.ask_service = node.ask_service
-        self.greet(Welcome(tuple(offers), node.loose_fragments()))
+        self.greet(Welcome(tuple(offers), node.loose_fragments(), finished=node.run_finished()))
 
     def publish(self, checkpoint: Snapshot | Series) -> int | None:
         """See `codistill.exchange.Exchange`."""

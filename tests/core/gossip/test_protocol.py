@@ -17,6 +17,7 @@ from p2pcodistill.core.gossip.events import (
     FetchRefused,
     FrameStored,
     IncarnationRaised,
+    KeepFinish,
     MemberRevoked,
     OfferFrame,
     PayloadReceived,
@@ -182,7 +183,7 @@ def test_a_mismatch_is_answered_with_its_reason_and_then_with_silence(sites: Any
     assert node.receive("tokyo", hello_of(node)) == []
     assert node.receive("tokyo", announce(sites.frame("tokyo", 1))) == []
     assert node.publish(sites.frame("berlin", 2)) == []
-    assert node.feed(TrainingFinished()) == []
+    assert node.feed(TrainingFinished()) == [KeepFinish("")]
     assert node.feed(PeerClosed("tokyo", "gone")) == []
 
     connect(node, "tokyo")

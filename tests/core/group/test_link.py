@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.group.link import NodeLink, RankLink
 from p2pcodistill.core.group.link_messages import (
     ChainBroken,
@@ -76,6 +77,8 @@ MESSAGES = [
     LinksMeasured(1.5e6),
     TeachersFinished(("tokyo", "oslo")),
     Welcome((), (), ("oslo",)),
+    Welcome((), finished=RunFinished("it has finished", "run-2", is_complete=True)),
+    RunFinished("it has finished", "run-2"),
     TrustChanged("tokyo", is_trusted=False),
 ]
 

@@ -15,7 +15,8 @@ _FORMAT_VERSION = 1
 
 
 class SiteRecord:
-    """The site's incarnation, the schema hash pinned for each origin, and the members' keys, present and past.
+    """The site's incarnation, the schema hash pinned for each origin, the members' keys, present and past, and whether
+    the run has finished.
 
     Everything saved is durable.
     """
@@ -23,8 +24,8 @@ class SiteRecord:
     def __init__(self, path: Path | None) -> None:
         """Read `path` if it exists; with None, nothing is written. Raises RunFolderError if it is damaged, OSError."""
         self._path = path
-        self._incarnation, self._pins, self._keys, self._former_keys = (
-            _read(path) if path else (0, {}, {}, {})
+        self._incarnation, self._pins, self._keys, self._former_keys, self._finished_with = (
+            _read(path) if path else (0, {}, {}, {}, None)
         )
 
     @property
@@ -51,6 +52,17 @@ class SiteRecord:
         pins = self._pins | {origin: schema_hash}
         self._write(self._incarnation, pins, self._keys)
         self._pins = pins
+
+    @property
+    def finished_with(self) -> tuple[str, ...] | None:
+        """None until the site has finished its run. Then the members with whom nothing is left to do, if that is known."""
+        return self._finished_with
+
+    def save_finish(self, members: tuple[str, ...]) -> None:
+        """Replace `finished_with`. It holds for this process even if it raises OSError."""
+        if members != self._finished_with:
+            self._finished_with = members
+            self._write(self._incarnation, self._pins, self._keys)
 
     def members_with_new_keys(self, keys: Mapping[str, PublicIdentity]) -> frozenset[str]:
         """Those in `keys` that had other keys when `save_keys` was last called."""
@@ -89,11 +101,14 @@ class SiteRecord:
             "pinned_schemas": {origin: schema_hash.hex() for origin, schema_hash in sorted(pins.items())},
             "public_identities": dict(sorted(keys.items())),
             "former_public_identities": dict(sorted(self._former_keys.items())),
+            "finished_with": self._finished_with,
         }
         write_durably(self._path, (json.dumps(record, indent=2) + "\n").encode())
 
 
-def _read(path: Path) -> tuple[int, dict[str, bytes], dict[str, str], dict[str, list[str]]]:
+def _read(
+    path: Path,
+) -> tuple[int, dict[str, bytes], dict[str, str], dict[str, list[str]], tuple[str, ...] | None]:
     try:
         record = json.loads(path.read_bytes())
         incarnation = record["incarnation"]
@@ -101,6 +116,7 @@ def _read(path: Path) -> tuple[int, dict[str, bytes], dict[str, str], dict[str, 
         # Older releases did not save these.
         keys = dict(record.get("public_identities", {}))
         former_keys = dict(record.get("former_public_identities", {}))
+        finished_with = None if record.get("finished_with") is None else tuple(record["finished_with"])
         if (
             record["format_version"] != _FORMAT_VERSION
             or type(incarnation) is not int
@@ -109,10 +125,10 @@ def _read(path: Path) -> tuple[int, dict[str, bytes], dict[str, str], dict[str, 
         ):
             raise ValueError("its values are not those that this version writes")
     except FileNotFoundError:
-        return 0, {}, {}, {}
+        return 0, {}, {}, {}, None
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise RunFolderError(
             f"{path} is damaged or was written by another version ({type(error).__name__}: {error}): "
             "remove it to start as a new incarnation, with no schema pinned"
         ) from None
-    return incarnation, pins, keys, former_keys
+    return incarnation, pins, keys, former_keys, finished_with

@@ -113,6 +113,16 @@ class Store(Generic[F_co, Source]):
         with self._durable_lock:
             self._record.pin_schema(origin, schema_hash)
 
+    @property
+    def finished_with(self) -> tuple[str, ...] | None:
+        """See `SiteRecord`."""
+        return self._record.finished_with
+
+    def save_finish(self, members: tuple[str, ...] = ()) -> None:
+        """Save `finished_with` durably. Raises OSError."""
+        with self._durable_lock:
+            self._record.save_finish(members)
+
     def save_keys(self, keys: Mapping[str, PublicIdentity]) -> None:
         """Save durably whose keys count now: local keyframes made of what other keys signed are not found again. Raises
         OSError."""

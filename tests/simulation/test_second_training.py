@@ -1,0 +1,171 @@
+"""A training that begins at step 0 after its run has finished gets nothing of that run, in virtual time."""
+
+import copy
+
+import pytest
+import torch
+
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.errors import SecondTrainingError
+from p2pcodistill.simulation.copies import Copies
+from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
+
+NUM_STEPS = 12
+WAYS = {
+    "codistillation": {"codistillation": {"weight": 1.0}},
+    "averaging": {"codistillation": {"weight": 0.0, "averaging_share": 0.5}},
+}
+TEACHERS = ("codistillation", "averaging")
+
+
+class Script:
+    def __init__(self, sites, name, join):
+        self._sites, self._name = sites, name
+        torch.manual_seed(0)
+        self.model = torch.nn.Linear(4, 3)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
+        self.codistiller = join(self.model, weight=1, num_steps=sites.num_steps[name])
+        if sites.resumes and name in sites.saved:
+            self.model.load_state_dict(sites.saved[name][0])
+            self.codistiller.load_state_dict(sites.saved[name][1])
+
+    def update(self):
+        sites, codistiller = self._sites, self.codistiller
+        if sites.skips:
+            codistiller.skip_published_steps()
+        if codistiller.num_steps < sites.num_steps[self._name]:
+            inputs, targets = torch.eye(4), torch.arange(4) % 3
+            logits = self.model(inputs)
+            self.optimizer.zero_grad()
+            loss = torch.nn.functional.cross_entropy(logits, targets)
+            (loss + codistiller.loss(logits, inputs, targets)).backward()
+            self.optimizer.step()
+            codistiller.step()
+            sites.saved[self._name] = copy.deepcopy((self.model.state_dict(), codistiller.state_dict()))
+            return True
+        codistiller.finish()
+        return False
+
+
+class Sites:
+    """Nodes that have finished linger until they are killed."""
+
+    def __init__(self, way):
+        self.num_steps = {"berlin": NUM_STEPS, "lagos": NUM_STEPS}
+        self.saved, self.errors, self.events = {}, {}, []
+        self.resumes = self.skips = False
+        table = WAYS[way].get("codistillation", {})
+        self.copies = Copies(
+            build_topology("full", [*self.num_steps]),
+            lambda name, join: Script(self, name, join),
+            codistillation=CodistillationConfig(exchange_interval_steps=3, burn_in_steps=0, **table),
+            global_model=WAYS[way].get("global_model"),
+            step_time_s=1.0,
+            settings=VirtualSettings(traffic_interval_s=None),
+            on_event=lambda _time_s, name, event: self.events.append((name, event.name)),
+            on_failure=self.errors.__setitem__,
+        )
+        self.berlin, self.lagos = self.copies.network.sites.values()
+
+    def run(self, *started, duration_s=100):
+        self.events.clear()
+        self.errors.clear()
+        for node in started:
+            node.kill()
+        for node in started:
+            node.start()
+        self.copies.network.clock.run(self.copies.now_s + duration_s)
+
+    def replace(self, node):
+        node.kill()
+        node.forget()
+        self.saved.pop(node.name, None)
+
+    def steps_of(self, name):
+        return self.copies.students[name].codistiller.num_steps
+
+    def refuses(self, name):
+        return isinstance(self.errors.get(name), SecondTrainingError)
+
+
+def finished(way):
+    sites = Sites(way)
+    sites.run(sites.berlin, sites.lagos)
+    assert (sites.errors, sites.steps_of("berlin"), sites.steps_of("lagos")) == ({}, NUM_STEPS, NUM_STEPS)
+    return sites
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("num_steps", [NUM_STEPS // 2, NUM_STEPS, 2 * NUM_STEPS])
+def test_the_own_store_gives_nothing_however_often_it_is_tried(way, num_steps):
+    sites = finished(way)
+    sites.lagos.kill()
+    sites.num_steps["berlin"] = num_steps
+    for _ in range(2):
+        sites.run(sites.berlin)
+        assert sites.refuses("berlin")
+        assert "--run run-2" in str(sites.errors["berlin"])
+        assert not {"teacher-swapped", "frame-published"} & {name for _, name in sites.events}
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_site_with_a_new_folder_is_told_by_a_peer_that_lingers(way):
+    sites = finished(way)
+    for _ in range(2):
+        sites.replace(sites.berlin)
+        sites.run(sites.berlin)
+        assert sites.refuses("berlin")
+        assert "lagos remembers" in str(sites.errors["berlin"])
+        assert ("berlin", "teacher-swapped") not in sites.events
+
+
+@pytest.mark.parametrize("way", TEACHERS)
+@pytest.mark.parametrize(("berlins", "lagoss"), [(NUM_STEPS, 1000), (1000, NUM_STEPS)])
+def test_it_is_enough_that_one_of_the_two_has_finished(way, berlins, lagoss):
+    sites = Sites(way)
+    sites.num_steps = {"berlin": berlins, "lagos": lagoss}
+    sites.run(sites.berlin, sites.lagos)
+    sites.replace(sites.berlin)
+    sites.run(sites.berlin, duration_s=10)
+    assert sites.refuses("berlin")
+    assert ("berlin", "teacher-swapped") not in sites.events
+
+
+@pytest.mark.parametrize("way", TEACHERS)
+def test_a_site_that_is_about_to_refuse_serves_nothing(way):
+    sites = finished(way)
+    sites.replace(sites.berlin)
+    sites.run(sites.lagos, sites.berlin)
+    assert sites.refuses("lagos")
+    assert sites.steps_of("berlin") == NUM_STEPS
+    assert ("berlin", "version-announced") not in sites.events
+
+
+@pytest.mark.parametrize("way", TEACHERS)
+def test_a_latecomer_learns_from_a_peer_that_has_finished(way):
+    sites = Sites(way)
+    sites.run(sites.lagos)
+    sites.run(sites.berlin)
+    assert (sites.errors, sites.steps_of("berlin")) == ({}, NUM_STEPS)
+    assert ("berlin", "teacher-swapped") in sites.events
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("loses_folder", [False, True])
+def test_a_script_begins_again_after_a_crash(way, loses_folder):
+    sites = Sites(way)
+    sites.run(sites.berlin, sites.lagos, duration_s=7.5)
+    if loses_folder:
+        sites.replace(sites.berlin)
+    sites.run(sites.berlin)
+    assert (sites.errors, sites.steps_of("berlin")) == ({}, NUM_STEPS)
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_scripts_extend_a_run_from_their_checkpoints(way):
+    sites = finished(way)
+    sites.resumes, sites.num_steps = True, dict.fromkeys(sites.num_steps, 2 * NUM_STEPS)
+    sites.run(sites.berlin, sites.lagos)
+    assert (sites.errors, sites.steps_of("berlin")) == ({}, 2 * NUM_STEPS)
+    assert ("berlin", "frame-fetched") in sites.events
