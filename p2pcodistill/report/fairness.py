@@ -43,7 +43,9 @@ def obstacles(site: str, together: ArmResult, alone: ArmResult, outcome: str) ->
             f"training took {num_ours} steps together, and {num_lone} alone: end it by steps or tokens, and not by "
             "time or early stopping"
         )
-    if any(run.evaluations[-1][0] < run.num_steps / 2 for run in (ours, lone)):
+    if not (ours.has_result and lone.has_result):
+        yield "the final model was not validated: call codistiller.finish() after the last step"
+    elif any(run.evaluations[-1][0] < run.num_steps / 2 for run in (ours, lone)):
         yield "the last validation was in the first half of the training: log val_loss after the last step, too"
 
 

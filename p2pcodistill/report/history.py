@@ -39,6 +39,7 @@ from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     FinalMeanAwaited,
     StepMeasured,
+    StepsCounted,
     TeacherExpired,
     TeacherGated,
     TeacherSwapped,
@@ -137,6 +138,7 @@ class SiteHistory:
     last_evaluation: Evaluated | None = None
     has_evaluated_global_model: bool = False
     """Whether the last evaluation came after the site had taken the final global model."""
+    _unlogged_steps: set[int] = field(default_factory=set)
 
     @classmethod
     def read(cls, path: Path) -> SiteHistory:
@@ -175,6 +177,8 @@ class SiteHistory:
             match event:  # the most frequent ones first
                 case VersionAnnounced() | FrameFetched() | LinkMeasured():
                     pass
+                case StepsCounted():
+                    history._reach(event.step)
                 case TeacherSwapped():
                     history.num_teacher_swaps += 1
                 case TrafficMeasured():
@@ -186,7 +190,7 @@ class SiteHistory:
                 case FramePublished():
                     history.num_keyframes_published += event.kind == "keyframe"
                 case Evaluated():
-                    _put(history.evaluations, event.step, _number(event.val_loss))
+                    history._evaluate(event)
                     history.last_evaluation = event
                     history.num_steps = max(history.num_steps, event.step)
                     metrics = {name: _number(value) for name, value in event.metrics.items()}
@@ -228,7 +232,8 @@ class SiteHistory:
                     history._end(event, num_new_steps=event.step - last_step, waited_s=waited_s)
         if not history.losses and not history.evaluations:  # a script that logs nothing
             history.num_steps, history.finished = state.step, state.has_finished
-        elif history.start is not None:  # a script need not call `close`
+        elif history.start is not None or state.counts_steps:  # a script need not call `close`
+            history.num_steps = max(history.num_steps, state.step)
             history.finished = state.has_finished
         return history
 
@@ -239,15 +244,36 @@ class SiteHistory:
         self.num_steps = step
         self.finished = False
 
-    def _measure(self, event: StepMeasured, *, num_new_steps: int) -> None:
-        _put(self.losses, event.step, _number(event.loss))
+    def _evaluate(self, event: Evaluated) -> None:
+        """A script may log another kind of loss than that of `validate`, so its own replace the points that the
+        codistiller has just measured, unless both agree."""
+        loss = _number(event.val_loss)
+        if not event.is_logged:
+            self._unlogged_steps.add(event.step)
+        elif self._unlogged_steps:
+            is_same = any(
+                step == event.step and math.isclose(last, loss, rel_tol=1e-4)
+                for step, last in self.evaluations[-1:]
+            )
+            if not is_same:
+                self.evaluations = [
+                    point for point in self.evaluations if point[0] not in self._unlogged_steps
+                ]
+            self._unlogged_steps.clear()
+        _put(self.evaluations, event.step, loss)
+
+    def _reach(self, step: int) -> None:
         teachers = self.state.learning
         if staleness := teachers.staleness_steps():
-            _put(self.staleness, event.step, staleness)
-            _put(self.lag, event.step, teachers.lag_steps(event.step))
+            _put(self.staleness, step, staleness)
+            _put(self.lag, step, teachers.lag_steps(step))
+        self.num_steps = step
+
+    def _measure(self, event: StepMeasured, *, num_new_steps: int) -> None:
+        _put(self.losses, event.step, _number(event.loss))
+        self._reach(event.step)
         if event.distillation_loss is not None and self.first_distilled_step is None:
             self.first_distilled_step = event.step
-        self.num_steps = event.step
         self.num_measured_steps += max(0, num_new_steps)
         self.exchange_s += event.exchange_s
         self.duration_s += event.duration_s
@@ -282,7 +308,14 @@ class SiteHistory:
         """Whether all planned steps are trained and evaluated. A site that is killed between its last evaluation and the
         record of its end is not `finished`, but has done all that is compared."""
         last_step = self.evaluations[-1][0] if self.evaluations else 0
-        return self.finished or 0 < (self.state.num_steps or 0) <= last_step
+        is_known = not self.state.counts_steps  # a script's model may still change
+        return self.finished or (is_known and 0 < (self.state.num_steps or 0) <= last_step)
+
+    @property
+    def has_result(self) -> bool:
+        """Whether there is an evaluation besides the points that the codistiller measures on the way."""
+        last = self.last_evaluation
+        return last is not None and (last.is_logged or last.step >= self.num_steps)
 
     @property
     def final_val_loss(self) -> float | None:

@@ -58,7 +58,7 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
     history = SiteHistory.read(folder / EVENTS_FILE)
     if described.group.script and not history.state.step and not history.evaluations:
         raise NoResultError(
-            f"the training script has told of no step in {folder} yet: have it call codistiller.log(loss=...)"
+            f"the training script has told of no step in {folder} yet: have it call codistiller.step() after each update"
         )
     if history.state.is_exact and not history.evaluations and not history.state.has_finished:
         raise NoResultError(
@@ -73,7 +73,7 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
     num_steps = history.num_steps if described.group.script or is_exact else described.training.num_steps
     if history.state.budget.spent is not None:
         num_steps = history.num_steps
-    elif described.training.num_passes:
+    elif described.training.num_passes or (history.state.counts_steps and not history.finished):
         num_steps = history.state.num_steps or num_steps
     told = f"{described.name}: not finished, at step {step_in_words(history.num_steps, num_steps)}"
     if history.state.is_exact:

@@ -49,7 +49,7 @@ from p2pcodistill.report.terminal.screen import screen
 
 RING = ["lagos", "tokyo"]
 NODE = NodeStarted("berlin", "run", "", 1, RING, 1, RING, RING, distant_members=["lima"])
-STARTED = TrainingStarted(0, 1000, 9, 1, "cpu", "float32")
+STARTED = TrainingStarted(0, 1000, 9, 1, "cpu", "float32", is_counted=True)
 LAUNCH = [NODE, GroupStarted(0, 1, 1), GroupJoined(), STARTED, FramePublished(1, 1, "keyframe", 9000, 9000)]
 MET = [PeerConnected(name) for name in RING]
 AVERAGED = [
@@ -121,6 +121,11 @@ def test_a_card_keeps_its_scores_and_gains_none_of_unknown_rows() -> None:
     curve = card_of(replace(measured, step=10), *logged, replace(measured, num_rows=200)).curve
     assert curve is not None and curve.points == ((500, 0.002), (1000, 0.25))
     assert card_of(*logged, replace(measured, is_logged=True)).scores is None, "the script's other rows"
+
+
+def test_a_card_does_not_tell_how_many_steps_a_script_will_make() -> None:
+    progress = card_of(at(400)).progress
+    assert progress is not None and (progress.step, progress.num_steps) == (400, None)
 
 
 def test_an_accuracy_is_not_shown_beside_the_loss_of_later_weights() -> None:

@@ -140,7 +140,9 @@ def full_card(state: SiteState, now_unix_s: float) -> Card:
         "progress": {
             "state": "finished" if is_over else state.state,
             "step": state.step,
-            "num_steps": state.num_steps,
+            "num_steps": None
+            if state.counts_steps
+            else state.num_steps,  # a script's site has agreed to its step only
             "digest": finished and finished.digest,
         },
         "links": tuple(sorted(state.connected_peers | state.last_peers | left)[:MAX_NAMES]),

@@ -31,6 +31,7 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.codistill.calling import needs_targets
 from p2pcodistill.core.codistill.collaboration import Collaboration
+from p2pcodistill.core.codistill.curve import ValidationCurve
 from p2pcodistill.core.codistill.exchange import Exchange
 from p2pcodistill.core.codistill.kept_model import KeptModel
 from p2pcodistill.core.codistill.late_weights import LateWeights
@@ -61,7 +62,7 @@ from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import Evaluated, WorkerWarned
+from p2pcodistill.core.telemetry.training_events import Evaluated, StateKept, WorkerWarned
 from p2pcodistill.errors import ConfigError, GroupError
 
 POLL_S = 0.01
@@ -162,10 +163,14 @@ class CoreCodistiller:
             )
 
         self._num_steps = 0
-        self._has_stepped = False
+        self._has_stepped = self._has_told_state = False
         self._stop_vote = StopVote(self._ranks, self.hears_stop, config.agreement_interval_steps, clock)
         collaboration.stop_vote = self._stop_vote
         self._log = TrainingLog(student, self.report, clock=clock)
+        self._curve = ValidationCurve()
+        self.tells_progress = False
+        """Whether `step` tells the node the step, the speed and the loss of `validate`. `join` switches that on, and a
+        loop that reports all of this itself switches it off."""
         self.exchange_s = 0.0
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
         teachers."""
@@ -452,6 +457,7 @@ class CoreCodistiller:
         self._check_call("step")
         if not self._has_stepped:  # a script may wrap its model after it has joined
             refuse_opacus(self.context.model)
+        self._begin_log()
         self._num_steps += 1
         self._has_stepped = True
         if self._setup_checks is not None:
@@ -472,9 +478,29 @@ class CoreCodistiller:
             self.exchange_s += time.perf_counter() - start_s
         if self.context.fit is not None and not (is_last or self.stop_requested):
             self.context.fit.after_step(self._num_steps)
+        if self.tells_progress:
+            self._log.count(self._num_steps, self.exchange_s)
+            if not (is_last or self.stop_requested):
+                self._extend_curve()
         self._stop_vote.before_script()
         if self._setup_checks is not None:
             self._setup_checks.before_update()
+
+    @property
+    def _planned_steps(self) -> int:
+        return 0 if self.has_budget else self._progress.planned_steps
+
+    def _begin_log(self) -> None:
+        if self.tells_progress:
+            self._log.begin(self._planned_steps, is_counted=True)
+
+    def _extend_curve(self) -> None:
+        judge, step = self.context.judge, self._num_steps
+        # If the model is sharded, a function that fails ends the job, so it must be one that runs anyway.
+        if self._has_validate and (self._calls_validate or not judge.bank.student.is_sharded):
+            loss = self._curve.measure(judge, step, self._planned_steps, script_logs=self._logs_validations)
+            if loss is not None:
+                self.report(Evaluated(step, loss, 0.0, is_logged=False))
 
     def _stop_watching(self) -> LateWeights | None:
         late, self._late = self._late, None
@@ -620,13 +646,19 @@ class CoreCodistiller:
             self._finishing = evaluate
             self.wait()
         if logs and not (self.is_held or self.stop_requested) and (figure := self._figure()) is not None:
-            self.log(val_loss=figure)
+            with self._log.measuring():
+                self.log(val_loss=figure)
         self._finished_in = os.getpid()
 
     @property
     def _calls_validate(self) -> bool:
         """A function that has never run must not get the chance to fail just before the script saves its model."""
-        return self.context.fit is not None or self._averages_by_validation or self.is_compared
+        return (
+            self.context.fit is not None
+            or self._averages_by_validation
+            or self.is_compared
+            or self._curve.is_drawn
+        )
 
     def _checked(self, evaluate: Evaluate) -> Evaluate:
         """`unmeasured` in place of a score."""
@@ -648,7 +680,8 @@ class CoreCodistiller:
         if logged is None or logged[0] != self._num_steps:
             return True
         figure = self._figure() if self._endings or self.is_compared else None  # the judge then knows it
-        return bool(self._endings) and figure is not None and math.isclose(logged[1], figure, rel_tol=1e-4)
+        self._log.logs_validate = figure is not None and math.isclose(logged[1], figure, rel_tol=1e-4)
+        return bool(self._endings) and self._log.logs_validate
 
     def _report_kept_model(self) -> None:
         """Let the last validation in the log be that of the model as it is now, or say that it is of other weights."""
@@ -831,6 +864,7 @@ class CoreCodistiller:
         if val_loss is not None and self.is_connected:
             self._note_validation(to_float(val_loss))
         if self._exchange is not None and self._ranks.rank == 0:
+            self._begin_log()
             self._log.add(
                 self._num_steps,
                 loss=loss,
@@ -866,6 +900,7 @@ class CoreCodistiller:
             has them.
         """
         self._check_call("state_dict")
+        self._tell_of_state()
         entries = {
             "run": self._run,
             "num_steps": self._num_steps,
@@ -894,6 +929,7 @@ class CoreCodistiller:
         self.exchange_s = state["exchange_s"]
         self._progress.num_tokens = state.get("num_tokens", 0)
         self._count_from(state["num_steps"])
+        self._tell_of_state()
         is_same_run = state.get("run", self._run) == self._run
         self._load_further_entries(state if is_same_run else {})
         for strategy in self._strategies:
@@ -906,6 +942,11 @@ class CoreCodistiller:
             self._stop_watching()
         for strategy in self._strategies:
             strategy.restart(self._num_steps, teacher=None)
+
+    def _tell_of_state(self) -> None:
+        if self.tells_progress and not self._has_told_state:
+            self._has_told_state = True
+            self.report(StateKept())
 
     def _further_entries(self) -> dict[str, Any]:
         """What a subclass adds to `state_dict`."""

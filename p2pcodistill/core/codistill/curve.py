@@ -13,28 +13,28 @@ NUM_POINTS = 50
 
 
 class ValidationCurve:
-    """One rank's part in measuring the curve of a run with `planned_steps`, which are 0 if they are unknown."""
+    """One rank's part in measuring the curve."""
 
-    def __init__(self, planned_steps: int) -> None:
-        self._max_interval_steps = max(1, planned_steps // NUM_POINTS) if planned_steps else math.inf
-        self._planned_steps = planned_steps
-        self._due_step: float = min(10, self._max_interval_steps)
+    def __init__(self) -> None:
+        self._last_step: float = 0
         self.is_drawn = False
         """Whether the function has given a loss, and the script has logged none; the same on every rank."""
 
-    def measure(self, judge: Judge, step: int, *, script_logs: bool) -> float | None:
-        """On every rank: the validation loss after `step` updates, if a point is due. `finish` measures the last one.
+    def measure(self, judge: Judge, step: int, planned_steps: int, *, script_logs: bool) -> float | None:
+        """On every rank: the validation loss after `step` of the `planned_steps` (0 if unknown), if a point is due.
+        `finish` measures the last one.
 
         The curve ends for good once the script logs its own losses, which rank 0 knows. A function that fails costs its
         point, and not the training.
         """
-        if step < self._due_step or step == self._planned_steps:
+        interval_steps = min(max(10, step // 10), planned_steps / NUM_POINTS or math.inf)
+        if step < self._last_step + interval_steps or step == planned_steps:
             return None
         if judge.ranks.broadcast_object(script_logs):
-            self._due_step, self.is_drawn = math.inf, False
+            self._last_step, self.is_drawn = math.inf, False
             return None
-        self._due_step = step + min(max(10, step // 10), self._max_interval_steps)
-        if not judge.has_time(step, "curve", TIME_SHARE):
+        self._last_step = step
+        if not (judge.has_function and judge.has_time(step, "curve", TIME_SHARE)):
             return None
         with judge.asking("curve"):
             loss = judge.candidate_loss()

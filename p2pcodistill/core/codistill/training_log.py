@@ -137,7 +137,7 @@ class TrainingLog:
             self._report(TrainingEnded(step, is_finished, spent_s, self._clock() - self._started_s))
             self._has_begun = False
 
-    def begin(self, num_steps: int = 0) -> None:
+    def begin(self, num_steps: int = 0, *, is_counted: bool = False) -> None:
         """Report that training has begun, and ends after `num_steps` if these are known. Later calls do nothing."""
         if self._has_begun:
             return
@@ -152,5 +152,6 @@ class TrainingLog:
                 parameters[0].device.type,
                 str(parameters[0].dtype).removeprefix("torch."),
                 sum(parameter.numel() for parameter in parameters if not parameter.requires_grad),
+                is_counted=is_counted,
             )
         )

@@ -145,6 +145,7 @@ def join(
         teacher_models=others,
         **options,
     )
+    codistiller.tells_progress = True
     preemption.listen()
     atexit.register(codistiller.close_at_exit)
     return codistiller

@@ -49,6 +49,8 @@ class TrainingStarted(Event):
     """How many of the parameters are not trained."""
     is_exact: bool = False
     """Whether this is an exact fit. It makes no steps, and later events count its sums in their place."""
+    is_counted: bool = False
+    """Whether this is a script, whose codistiller will report `StepsCounted`."""
 
 
 @dataclass(frozen=True, slots=True)

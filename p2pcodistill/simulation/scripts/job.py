@@ -165,7 +165,7 @@ def require_result(job: Job, place: NodeFiles) -> None:
         raise GroupError(
             f"{script} made no step: call codistiller.step() after each update. If it resumed a finished run, {_OLD_FILES}"
         )
-    if not history.evaluations:
+    if not history.has_result:
         raise GroupError(
             f"{script} logged no validation loss, so there is nothing to compare: pass join validate= and call finish(), or "
             'add codistiller.log(val_loss=...). Lightning needs self.log("val_loss", ...) in validation_step'

@@ -115,6 +115,7 @@ class Training:
             None if spec.privacy is None else make_private(self._task, spec.task, self._model, spec.privacy)
         )
         self._codistiller = self._join(join)
+        self._codistiller.tells_progress = False
         serve_validation(self.learner, self._codistiller)
         seed_random_states(spec.training.seed, reader)
         exchanging = self._codistiller.exchanging

@@ -232,10 +232,10 @@ class CoreState:
             self.step = event.step
             if isinstance(event, StepMeasured):
                 self.loss, self.tokens_per_s = event.loss, event.tokens_per_s
-                if not self.counts_steps:
+                if not self.counts_steps or self.steps_per_s is None:
                     self._measure_speed(event.steps_per_s)
             else:
-                self.counts_steps, self._smooth_step_s = True, None  # its speed is smooth already
+                self._smooth_step_s = None  # its speed is smooth already
                 self._measure_speed(event.steps_per_s)
                 if self.step > (self.num_steps or 0):  # the script makes more than it has told `join`
                     self.num_steps = None
@@ -398,7 +398,7 @@ class CoreState:
                 if event.num_steps or self.state not in ("training", "averaging"):
                     self.step = event.start_step
                 self.state, self.num_steps = "training", event.num_steps or None
-                self._smooth_step_s = None
+                self._smooth_step_s, self.counts_steps = None, event.is_counted
             case TrainingEnded():
                 self.state = ("serving" if self.neighbours else "finished") if event.finished else "stopping"
                 self.step, self.has_finished = event.step, event.finished
