@@ -300,9 +300,12 @@ def make_codistiller(
         return Codistiller(
             model, config, shared=predictions_of(model, shared, options.get("forward")), **options
         )
-    part = ModelPart.of(model, options.get("published", "all"), (*patterns_of(local), *config.local)).meaning(
-        classes=classes, vocabulary=vocabulary
-    )
+    published, patterns = options.get("published", "all"), (*patterns_of(local), *config.local)
+    part = ModelPart.of(model, published, patterns).meaning(classes=classes, vocabulary=vocabulary)
+    if unlike := options.get("teacher_models"):
+        options["teacher_models"] = {
+            name: part.of_teacher(other, published) for name, other in unlike.items()
+        }
     is_asked_for = global_model is not None and "own_model_share" in global_model.model_fields_set
     own_model_share = _own_model_share(global_model, part, is_asked_for=is_asked_for)
     codistiller = Codistiller(part, config, own_model_share=own_model_share, **options)

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.assembly.this_site import Simulation, read_simulation
+from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.codistill.codistiller import POLL_S
 from p2pcodistill.core.codistill.kept_model import KeptModel
 from p2pcodistill.core.codistill.training_log import Number
@@ -126,7 +127,9 @@ class SimulatedCodistiller(Codistiller):
         return next(self.context.model.parameters()).dtype
 
     def _fingerprint_weights(self) -> str | None:
-        trained = [weight for weight in self.context.model.parameters() if weight.requires_grad]
+        own_name, local = own_names(self.context.model), self.context.teachers.student.local
+        weights = self.context.model.named_parameters()
+        trained = [weight for name, weight in weights if weight.requires_grad and own_name(name) not in local]
         return _fingerprint(trained[:4] + trained[-4:])
 
 

@@ -147,7 +147,7 @@ class CoreCodistiller:
         )
         self._passes_targets = None if forward is None and stand_in is None else False
 
-        part = ModelPart.of(model, published) if stand_in is None else stand_in.part
+        part = ModelPart.of(model, published, config.local) if stand_in is None else stand_in.part
         if stand_in is None and make_teacher is not None:
             part = replace(part, make_copy=make_teacher)
         # Ranks may join before DDP has given them all the same weights.
@@ -466,6 +466,7 @@ class CoreCodistiller:
             self._after_first_update(late)
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
         may_agree = self._ranks.world_size == 1 or agreement_is_due(self.context.config, self._num_steps)
+        self.context.teachers.follow_local()
         self.context.judge.after_update(self._num_steps, may_agree=self._needs_judge and may_agree)
         for strategy in self._strategies:
             strategy.after_update(self._num_steps)
