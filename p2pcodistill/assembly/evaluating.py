@@ -79,6 +79,7 @@ def evaluate_teachers(
     exchange = connect(
         reach(launch, is_rank_zero=True, spec_type=ExchangeSpec), part, others, is_rank_zero=True
     )
+    exchange.trains = False
     spec = exchange.spec
     teachers = {name: 1.0 for table in spec.teachers for name in table}
     codistiller = Codistiller(

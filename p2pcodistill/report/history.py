@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, TypeAlias, TypeVar
@@ -46,6 +46,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingEnded,
     TrainingStarted,
 )
+from p2pcodistill.errors import SecondTrainingError
 from p2pcodistill.federated.own_model.events import StartFingerprinted
 from p2pcodistill.report.peers import PeerHistory, note_peers
 
@@ -55,6 +56,7 @@ TeacherCurve: TypeAlias = list[tuple[int, dict[str, int]]]
 """(step, {teacher: steps}), steps strictly increasing."""
 
 Value = TypeVar("Value")
+_MAX_REFUSED_RECORDS = 1000
 
 
 class TrafficPoint(NamedTuple):
@@ -161,7 +163,7 @@ class SiteHistory:
         elapsed = Elapsed(counts_pauses=counts_pauses)
         last_step = 0
         awaited_s: float | None = None  # when the wait for the teachers' last weights began
-        for record in records:
+        for record in _without_refused_launches(records):
             event = state.update(record)
             if event is None:
                 continue
@@ -369,6 +371,23 @@ def _number(value: float | None) -> float:
 def _mean_steps(curve: TeacherCurve) -> float | None:
     samples = [steps for _, by_teacher in curve for steps in by_teacher.values()]
     return sum(samples) / len(samples) if samples else None
+
+
+def _without_refused_launches(records: Iterable[Record]) -> Iterator[Record]:
+    """A second training that was refused has begun at step 0, which must not void the history of the first."""
+    held: list[Record] = []  # of a launch that has published nothing yet
+    for record in records:
+        name = record.get("event")
+        if name in (GroupStarted.name, FramePublished.name) or len(held) > _MAX_REFUSED_RECORDS:
+            yield from held
+            held = []
+        if held and SecondTrainingError.MARK in str(record.get("last_line") or record.get("why")):
+            held = []
+        elif held or name == GroupStarted.name:
+            held.append(record)
+        else:
+            yield record
+    yield from held
 
 
 def _has_faults(records: Iterable[Record]) -> bool:

@@ -35,6 +35,7 @@ FORKING = {
         "tests/integration/test_other_ranks.py",
         "tests/integration/test_pretraining_drill.py",
         "tests/integration/test_reload.py",
+        "tests/integration/test_second_start.py",
         "tests/integration/test_simulated_script.py",
         "tests/integration/test_stored_site.py",
         "tests/integration/test_strange_peers.py",

@@ -8,6 +8,7 @@ import torch
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import SecondTrainingError
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 
@@ -15,6 +16,7 @@ NUM_STEPS = 12
 WAYS = {
     "codistillation": {"codistillation": {"weight": 1.0}},
     "averaging": {"codistillation": {"weight": 0.0, "averaging_share": 0.5}},
+    "global model": {"global_model": GlobalModelConfig(own_model_share=0.0, wait_s=20.0)},
 }
 TEACHERS = ("codistillation", "averaging")
 
@@ -106,7 +108,10 @@ def test_the_own_store_gives_nothing_however_often_it_is_tried(way, num_steps):
         sites.run(sites.berlin)
         assert sites.refuses("berlin")
         assert "--run run-2" in str(sites.errors["berlin"])
-        assert not {"teacher-swapped", "frame-published"} & {name for _, name in sites.events}
+        # In virtual time, a member takes in the global model before its script is first called.
+        assert way not in TEACHERS or not {"teacher-swapped", "frame-published"} & {
+            e for _, e in sites.events
+        }
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -117,7 +122,7 @@ def test_a_site_with_a_new_folder_is_told_by_a_peer_that_lingers(way):
         sites.run(sites.berlin)
         assert sites.refuses("berlin")
         assert "lagos remembers" in str(sites.errors["berlin"])
-        assert ("berlin", "teacher-swapped") not in sites.events
+        assert way not in TEACHERS or ("berlin", "teacher-swapped") not in sites.events
 
 
 @pytest.mark.parametrize("way", TEACHERS)
@@ -169,3 +174,29 @@ def test_scripts_extend_a_run_from_their_checkpoints(way):
     sites.run(sites.berlin, sites.lagos)
     assert (sites.errors, sites.steps_of("berlin")) == ({}, 2 * NUM_STEPS)
     assert ("berlin", "frame-fetched") in sites.events
+
+
+@pytest.mark.parametrize("num_steps", [NUM_STEPS, 2 * NUM_STEPS])
+def test_members_that_skip_the_published_steps_go_on_without_checkpoints(num_steps):
+    sites = finished("global model")
+    sites.skips, sites.num_steps = True, dict.fromkeys(sites.num_steps, num_steps)
+    sites.run(sites.berlin, sites.lagos)
+    assert (sites.errors, sites.steps_of("berlin")) == ({}, num_steps)
+
+
+@pytest.mark.parametrize(("num_steps", "refuses"), [(NUM_STEPS, True), (2 * NUM_STEPS, False)])
+def test_a_complete_run_can_only_be_made_longer(num_steps, refuses):
+    sites = finished("global model")
+    for node in (sites.berlin, sites.lagos):
+        node.store.save_finish(("berlin", "lagos"))  # as a real node does that has ended without a shortfall
+    sites.skips, sites.num_steps = True, dict.fromkeys(sites.num_steps, num_steps)
+    sites.run(sites.berlin, sites.lagos)
+    assert sites.refuses("berlin") == sites.refuses("lagos") == refuses
+    assert refuses or sites.steps_of("berlin") == num_steps
+
+
+def test_the_next_stage_of_a_global_model_begins_at_step_0():
+    sites = finished("global model")
+    sites.copies.go_on()
+    sites.run(sites.berlin, sites.lagos)
+    assert (sites.errors, sites.steps_of("berlin")) == ({}, NUM_STEPS)

@@ -123,7 +123,7 @@ class GlobalModel(Collaboration):
         """On rank 0, once `finish` is done: what went into the model."""
         self.logit_shift: Tensor | None = None
         """What turns the logits for all members' class frequencies into those for the site's."""
-        self._is_launched = False
+        self._is_launched = self._began_at_zero = False
         self._has_begun = False
         """Whether the weights have been replaced by the global model, from which training begins."""
         self._has_published_last = False
@@ -250,6 +250,11 @@ class GlobalModel(Collaboration):
             raise ConfigError(UNCOUNTED_TOKENS)
         start_s = time.perf_counter()
         step -= self._first_step
+        self._began_at_zero |= step == 1
+        if step == 1 and self._coordinator is not None:
+            self._coordinator.collect()
+            self._coordinator.member.began_at_zero = True
+            self._coordinator.member.refuse_second_training()
         self._num_updates += 1
         self._saving.advance()
         self._constants.after_update(functools.partial(self._weights.read, None))
@@ -596,6 +601,7 @@ class GlobalModel(Collaboration):
         )
         pace = BudgetPace if self._budget_tokens else Pace
         member = Member(self._roster, self._config, origin, saved, vector, self._link, context.clock, pace)
+        member.began_at_zero = self._began_at_zero
         coordinator = Coordinator(member, self._background, context, counts, self._state.gone)
         coordinator.head_members = frozenset(self._state.start.fitted_to or [])
         if self._run_start.store is not None:

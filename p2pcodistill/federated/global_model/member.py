@@ -403,6 +403,9 @@ class Member:
         if finished is not None and (
             self.began_at_zero or (finished.is_complete and self.own.metadata.is_final)
         ):
+            if self.has_greeted and not self.own.metadata.is_final:  # it has promised more steps
+                self.tell(is_final=True)
+                self.repeat()
             raise finished.refusal
 
     def _resume_outer(self, saved: Saved) -> None:

@@ -177,9 +177,10 @@ class Supervisor:
                 last_reason = reason
                 continue
             if status != 0 and spec.error_path.exists():  # another launch would fail in the same way
-                self._events.write(GroupExited(exit_status=status, restart_in_s=None))
                 # The file is empty if the disk was full.
-                raise GroupError(spec.error_path.read_text(encoding="utf-8").strip() or last_words)
+                why = spec.error_path.read_text(encoding="utf-8").strip() or last_words
+                self._events.write(GroupExited(status, None, why.rpartition("\n")[2]))
+                raise GroupError(why)
             if self._stop.requested.is_set() or status == 0:
                 self._events.write(GroupExited(status, None, were_starting=end.were_starting))
                 return not self._stop.requested.is_set()
