@@ -1,4 +1,5 @@
-"""The codistiller of a script that `simulate` runs. It does what a fair comparison of the runs needs."""
+"""The codistiller of a script that is compared with training alone, by `simulate` or by its node. It does what a fair
+comparison needs."""
 
 from __future__ import annotations
 
@@ -24,7 +25,12 @@ from p2pcodistill.core.teachers.head_logits import HeadLogits
 from p2pcodistill.core.telemetry.training_events import Evaluated, WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.federated.own_model.events import OTHER_MODEL_LOGGED, RESTORED_LATE, StartFingerprinted
+from p2pcodistill.federated.own_model.events import (
+    OTHER_MODEL_LOGGED,
+    RESTORED_LATE,
+    UNSEEDED,
+    StartFingerprinted,
+)
 
 _NUM_SAMPLED = 1 << 14
 _MAX_CHOSEN_SEED = 1 << 40
@@ -38,8 +44,9 @@ class SimulatedCodistiller(Codistiller):
     """
 
     def __init__(self, simulation: Simulation, *arguments: Any, **options: Any) -> None:
-        while not simulation.start_file.exists():
+        while simulation.start_file is not None and not simulation.start_file.exists():
             time.sleep(POLL_S)
+        self._is_at_real_site = simulation.start_file is None
         super().__init__(*arguments, **options)
         self.is_compared = True
         self._joined_weights = self._fingerprint_weights()
@@ -88,7 +95,9 @@ class SimulatedCodistiller(Codistiller):
             self._validation_loss()
         if self._hook is not None:
             self._hook.remove()
-        seed = torch.initial_seed()
+        is_seeded = torch.initial_seed() <= _MAX_CHOSEN_SEED
+        if self._is_at_real_site and not is_seeded:
+            self._warn(UNSEEDED)
         self.report(
             StartFingerprinted(
                 self.num_steps,
@@ -97,7 +106,7 @@ class SimulatedCodistiller(Codistiller):
                 self._joined_weights,
                 inputs=self._inputs.get(True),
                 held_out=self._inputs.get(False),
-                is_seeded=seed <= _MAX_CHOSEN_SEED,
+                is_seeded=is_seeded,
             )
         )
 
@@ -160,7 +169,9 @@ def check_trial(codistiller: Codistiller, num_steps: float, lacking: str | None)
     if read_simulation() is None:
         return
     if lacking:
-        raise ConfigError(f"a simulation compares validation losses: give the trainer {lacking}")
+        raise ConfigError(
+            f"the comparison with training alone needs validation losses: give the trainer {lacking}"
+        )
     burn_in_steps = codistiller.context.config.burn_in_steps
     if codistiller.has_teachers and not codistiller.has_budget and 0 < num_steps <= burn_in_steps:
         why = (

@@ -90,10 +90,10 @@ def _whole_number(variable: str, default: int) -> int:
 
 
 class Simulation(StrictModel):
-    """What `simulate` tells the ranks of a script, as JSON in `SIMULATION_VARIABLE`."""
+    """What the ranks of a script are told if it is compared with training alone, as JSON in `SIMULATION_VARIABLE`."""
 
-    start_file: Path
-    """Exists once all sites are ready to train."""
+    start_file: Path | None = None
+    """Under `simulate`: exists once all sites are ready to train."""
     num_tokens: int | None = None
     """The budget of the global model that this run is compared with, unless only the script knows it."""
     num_shares: int = 1
@@ -106,7 +106,7 @@ class Simulation(StrictModel):
 
 
 def read_simulation() -> Simulation | None:
-    """None unless `simulate` has started this script."""
+    """None unless `simulate`, or a node with `trains_baseline`, has started this script."""
     if SIMULATION_VARIABLE not in os.environ:
         return None
     return Simulation.model_validate_json(os.environ[SIMULATION_VARIABLE])

@@ -19,7 +19,7 @@
   global-model.json  which contributions went into a global model; inside of model/ if there is that folder
   own-model          beside a global model, in the same form: its student, which is made for this site
   recommendation.json  which model to use at this site, and the evidence
-  baseline/          with `trains_baseline`: the model that the site has trained alone
+  baseline/          with `trains_baseline`: the model that the site has trained alone; for a script, a run folder
   predictions.safetensors  its predictions on held-out examples
   vocabulary.json    its word pieces, if it is a language model that has any
 """
@@ -45,6 +45,8 @@ ASIDE_FOLDER = "set-aside"
 BASELINE_FOLDER = "baseline"
 CONFIG_FILE = "config.json"
 EVENTS_FILE = "events.jsonl"
+SCENARIO_FILE = "scenario.toml"
+"""In place of CONFIG_FILE, in the folder of a simulation."""
 OWN_MODEL_FILE = "own-model.safetensors"
 OWN_PROGRESS_FOLDER = "own-model"
 """Among the training checkpoints: how far the own model has come."""

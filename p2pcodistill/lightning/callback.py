@@ -186,7 +186,7 @@ class Codistillation(Callback):  # type: ignore[misc]
             and trainer.is_global_zero
             and read_simulation()
         ):
-            why = 'a simulation compares validation losses: call self.log("val_loss", ...) in validation_step'
+            why = 'the comparison with training alone needs losses: call self.log("val_loss", ...) in validation_step'
             if not trainer.sanity_checking:  # some modules log nothing there
                 raise ConfigError(why)
             self._warn(why)

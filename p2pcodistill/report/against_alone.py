@@ -119,7 +119,7 @@ def _means(histories: Sequence[SiteHistory]) -> dict[str, float]:
     return {name: mean for name, mean in means.items() if math.isfinite(mean) and name != ROWS_METRIC}
 
 
-def verdict_lines(entries: Sequence[Mapping[str, Any]]) -> list[str]:
+def verdict_lines(entries: Sequence[Mapping[str, Any]], judge: str = "simulation") -> list[str]:
     """A line for each arm, which names the sites that were harmed first, and says what cannot be told."""
     arms = dict.fromkeys(entry["arm"] for entry in entries)
     lines = []
@@ -135,7 +135,7 @@ def verdict_lines(entries: Sequence[Mapping[str, Any]]) -> list[str]:
         untold = [of for of in entries if of["arm"] == arm and of["verdict"] == "unknown"]
         for why in dict.fromkeys(of["why"] for of in untold):
             named = sites_in_words([of["site"] for of in untold if of["why"] == why])
-            sentences.append(f"The simulation cannot tell whether {named} gained{where}, because {why}.")
+            sentences.append(f"The {judge} cannot tell whether {named} gained{where}, because {why}.")
         lines.append(" ".join(sentences))
     return lines
 

@@ -29,6 +29,7 @@ from p2pcodistill.report.recorded import (
 )
 from p2pcodistill.report.regression import RegressionResults
 from p2pcodistill.report.results import REPORT_FILE, tell, write_summary
+from p2pcodistill.report.site_baseline import baseline_lines, compare_with_baseline
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.report.table import table
 
@@ -128,6 +129,8 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     overview = replace(read_overview(run.folder, history.state), examples=run.examples)
     regression = RegressionResults.read(run.folder, history.state) if history.state.is_exact else None
     outgoing = Outgoing.read(run.folder / EVENTS_FILE, run.examples)
+    if (gain := compare_with_baseline(run.folder, history)) is not None:
+        summary["baseline"] = gain
     write_summary(summary | {"federation": overview.as_json()}, out)
     write_report(
         out / REPORT_FILE,
@@ -163,6 +166,7 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
             *idle_teachers(history.state),
             *convergence_of_arms(run.results, is_simulated=False),
             *warnings,
+            *(baseline_lines(gain) if gain else ()),
         ],
         out,
         stream,

@@ -37,6 +37,7 @@ import tomli_w
 from p2pcodistill.assembly.config import NodeConfig, PeerConfig, TrainingConfig
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.runfolder import SCENARIO_FILE as SCENARIO_FILE
 from p2pcodistill.core.topology.build import files_of, map_files
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.simulation.data import ScenarioText, task_of_site
@@ -47,7 +48,6 @@ from p2pcodistill.simulation.scenario.synthetic import TRAINING_TABLES
 from p2pcodistill.simulation.scenario.tables import SiteConfig
 
 LATEST_LINK = "latest"
-SCENARIO_FILE = "scenario.toml"
 _SIMULATOR_EVENTS_FILE = "simulator.jsonl"
 _LOOPBACK = "127.0.0.1"
 

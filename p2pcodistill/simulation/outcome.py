@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from rich.console import RenderableType
 
+from p2pcodistill.assembly.mirror.folders import saved_by
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.records import Record
@@ -38,7 +39,6 @@ from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE as SYNTHETIC_RESULT_FILE
 from p2pcodistill.simulation.scripts.doubts import doubts
-from p2pcodistill.simulation.scripts.folders import saved_by
 from p2pcodistill.simulation.scripts.ways import advice, teaching
 from p2pcodistill.simulation.search import describe_choice
 

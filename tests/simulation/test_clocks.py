@@ -110,7 +110,7 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
             "report/terminal/status.py": 1,
             "core/telemetry/records.py": 1,
             "simulation/processes/run.py": 1,
-            "simulation/scripts/originals.py": 1,  # it is compared with the times of files on the same machine
+            "assembly/mirror/originals.py": 1,  # it is compared with the times of files on the same machine
             "simulation/reporting.py": 1,
             "core/node/workers/attached.py": 1,  # stamps a job's events
         }

@@ -12,12 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from p2pcodistill.assembly.mirror import folders
+from p2pcodistill.assembly.mirror.guard import p2pcodistill_programs as programs
+from p2pcodistill.assembly.mirror.originals import Originals, mirrored
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.simulation.scenario.loading import load_scenario
-from p2pcodistill.simulation.scenario.script import mirrored
-from p2pcodistill.simulation.scripts import folders
-from p2pcodistill.simulation.scripts.guard import p2pcodistill_programs as programs
-from p2pcodistill.simulation.scripts.originals import Originals
 
 LARGE = b"trained" * 200_000
 FILES = {
@@ -44,13 +42,7 @@ def originals_of(project: Path, code: str, *arguments: str) -> Originals:
     script.write_text(
         f"import os, shutil, subprocess, sys\nfrom pathlib import Path\nHOME = Path(sys.argv[1])\n{code}"
     )
-    table = {
-        "name": "a",
-        "num_sites": 2,
-        "group": {"script": str(script), "script_arguments": [*arguments]},
-        "arms": [{"name": "a", "kind": "alone"}],
-    }
-    return Originals(load_scenario(script, table=table), project)
+    return Originals(script, arguments, project)
 
 
 def run(project: Path, code: str) -> tuple[str, list[str], list[str]]:

@@ -15,6 +15,7 @@ import pytest
 import p2pcodistill
 from p2pcodistill.assembly import this_site
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.mirror.guard import p2pcodistill_programs as programs
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.commands import main
 from p2pcodistill.core.config.strict import load_toml, parse_model
@@ -31,6 +32,7 @@ from p2pcodistill.federated.own_model.events import StartFingerprinted
 from p2pcodistill.report.against_alone import against_alone, best_arm, verdict, verdict_lines
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.script_result import pass_on_late_warning, require_result
 from p2pcodistill.simulation.files import NodeFiles, loopback, node_files, write_node_files
 from p2pcodistill.simulation.jobs import Job, make_jobs
 from p2pcodistill.simulation.outcome import report
@@ -39,9 +41,7 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.doubts import doubts
 from p2pcodistill.simulation.scripts.first_steps import FirstSteps
 from p2pcodistill.simulation.scripts.gpus import Gpus, only_gpus, visible_gpus
-from p2pcodistill.simulation.scripts.guard import p2pcodistill_programs as programs
-from p2pcodistill.simulation.scripts.job import ScriptJob, pass_on_late_warning, require_result
-from p2pcodistill.simulation.scripts.originals import Originals
+from p2pcodistill.simulation.scripts.job import ScriptJob, originals_of
 from p2pcodistill.simulation.scripts.ways import advice
 
 RUN = Path("runs/latest")
@@ -173,7 +173,7 @@ def test_scripts_start_together_and_lone_ones_get_their_share_of_the_budget(proj
     files_of(jobs[0], scenario)
     together, _, alone = (
         ScriptJob(
-            job, scenario, RUN, gpus={}, originals=Originals(scenario, project), run_root=project / "runs"
+            job, scenario, RUN, gpus={}, originals=originals_of(scenario, project), run_root=project / "runs"
         )
         for job in jobs
     )
@@ -234,7 +234,7 @@ def test_a_script_without_a_result_is_told_what_to_add(logged: list[Any], named:
     (place,) = node_files(job, RUN)
     write_events(place, logged)
     with pytest.raises(GroupError, match=named):
-        require_result(job, place)
+        require_result("the script", place.run_folder)
 
 
 @pytest.mark.parametrize(
@@ -304,7 +304,7 @@ def test_an_unfair_comparison_gets_a_warning(other: Any, alone: Any, seeds: list
 def script_job(project: Path, *arguments: str) -> ScriptJob:
     """That of the last lone site."""
     scenario = prepared(*arguments)
-    originals = Originals(scenario, project)
+    originals = originals_of(scenario, project)
     return ScriptJob(
         make_jobs(scenario)[-1], scenario, RUN, gpus={}, originals=originals, run_root=RUN.parent
     )
@@ -488,7 +488,7 @@ def test_a_program_that_was_refused_withholds_the_verdict(mark: str, line: str, 
             write_events(place, teachers + events(0.5 if teachers else 1, batch=place.site))
             (place.run_folder / "group.log").write_text(f"epoch 1\n{line}\n")
             (place.run_folder / mark).touch()
-            pass_on_late_warning(place)
+            pass_on_late_warning(place.run_folder)
     report(scenario, RUN, stream := io.StringIO())
     assert programs.TRUST_VARIABLE in stream.getvalue()
     assert {way["verdict"] for way in json.loads((RUN / "summary.json").read_text())["ways"]} == {verdict}

@@ -7,6 +7,9 @@ from typing import ClassVar
 
 from p2pcodistill.core.telemetry.event import Event
 
+UNSEEDED = (
+    "PyTorch has no seed, so the runs may not compare: call torch.manual_seed(p2pcodistill.site().seed) first"
+)
 OTHER_MODEL_LOGGED = (
     "the last val_loss is of other weights than the global model's: load no best checkpoint after finish()"
 )

@@ -43,6 +43,7 @@ from p2pcodistill.report.link_words import link_rows
 from p2pcodistill.report.main_metric import figure_in_words, loss_in_words
 from p2pcodistill.report.outgoing import Outgoing
 from p2pcodistill.report.regression import RegressionResults
+from p2pcodistill.report.site_baseline import baseline_lines
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.table import has_pooled_read_less, headline, site_table
 
@@ -121,6 +122,8 @@ def write_report(
 
 def _headline(summary: Summary, overview: Overview | None, regression: RegressionResults | None) -> str:
     outcome = "" if overview is None else overview.outcome
+    if "baseline" in summary:
+        return " ".join([*baseline_lines(summary["baseline"]), outcome]).strip()
     if regression is None:
         return outcome or headline(summary)
     if regression.fitted is None:

@@ -29,6 +29,7 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import GroupError, UserError
+from p2pcodistill.report.script_result import pass_on_late_warning, require_result
 from p2pcodistill.simulation.faults import FaultSchedule, absentees, joiners, told
 from p2pcodistill.simulation.files import NodeFiles, free_ports, loopback, simulator_events, write_node_files
 from p2pcodistill.simulation.hostile import Deed
@@ -42,8 +43,7 @@ from p2pcodistill.simulation.scenario.faults import NEEDS_RUNNING, FaultConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.job import (
     ScriptJob,
-    pass_on_late_warning,
-    require_result,
+    script_at,
     script_failure,
 )
 
@@ -155,8 +155,8 @@ class JobRun:
             for place in places:
                 if self._scripts is not None and place.site in expected_to_finish(self._job, self._scenario):
                     self._scripts.check()
-                    require_result(self._job, place)
-                    pass_on_late_warning(place)
+                    require_result(script_at(self._job, place), place.run_folder)
+                    pass_on_late_warning(place.run_folder)
         finally:
             try:
                 if self._scripts is not None:

@@ -18,6 +18,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, TextIO
 
+from p2pcodistill.assembly.mirror.originals import Originals
 from p2pcodistill.core.node.workers.group_process import require_module
 from p2pcodistill.core.runfolder import lock_folder
 from p2pcodistill.errors import ConfigError, GroupError
@@ -54,8 +55,7 @@ from p2pcodistill.simulation.scenario.loading import find_scenario, load_scenari
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.doubts import doubts
 from p2pcodistill.simulation.scripts.gpus import Gpus, visible_gpus
-from p2pcodistill.simulation.scripts.job import ScriptJob
-from p2pcodistill.simulation.scripts.originals import Originals
+from p2pcodistill.simulation.scripts.job import ScriptJob, originals_of
 from p2pcodistill.simulation.search import SEARCH_FOLDER, choose, describe_choice, search_scenario
 from p2pcodistill.simulation.virtual.pool import VirtualJobs
 from p2pcodistill.training.tasks.preflight import refuse_own_files
@@ -236,7 +236,7 @@ class _Simulation:
             print(
                 f"warning: {script} has changed, but the runs that have finished are kept", file=self._stream
             )
-        originals = Originals(scenario, self._setup.started_in) if scenario.has_script else None
+        originals = originals_of(scenario, self._setup.started_in) if scenario.has_script else None
         if originals is not None:
             originals.require_safe()
         note_start(self._folder, self._num_cores)

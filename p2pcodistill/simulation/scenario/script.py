@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pcodistill.assembly.config import GroupConfig
+from p2pcodistill.assembly.mirror.originals import mirrored
 from p2pcodistill.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -61,8 +62,3 @@ def script_group(scenario: ScenarioConfig, arm: ArmConfig, site: str, seed: int,
         defaults.pop("stop_grace_s", None)
     script = group.script and mirrored(folder, group.script)
     return group.model_copy(update={**defaults, "script": script, "script_arguments": tuple(arguments)})
-
-
-def mirrored(site_folder: Path, path: Path) -> Path:
-    """What stands for the user's `path` in the run of one site; see `scripts/folders.py`."""
-    return site_folder.joinpath("mirror", *path.absolute().parts[1:])

@@ -4,14 +4,10 @@ from __future__ import annotations
 
 from p2pcodistill.assembly.events import from_record
 from p2pcodistill.core.telemetry.records import Record
-from p2pcodistill.federated.own_model.events import StartFingerprinted
+from p2pcodistill.federated.own_model.events import UNSEEDED, StartFingerprinted
 from p2pcodistill.report.fairness import unlike_starts
 from p2pcodistill.simulation.jobs import Job
 from p2pcodistill.simulation.scripts.doubts import SAME_BATCHES
-
-_UNSEEDED = (
-    "PyTorch has no seed, so the runs may not compare: call torch.manual_seed(p2pcodistill.site().seed) first"
-)
 
 
 class FirstSteps:
@@ -28,7 +24,7 @@ class FirstSteps:
             return []
         start = from_record(record)
         assert isinstance(start, StartFingerprinted)
-        found = [] if start.is_seeded else [_UNSEEDED]
+        found = [] if start.is_seeded else [UNSEEDED]
         for (seed, arm, other_site), other in self._starts.items():
             if seed == job.seed and other_site == site:
                 found += unlike_starts(start, other)

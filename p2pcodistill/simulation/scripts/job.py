@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
-import re
 import time
 from collections.abc import Mapping
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from pathlib import Path
 
+from p2pcodistill.assembly.mirror.folders import own_folder
+from p2pcodistill.assembly.mirror.originals import Originals, mirrored
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.assembly.this_site import (
     NUM_SITES_VARIABLE,
@@ -19,29 +20,19 @@ from p2pcodistill.assembly.this_site import (
 )
 from p2pcodistill.core.node.workers.group_process import log_tail
 from p2pcodistill.core.runfolder import RunPaths
-from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import Record
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import GroupError
-from p2pcodistill.federated.own_model.events import OTHER_MODEL_TESTED, RESTORED_LATE, StartFingerprinted
-from p2pcodistill.report.fairness import PROGRAM_REFUSED
-from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.federated.own_model.events import StartFingerprinted
+from p2pcodistill.report.script_result import OLD_FILES, refusal_in
 from p2pcodistill.simulation.faults import joiners
 from p2pcodistill.simulation.files import NodeFiles, node_files
 from p2pcodistill.simulation.jobs import Job
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.simulation.scenario.script import mirrored
-from p2pcodistill.simulation.scripts.folders import own_folder
 from p2pcodistill.simulation.scripts.gpus import only_gpus
-from p2pcodistill.simulation.scripts.guard import p2pcodistill_programs as programs
-from p2pcodistill.simulation.scripts.originals import Originals
 
 _CONNECT_S = 10.0
 """How long sites wait for their links. Some never come about, as between two sites behind NAT."""
-_OLD_FILES = "move its old checkpoints away, and let it save in p2pcodistill.site().folder"
-_DENIAL = re.compile("permission denied|cross-device link", re.IGNORECASE)
-"""The first version of Landlock, up to Linux 5.18, answers any move or link between two folders with EXDEV."""
 _TRACEBACK = "Traceback (most recent call last)"
 
 
@@ -117,7 +108,7 @@ class ScriptJob:
         for site, step in self._first_steps.items():
             if step and not self._scenario.of_arm(self._job.arm).faults:
                 raise GroupError(
-                    f"the script at site {site} has resumed another run at step {step}: {_OLD_FILES}"
+                    f"the script at site {site} has resumed another run at step {step}: {OLD_FILES}"
                 )
 
     def start_if_ready(self) -> None:
@@ -136,6 +127,14 @@ class ScriptJob:
         self._folders.close()
 
 
+def originals_of(scenario: ScenarioConfig, started_in: Path) -> Originals:
+    """The user's files, with the arguments of all sites and arms."""
+    arguments = [
+        each for of in (scenario.group, *scenario.sites, *scenario.arms) for each in of.script_arguments
+    ]
+    return Originals(scenario.group.script, arguments, started_in)
+
+
 def script_failure(job: Job, place: NodeFiles, exited: GroupExited) -> str:
     """How the site's script failed, with its traceback, or else with its last lines."""
     log = RunPaths(place.run_folder).group_log
@@ -145,61 +144,13 @@ def script_failure(job: Job, place: NodeFiles, exited: GroupExited) -> str:
     how = exited.signal or f"status {exited.exit_status}"
     return "\n".join(
         [
-            f"the script at {_where(job, place)} failed ({how}); its output is in {log}",
+            f"{script_at(job, place)} failed ({how}); its output is in {log}",
             *lines[first:],
-            *_refusal(place, lines),
+            *refusal_in(place.run_folder, lines),
         ]
     )
 
 
-def require_result(job: Job, place: NodeFiles) -> None:
-    """Raise GroupError unless the script, which has ended by itself, has left something to compare."""
-    history = SiteHistory.read(place.events)
-    script = f"the script at {_where(job, place)}"
-    if not history.state.has_joined:
-        raise GroupError(
-            f"{script} never joined the other sites: add codistiller = p2pcodistill.join(model), as in "
-            f"docs/how-to/training-loop.md. Its output is in {RunPaths(place.run_folder).group_log}"
-        )
-    if history.start is None:
-        raise GroupError(
-            f"{script} made no step: call codistiller.step() after each update. If it resumed a finished run, {_OLD_FILES}"
-        )
-    if not history.has_result:
-        raise GroupError(
-            f"{script} logged no validation loss, so there is nothing to compare: pass join validate= and call finish(), or "
-            'add codistiller.log(val_loss=...). Lightning needs self.log("val_loss", ...) in validation_step'
-        )
-
-
-def pass_on_late_warning(place: NodeFiles) -> None:
-    """Add to the site's events what only its script's output shows. Few scripts notice that a program has failed."""
-    output = RunPaths(place.run_folder).group_log.read_text(errors="replace")
-    warnings = [each for each in (OTHER_MODEL_TESTED, RESTORED_LATE) if each in output]
-    warnings += _refusal(place, output.splitlines())
-    if (place.run_folder / programs.UNCONFINED_FILE).exists():
-        warnings.append(
-            "the script started programs, which only Linux with Landlock can keep from changing your files: set "
-            f"{programs.TRUST_VARIABLE}=yes if they change none"
-        )
-    for warning in warnings:
-        with closing(EventLog(place.events)) as log:
-            log.write(WorkerWarned(warning))
-
-
-def _refusal(place: NodeFiles, lines: list[str]) -> list[str]:
-    """What to say of the first of the script's `lines` that tells of a confined program's denial, if any does."""
-    denied = next(filter(_DENIAL.search, lines), None)
-    if denied is None or not (place.run_folder / programs.CONFINED_FILE).exists():
-        return []
-    advice = "let it write in p2pcodistill.site().folder"
-    if "denied" not in denied.lower():
-        advice = "let it copy files to other folders instead of moving or linking them"
-    return [
-        f"{PROGRAM_REFUSED} ({denied[-200:]}): {advice}, or set "
-        f"{programs.TRUST_VARIABLE}=yes, which lets programs change your files"
-    ]
-
-
-def _where(job: Job, place: NodeFiles) -> str:
-    return f"site {place.site} ({job.arm.name}, seed {job.seed})"
+def script_at(job: Job, place: NodeFiles) -> str:
+    """What messages call this run of the script."""
+    return f"the script at site {place.site} ({job.arm.name}, seed {job.seed})"

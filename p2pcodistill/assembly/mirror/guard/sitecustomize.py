@@ -162,8 +162,9 @@ def _birth_s(path: Path) -> float:
 def refusal(original: Path) -> str:
     """Why the script was stopped."""
     return (
-        f"{original} would be changed, and a simulation leaves your files as they are: let the script save in "
-        "p2pcodistill.site().folder, which is {folder} in its arguments, and open its data for reading only"
+        f"{original} would be changed, and a comparison leaves your files as they are: let the script save in "
+        "p2pcodistill.site().folder, which is {folder} in its arguments under simulate, and open its data for reading "
+        "only"
     )
 
 

@@ -1,4 +1,4 @@
-"""The user's files while a simulation runs: the old ones stay as they are, and new ones that all runs share are named.
+"""The user's files while a script runs in a mirror: the old ones stay as they are, and new ones outside it are named.
 
 `guard` sees what Python writes, and confines other programs. Native libraries are stopped by leases: Linux holds up whoever
 opens a leased file for writing, and tells the holder, which has 45 seconds to end that process. Other processes, such
@@ -19,17 +19,15 @@ import tempfile
 import time
 import weakref
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import psutil
 
+from p2pcodistill.assembly.mirror.guard import sitecustomize as guard
+from p2pcodistill.core.runfolder import CONFIG_FILE, SCENARIO_FILE
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.simulation.files import SCENARIO_FILE
-from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.simulation.scenario.script import mirrored
-from p2pcodistill.simulation.scripts.guard import sitecustomize as guard
 
 MAX_COPIED_FILE_BYTES = 1 << 20
 _MAX_ALIKE = 100
@@ -47,13 +45,15 @@ _HARMLESS = re.compile(r"\..*|__pycache__|site-packages|.*\.(log|out|err|py)")
 
 
 class Originals:
-    """The files in the working folder `started_in`, beside the script, and at the paths that its text and arguments
-    name. Call `release` once all scripts have ended."""
+    """The files in the working folder `started_in`, beside the `script`, and at the paths that its text and
+    `arguments` name. Call `release` once all scripts have ended."""
 
-    def __init__(self, scenario: ScenarioConfig, started_in: Path) -> None:
-        self._scenario = scenario
+    def __init__(self, script: Path | None, arguments: Sequence[str], started_in: Path) -> None:
+        self._script = script if script is not None and script.is_file() else None
+        code = [self._script.read_text(encoding="utf-8", errors="replace")] if self._script else []
+        self._text = "\n".join([*arguments, *code])
         self.started_in = started_in.resolve()
-        self.roots = _roots(scenario, self.started_in)
+        self.roots = _roots(self._script, self._text, self.started_in)
         self._since_s = time.time()
         self._leases: dict[Path, int] = {}
         self._temporary = tempfile.mkdtemp(prefix="p2p")  # short, as the paths of sockets have to be
@@ -70,7 +70,7 @@ class Originals:
 
     def require_safe(self) -> None:
         """Raise ConfigError now if text or arguments show that the guard would stop the script later."""
-        text = re.sub(r"(?m)(^|\s+)#.*", "", _text(self._scenario))
+        text = re.sub(r"(?m)(^|\s+)#.*", "", self._text)
         for path in (Path(named).expanduser() for named in _OUTPUT_PATH.findall(text)):
             if path.name.endswith(guard.MODEL_SUFFIXES) and os.path.isfile(path):  # noqa: PTH113
                 raise ConfigError(guard.refusal(path))
@@ -121,7 +121,7 @@ class Originals:
 
     def written(self) -> list[str]:
         """The files that all runs see, and that were written since this object was made."""
-        files = _files(_roots(self._scenario, self.started_in))
+        files = _files(_roots(self._script, self._text, self.started_in))
         return sorted({str(path) for path, status in files if status.st_mtime > self._since_s})
 
 
@@ -141,21 +141,11 @@ def _waiting_for(descriptor: int) -> list[int]:
     return [int(lock.split()[4]) for number, lock in locks if number in numbers and "->" in lock]
 
 
-def _text(scenario: ScenarioConfig) -> str:
-    """The script, after a line for each argument."""
-    texts = [*scenario.group.script_arguments]
-    texts += [argument for site in scenario.sites for argument in site.script_arguments]
-    texts += [argument for arm in scenario.arms for argument in arm.script_arguments]
-    if (script := scenario.group.script) is not None and script.is_file():
-        texts.append(script.read_text(encoding="utf-8", errors="replace"))
-    return "\n".join(texts)
-
-
-def _roots(scenario: ScenarioConfig, started_in: Path) -> list[Path]:
+def _roots(script: Path | None, text: str, started_in: Path) -> list[Path]:
     roots = [started_in]
-    if (script := scenario.group.script) is not None and script.is_file():
+    if script is not None:
         roots += [script.resolve(), script.parent.resolve()]
-    for named in _OUTER_PATH.findall(_text(scenario)):
+    for named in _OUTER_PATH.findall(text):
         with suppress(OSError):  # a text may only look like a path
             path = (started_in / Path(named).expanduser()).resolve()
             if not path.name or path.parts[1] in ("dev", "proc", "sys") or path == Path("/tmp"):
@@ -177,15 +167,21 @@ def _files(roots: Iterable[Path]) -> Iterator[tuple[Path, os.stat_result]]:
 
 
 def _walk(roots: Iterable[Path]) -> Iterator[Path]:
-    """Breadth first, so that a large data set does not hide the rest. Run folders of simulations are left out."""
+    """Breadth first, so that a large data set does not hide the rest. Run folders are left out."""
     waiting = deque(roots)
     while waiting:
         path = waiting.popleft()
         yield path
         if len(waiting) < _MAX_SEARCHED_FILES:
             below = entries(path)
-            if not {SCENARIO_FILE, "lock"} <= {entry.name for entry in below}:
+            names = {entry.name for entry in below}
+            if "lock" not in names or names.isdisjoint((SCENARIO_FILE, CONFIG_FILE)):
                 waiting.extend(entry for entry in below if not _HARMLESS.fullmatch(entry.name))
+
+
+def mirrored(site_folder: Path, path: Path) -> Path:
+    """What stands for the user's `path` in the run of one site; see `folders`."""
+    return site_folder.joinpath("mirror", *path.absolute().parts[1:])
 
 
 def entries(folder: Path) -> list[Path]:

@@ -7,15 +7,15 @@ Large files, folders with many files and what lies outside the project are links
 from __future__ import annotations
 
 import itertools
+import math
 import shutil
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from p2pcodistill.assembly.mirror.guard.sitecustomize import MAX_COPIED_BYTES, MODEL_SUFFIXES
+from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, entries, mirrored
 from p2pcodistill.core.runfolder import RunPaths
-from p2pcodistill.simulation.scenario.script import mirrored
-from p2pcodistill.simulation.scripts.guard.sitecustomize import MAX_COPIED_BYTES, MODEL_SUFFIXES
-from p2pcodistill.simulation.scripts.originals import MAX_COPIED_FILE_BYTES, entries
 
 _WORK_FOLDER = "work"
 _MAX_MIRRORED_FILES = 2000
@@ -24,12 +24,17 @@ _MAX_MIRRORED_FILES = 2000
 
 @contextmanager
 def own_folder(
-    site_folder: Path, started_in: Path, run_root: Path, named: Collection[Path]
+    site_folder: Path,
+    started_in: Path,
+    run_root: Path,
+    named: Collection[Path],
+    hidden_since_s: float = math.inf,
 ) -> Iterator[Path]:
     """The working folder of a site, which stands for `started_in`. Afterwards, it only has what the script wrote.
 
-    Neighbours of `started_in` belong to the project if they hold a path that the script has `named`."""
-    mirror = _Mirror(site_folder)
+    Neighbours of `started_in` belong to the project if they hold a path that the script has `named`. Models that have
+    been saved since the Unix time `hidden_since_s` are left out, so that the script does not resume from them."""
+    mirror = _Mirror(site_folder, hidden_since_s)
     own = mirrored(site_folder, started_in)
     own.mkdir(parents=True)
     (site_folder / _WORK_FOLDER).symlink_to(own.parent.relative_to(site_folder))
@@ -69,8 +74,8 @@ def saved_by(site_folder: Path) -> Path | None:
 
 
 class _Mirror:
-    def __init__(self, site_folder: Path) -> None:
-        self._site_folder = site_folder
+    def __init__(self, site_folder: Path, hidden_since_s: float) -> None:
+        self._site_folder, self._hidden_since_s = site_folder, hidden_since_s
         self._num_copied_bytes = 0
         self._folders: list[Path] = []
         self._files: dict[Path, tuple[int, int]] = {}
@@ -85,12 +90,26 @@ class _Mirror:
             return self.link(entry)
         if len(below) > _MAX_MIRRORED_FILES or entry.name == ".git":
             return self.link(entry)
+        hidden = self._saved_lately({entry, *below} - folders, entry)
         for path in (entry, *sorted(below)):
+            if hidden and not hidden.isdisjoint((path, *path.parents)):
+                continue
             if path in folders:
                 self._folders.append(mirrored(self._site_folder, path))
                 self._folders[-1].mkdir()
             elif not self._copy(path):
                 self.link(path)
+
+    def _saved_lately(self, files: set[Path], entry: Path) -> set[Path]:
+        """The new models among these `files` of `entry`, and their folders, unless these also have older files."""
+        if self._hidden_since_s == math.inf:
+            return set()
+        new = {path for path in files if path.lstat().st_mtime > self._hidden_since_s}
+        models = {path for path in new if path.name.endswith(MODEL_SUFFIXES)}
+        folders = {path.parent for path in models} - {
+            folder for path in files - new for folder in path.parents
+        }
+        return models | (folders - {entry.parent, entry})
 
     def link(self, original: Path) -> None:
         own = mirrored(self._site_folder, original)

@@ -1,0 +1,45 @@
+"""Whether a real site's script has gained, by its run folder and that of its baseline, which lies within."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import Any
+
+from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE
+from p2pcodistill.report.against_alone import against_alone, verdict_lines
+from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.history import SiteHistory
+
+_DONE_FILE = "steps-of-the-run"
+_UNCHECKED = (
+    "The run was made without --baseline, so this only holds if script, seed and data are as they were."
+)
+
+
+def mark_done(run_folder: Path, history: SiteHistory) -> None:
+    """The baseline for the run with this `history` has been trained. It no longer counts once the run is longer."""
+    (run_folder / BASELINE_FOLDER / _DONE_FILE).write_text(f"{history.num_steps}\n", encoding="ascii")
+
+
+def compare_with_baseline(run_folder: Path, history: SiteHistory) -> dict[str, Any] | None:
+    """An entry of `against_alone`; None unless a script's baseline has been trained for the run with this `history`."""
+    folder, site = run_folder / BASELINE_FOLDER, history.state.site
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError, ValueError):
+        if int((folder / _DONE_FILE).read_bytes()) == history.num_steps:
+            together = ArmResult("together", "codistilled", 0, {site: history})
+            alone = ArmResult("alone", "alone", 0, {site: SiteHistory.read(folder / EVENTS_FILE)})
+            (entry,) = against_alone([together, alone], alone.name)
+            return entry | {"is_start_checked": history.start is not None}
+    return None
+
+
+def baseline_lines(entry: dict[str, Any]) -> list[str]:
+    """The verdict, and the figures behind it."""
+    ours, alone = entry["together"], entry["alone"]
+    figures = [f"{name} {ours[name]:#.4g} (alone {alone[name]:#.4g})" for name in ours if name in alone]
+    return [
+        *([f"At the end: {', '.join(figures)}."] if figures else []),
+        *verdict_lines([entry], "node"),
+        *([] if entry["is_start_checked"] else [_UNCHECKED]),
+    ]
