@@ -28,6 +28,7 @@ class Updates:
 
     def __init__(self, codistiller: Codistiller, step: int, num_steps: int | None) -> None:
         self._codistiller, self._step = codistiller, step
+        codistiller.plan_steps(num_steps if num_steps and num_steps > 0 else None)
         codistiller.wait()
         published = codistiller.skip_published_steps() if codistiller.has_global_model else 0
         if codistiller.has_budget:

@@ -29,6 +29,7 @@ from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, BLOCK_ELEMENT
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED
 from p2pcodistill.core.checkpoint.manifest import Manifest, Part, Version, digest_chunks
+from p2pcodistill.core.checkpoint.position import POSITION_BYTES
 from p2pcodistill.core.checkpoint.snapshot import METADATA, dtype_name
 from p2pcodistill.core.checkpoint.store.frame_files import read_manifest
 from p2pcodistill.core.series.teachers import SeriesReader
@@ -282,7 +283,8 @@ def _decode_chain(paths: Sequence[Path], max_bytes: int | None) -> Reference:
 def _decode_series(paths: Sequence[Path], max_bytes: int | None) -> Reference:
     cap = _default_cap(sum(path.stat().st_size for path in paths)) if max_bytes is None else max_bytes
     with _named(paths[-1]):
-        if any(entry.name == METADATA for entry in read_header(_map(paths[-1]), max_bytes=cap).entries):
+        entries = read_header(_map(paths[-1]), max_bytes=cap).entries
+        if any(entry.name == METADATA and entry.num_elements != POSITION_BYTES for entry in entries):
             raise UserError(
                 "these frames are fragments of a contribution to a global model, and make no checkpoint: use the model "
                 "that the run saves"

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.cli.new_run import advising_new_run
 from p2pcodistill.cli.output import drop_output
-from p2pcodistill.cli.parsing import AVERAGE, Commands, add_set, require_file_first
+from p2pcodistill.cli.parsing import AVERAGE, Commands, add_set, require_file_first, seconds
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
@@ -94,7 +94,13 @@ def add_node(commands: Commands) -> None:
         "--average",
         action="store_true",
         default=None,
-        help="also average with the neighbours' weights, as far as this site's validation allows",
+        help="also average with the neighbours' weights",
+    )
+    node.add_argument(
+        "--wait",
+        metavar="SECONDS",
+        type=seconds,
+        help="keep pace with the other sites, and give one up once it has made no progress for this long",
     )
     add_set(node)
     node.add_argument(
@@ -343,4 +349,8 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
         raise ConfigError("a node needs a name: pass --name NAME, or a FILE that has one")
     source = str(options.file) if options.file else "the command line"
     both = f"{source} with --set" if options.file and options.set else source
-    return with_run_file(table, base_folder, source=both), base_folder, source
+    table = with_run_file(table, base_folder, source=both)
+    if options.wait is not None:
+        way = "global_model" if "global_model" in table else "codistillation"
+        table = override(table, [f"{way}.wait_s={options.wait}"])
+    return table, base_folder, source

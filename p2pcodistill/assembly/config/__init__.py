@@ -73,6 +73,10 @@ class NodeConfig(CoreConfig):
             raise ConfigError(
                 "codistillation.written_text_weight needs teachers, and [global_model] has none: remove one"
             )
+        if self.codistillation.wait_s:
+            raise ConfigError(
+                "with [global_model], wait_s belongs into that table: move it from [codistillation]"
+            )
         if len(self.peers) >= MAX_MEMBERS:
             raise ConfigError(
                 f"a global model can have at most {MAX_MEMBERS} members, since each holds the contributions of all: for "

@@ -8,7 +8,8 @@ fine-tuned hardly move in comparison to their size.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator, Mapping
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -104,6 +105,15 @@ class Start:
             and told.shape == own.shape
             and torch.allclose(told.cpu(), own, rtol=_TOLERANCE, atol=_TOLERANCE * float(own.abs().mean()))
         )
+
+    def distance_to(self, state: Snapshot, names: Iterable[str]) -> float:
+        """On every rank: an estimate of the root mean square by which these parameters of `state` have moved."""
+        tensors = {name: state.tensors[name] for name in names if name in self._samples}
+        squares = sum(
+            float((samples - self._samples[name]).square().mean()) * tensors[name].numel()
+            for name, samples in _sample(replace(state, tensors=tensors)).items()
+        )
+        return math.sqrt(squares / max(1, sum(map(torch.numel, tensors.values()))))
 
     def state_dict(self) -> dict[str, Any]:
         """Plain tensors, for a training checkpoint."""

@@ -5,8 +5,8 @@
     codistiller.step()
 
 This is Algorithm 1 of Anil et al. 2018: after burn-in, the student also learns to agree with the mean prediction of its
-neighbours' last checkpoints. Nothing here waits for a neighbour: snapshots are copied and decoded checkpoints are swapped
-in, by every rank of the group at the same step.
+neighbours' last checkpoints. Unless `wait_s` is set, nothing here waits for a neighbour: snapshots are copied and
+decoded checkpoints are swapped in, by every rank of the group at the same step.
 """
 
 from __future__ import annotations
@@ -134,6 +134,8 @@ class CoreCodistiller:
                 published=published,
                 has_students=num_students > 0,
                 snapshots_on_device=snapshots_on_device,
+                progress=self._progress,
+                optimizers=self._optimizers,
             )
         self._collaboration = collaboration = collaboration or Collaboration()
 
@@ -312,7 +314,7 @@ class CoreCodistiller:
 
     @property
     def is_held(self) -> bool:
-        """Whether the site has to wait for other members of the global model. `step` and `finish` do that by themselves."""
+        """Whether the site has to wait for other sites. `step` and `finish` do that by themselves."""
         return (self._collaboration.is_held or self._finishing is not None) and not self.stop_requested
 
     @property
@@ -442,7 +444,7 @@ class CoreCodistiller:
 
     def step(self, *, is_last: bool = False, num_tokens: int | None = None) -> None:
         """Call this after every update, on every rank. When it is time, it publishes a snapshot and swaps teachers. With a
-        global model, it takes the outer step instead, changes the weights in place, and may wait.
+        global model, it takes the outer step instead. It may change the weights in place, and may wait for other sites.
 
         Args:
             is_last: Whether this update was the last. With an `averaging_share`, that saves `publish` a checkpoint that
@@ -734,6 +736,14 @@ class CoreCodistiller:
             self._stop_watching()
             self._count_from(step)
         return step
+
+    def plan_steps(self, num_steps: int | None) -> None:
+        """For trainers that only learn the length of the run after `join`. What that was told stands.
+
+        Args:
+            num_steps: The updates that the site will make; None if they are unknown.
+        """
+        self._progress.plan(num_steps)
 
     def _count_from(self, step: int) -> None:
         self._num_steps = step

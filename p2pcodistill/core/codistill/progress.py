@@ -31,6 +31,16 @@ class Progress:
         """The `num_steps` of `join`; 0 without them."""
         return steps_of(self._num_steps)
 
+    def plan(self, num_steps: int | None) -> None:
+        """A trainer has found out how many updates it makes. What the script has told `join` stands."""
+        self._num_steps = self._num_steps or num_steps
+
+    def length(self, step: int) -> float | None:
+        """The steps of the whole run, as far as that is known after `step` updates."""
+        if self.budget_tokens:
+            return max(1.0, step * self.budget_tokens / self.num_tokens) if self.num_tokens else None
+        return self.planned_steps or None
+
     def note_batch(self, logits: Tensor | None, targets: Any, class_axis: int) -> None:
         """The present update has one more batch on this rank. Without `logits`, its `targets` tell how large it is."""
         if logits is not None:

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.position import Position
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state
 from p2pcodistill.core.codistill.ema import MovingAverage
 from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
@@ -65,6 +66,8 @@ class Publisher:
         """The step of the last snapshot; None before the first."""
         self.has_told_last = False
         """Whether that snapshot was published as the last one of training."""
+        self.position: Position | None = None
+        """What the next snapshot tells of the site's progress, if anything."""
 
     def update_average(self, num_steps: int) -> None:
         """Call this after each update, to include the model in the average if it counts by now."""
@@ -84,7 +87,7 @@ class Publisher:
         with self._source() as part:
             if self._is_rank_zero:
                 snapshot = part.take_snapshot(num_steps, on_device=self.on_device)
-                self._exchange.publish(self._marked(snapshot, is_last=is_last))
+                self._exchange.publish(self._placed(self._marked(snapshot, is_last=is_last)))
             else:
                 part.help_with_snapshot()
         self.last_step, self.has_told_last = num_steps, is_last
@@ -116,6 +119,9 @@ class Publisher:
     def _marked(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
         start = self._start
         return start.mark(snapshot, is_last=is_last) if self._tells_start else start.limit_error(snapshot)
+
+    def _placed(self, snapshot: Snapshot) -> Snapshot:
+        return snapshot if self.position is None else self.position.add_to(snapshot)
 
     def shift(self, moved: Mapping[str, Tensor]) -> None:
         """Weights of other sites have moved the model by this much."""
@@ -238,7 +244,7 @@ class FragmentPublisher(Publisher):
             for name, tensor in state.tensors.items()
             if name not in self._layout.owners
         }
-        record = self._marked(replace(state, tensors=empty), is_last=is_last).tensors
+        record = self._placed(self._marked(replace(state, tensors=empty), is_last=is_last)).tensors
         skipped = self._publish_series(TeacherSeries(self._encoder, state.step, record))
         self._skipped_step = _NO_STEP if skipped is None else skipped
         self._own.drop(self._skipped_step)

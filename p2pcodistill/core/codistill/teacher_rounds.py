@@ -11,6 +11,8 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
+from p2pcodistill.core.checkpoint.position import Position
+from p2pcodistill.core.checkpoint.snapshot import METADATA
 from p2pcodistill.core.codistill.bulletin import Bulletin, max_bulletin_bytes
 from p2pcodistill.core.codistill.candidates import Candidate, Candidates, Vote
 from p2pcodistill.core.codistill.exchange import Exchange, Inbox
@@ -21,13 +23,19 @@ from p2pcodistill.core.series.teachers import SpreadTeacher
 from p2pcodistill.core.strategies.base import Strategy
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
+from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.staleness import Freshness, Limits, staleness_steps
-from p2pcodistill.core.telemetry.training_events import TeacherExpired, TeacherRefused, TeacherSwapped
+from p2pcodistill.core.telemetry.training_events import (
+    ProgressTold,
+    TeacherExpired,
+    TeacherRefused,
+    TeacherSwapped,
+)
 from p2pcodistill.errors import RefusedError
 
 
 class TeacherRounds:
-    """Updates `bank`, `gate` and `limits` as the ranks agree. Rank 0 reads the inbox of `exchange`.
+    """Updates `bank`, `gate`, `limits` and `run_clock` as the ranks agree. Rank 0 reads the inbox of `exchange`.
 
     It tells the `strategies` of each teacher that it loads, and of the end of each round.
 
@@ -42,9 +50,10 @@ class TeacherRounds:
         gate: Gate,
         ages: AgeClock,
         limits: Limits,
+        run_clock: RunClock,
         strategies: Sequence[Strategy],
     ) -> None:
-        self._strategies = strategies
+        self._strategies, self._run_clock = strategies, run_clock
         self._loaded: set[str] = set()  # in the round that is being concluded
         self._exchange = exchange
         self._ranks = ranks
@@ -215,6 +224,10 @@ class TeacherRounds:
         if offer.teacher in self._gate.gated:
             self._bank.forget_state(offer.teacher)
         self._exchange.report(TeacherSwapped(step, offer.teacher, offer.incarnation, offer.step))
+        self._run_clock.told.pop(offer.teacher, None)
+        if (position := Position.read_from(reference.tensors.get(METADATA))) is not None:
+            self._run_clock.told[offer.teacher] = position
+            self._exchange.report(ProgressTold(step, offer.teacher, min(1.0, position.progress)))
         for strategy in self._strategies:
             strategy.after_load(offer.teacher, step)
 

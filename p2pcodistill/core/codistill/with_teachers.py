@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -13,21 +13,27 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_weights import Start, tells_last
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
+from p2pcodistill.core.codistill.master_weights import watch_optimizers
+from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.publishing import FragmentPublisher, Publisher
 from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
+from p2pcodistill.core.codistill.waiting import Waiting
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
+from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.series.teachers import TeacherFragments, TeacherLayout
 from p2pcodistill.core.strategies.base import Context, Strategy
+from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.bank import TeacherBank, forward_stateless
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.part import ModelPart, Published
-from p2pcodistill.core.teachers.schedule import agreement_is_due, exchange_is_due
-from p2pcodistill.core.telemetry.training_events import StartTaken
+from p2pcodistill.core.teachers.run_clock import RunClock
+from p2pcodistill.core.teachers.schedule import agreement_is_due
+from p2pcodistill.core.telemetry.training_events import EndedAhead, StartTaken, WorkerWarned
 from p2pcodistill.errors import GroupError
 
 
@@ -48,6 +54,8 @@ class WithTeachers(Collaboration):
         published: Published,
         has_students: bool,
         snapshots_on_device: bool,
+        progress: Progress,
+        optimizers: Optimizers | None,
     ) -> None:
         if not all(0 < weight < float("inf") for table in schedule for weight in table.values()):
             raise ValueError("the weights of teachers must be positive and finite")
@@ -57,6 +65,12 @@ class WithTeachers(Collaboration):
         self._published = published
         self._has_students = has_students
         self._snapshots_on_device = snapshots_on_device
+        self._progress, self._named_optimizers = progress, optimizers
+        self._is_held = self._has_stepped = False
+        self._step = 0
+        self._at_end: tuple[int, Mapping[str, Version]] | None = (
+            None  # the last step, and what was announced then
+        )
 
     def setup(self, context: Context, strategies: Sequence[Strategy]) -> Context:
         """Make a copy of the student for each teacher."""
@@ -92,10 +106,18 @@ class WithTeachers(Collaboration):
         self.start.take_over(context.ranks.broadcast)
         tells_start = not has_stand_in and (self._published == "trained" or mixes_weights)
         self._make_publisher(context.ranks, tells_start=tells_start)
-        self.rounds = TeacherRounds(
-            self._exchange, context.ranks, bank, gate, self._ages, context.limits, strategies
+        self._optimizers = (
+            watch_optimizers(self._named_optimizers) if mixes_weights else lambda: Optimizers([])
         )
-        return replace(context, schedule=self._schedule, teachers=bank, gate=gate, link=self, exchange=None)
+        self._run_clock = clock = RunClock(config, self._progress.length)
+        self.rounds = TeacherRounds(
+            self._exchange, context.ranks, bank, gate, self._ages, context.limits, clock, strategies
+        )
+        context = replace(
+            context, schedule=self._schedule, teachers=bank, gate=gate, link=self, exchange=None
+        )
+        self._waiting = Waiting(context, clock, self.rounds)
+        return context
 
     def _make_publisher(self, ranks: Ranks, *, tells_start: bool) -> None:
         bank = self._bank
@@ -129,6 +151,11 @@ class WithTeachers(Collaboration):
             ranks.barrier()  # rank 0 may call the others from now on
 
     @property
+    def run_clock(self) -> RunClock:
+        """See `Link`."""
+        return self._run_clock
+
+    @property
     def newest(self) -> Mapping[str, Version]:
         """See `Link`."""
         return self.rounds.newest
@@ -159,10 +186,24 @@ class WithTeachers(Collaboration):
         self.rounds.run(step)
         self.stop_vote.poll()
 
-    def note_move(self, amounts: Mapping[str, Tensor]) -> None:
+    def awaits_last(self, step: int, teachers: Collection[str]) -> bool:
         """See `Link`."""
+        names = [name for name in self._waiting.training() if name in teachers]
+        return self._waiting.poll(step, names, is_end=True)
+
+    def optimizers(self) -> Optimizers:
+        """See `Link`."""
+        return self._optimizers()
+
+    @torch.no_grad()
+    def note_move(self, amounts: Mapping[str, Tensor]) -> None:
+        """See `Link`. A schedule-free optimizer would pull the weights back towards its sequence `z`."""
         if self._publisher is not None:
             self._publisher.shift(amounts)
+        for optimizer in self._optimizers().each:
+            for name, weight in self._bank.student.parameters().items() if hasattr(optimizer, "eval") else ():
+                if name in amounts and (z := optimizer.state.get(weight, {}).get("z")) is not None:
+                    to_local(z).add_(amounts[name].to(to_local(z)))
 
     @property
     def earliest_resumed_step(self) -> int:
@@ -171,7 +212,10 @@ class WithTeachers(Collaboration):
 
     def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:
         """Do what is due after an update. Returns the seconds that it took."""
-        is_due = exchange_is_due(self._config, step)
+        if not self._has_stepped:
+            self._has_stepped = True
+            self._tell_of_assumed_length(step)
+        is_due = self._run_clock.exchange_is_due(step)
         if is_due or self.rounds.may_swap:
             self._wait_for_training()
         start_s = time.perf_counter()
@@ -179,15 +223,38 @@ class WithTeachers(Collaboration):
             self._publisher.update_average(step)
         self.rounds.conclude(step)
         if is_due:
+            self._run_clock.note_exchange(step)
             if may_publish := self._may_publish(step):
                 self._bank.student.check_frozen()
             if self._publisher is not None:
+                self._publisher.position = self._run_clock.position(step, is_last=is_last)
                 self._publisher.publish(step, is_last=is_last, is_declined=not may_publish)
-        if self.rounds.has_news:
+        if self.rounds.has_news or (is_due and self._config.wait_s):  # a checkpoint may have come early
             self.rounds.run(step)
         elif self.rounds.is_impatient or agreement_is_due(self._config, step):
             self.rounds.begin(step)
+        self._step, self._is_held = step, not is_last and bool(self._waiting.behind(step))
         return time.perf_counter() - start_s
+
+    def _tell_of_assumed_length(self, step: int) -> None:
+        goes_by_progress = self._config.wait_s or self._config.averaging_share == "auto"
+        if goes_by_progress and self._bank.teachers and self._run_clock.is_assumed(step):
+            self._exchange.report(
+                WorkerWarned(
+                    f"the run is assumed to have {self._run_clock.length(step):.0f} steps, and sites learn less from each "
+                    "other if that is wrong: pass join num_steps="
+                )
+            )
+
+    @property
+    def is_held(self) -> bool:
+        """See `Collaboration`."""
+        return self._is_held
+
+    def poll(self) -> None:
+        """See `Collaboration`."""
+        self.sync(self._step)
+        self._is_held = self._waiting.poll(self._step, self._waiting.behind(self._step))
 
     def _may_publish(self, step: int) -> bool:
         """Ask every strategy, even after one has declined. One that forgets to answer does not decline."""
@@ -234,6 +301,8 @@ class WithTeachers(Collaboration):
 
     def publish_last(self, step: int, *, has_changed: bool) -> float:
         """Publish the student at the end of training. Returns the seconds that it took."""
+        self._is_held = False
+        self._at_end = self._at_end or (step, self.rounds.newest)
         if self._publisher is None or (self.stop_requested and step < self._config.burn_in_steps):
             return 0.0
         self._wait_for_training()
@@ -246,8 +315,24 @@ class WithTeachers(Collaboration):
         if self._publisher.last_step != step:
             for strategy in self._strategies:
                 strategy.before_last_publish(step)
+        self._publisher.position = self._run_clock.position(step, is_last=is_last)
         self._publisher.publish_at_end(step, is_last=is_last)
         return time.perf_counter() - start_s
+
+    def close(self) -> None:
+        """Report the teachers that this site has left far behind. Their length is known once they have finished."""
+        at_end, self._at_end = self._at_end, None
+        if at_end is None or self._config.wait_s or self.stop_requested:
+            return
+        (step, then), behind = at_end, {}
+        for name, version in then.items():
+            length = self.rounds.newest.get(name, version).step
+            if not (name in self.rounds.finished or tells_last(self._bank.teachers[name].start)):
+                length = max(length, step)
+            if version.step + self._config.exchange_interval_steps < length / 2:
+                behind[name] = version.step
+        if behind:
+            self._exchange.report(EndedAhead(step, behind))
 
     def state_dict(self, *, sharded: bool) -> dict[str, Any]:
         """See `Collaboration`."""
@@ -268,6 +353,7 @@ class WithTeachers(Collaboration):
 
     def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
         """Wait until the teachers that `state` lists are loaded again."""
+        self._is_held, self._run_clock.published = False, None
         teachers = state.get("teachers", {}) if is_same_run else {}
         self._bank.load_state_dict(teachers)
         if state.get("teacher_batch_share", 1.0) != self._config.teacher_batch_share:

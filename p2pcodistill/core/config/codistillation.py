@@ -29,20 +29,28 @@ class CodistillationConfig(StrictModel):
     """Steps after burn-in over which the distillation weight grows from 0; 0: full weight at once, as in the paper."""
     exchange_interval_steps: PositiveInt = 50
     """Steps between published checkpoints. The first one is published at the end of burn-in, if there is any."""
+    wait_s: NonNegativeFloat = 0.0
+    """Keep pace with the neighbours: wait for them at the start, when this site is an exchange ahead in progress, and for
+    their last weights. One that makes no progress for this long is given up. Neighbours learn the site's number of steps.
+    0: never wait while training."""
+    min_exchanges: NonNegativeInt = 30
+    """With `wait_s`, neighbours exchange equally often, and at least so many times in a run. 0: always keep to
+    `exchange_interval_steps`, which is the default if the file sets that."""
     weight: NonNegativeFloat | Literal["fitted"] = "fitted"
     """Factor by which the distillation loss is multiplied; the paper uses 1. `fitted`: each teacher gets the weight that it
     earns on this site's validation data. With 0 and an `averaging_share`, sites only average."""
     written_text_weight: NonNegativeFloat = 0.0
     """For language models: also distil, with this weight, on text that the teachers write at this site."""
     averaging_share: Annotated[float, Field(ge=0, le=1)] | Literal["auto"] = 0.0
-    """Also learn from the neighbours' weights. `auto`: take as much of them as this site's validation allows. A number:
-    move by this share of the way towards their mean, if they started from the same weights. 0: never."""
+    """Also learn from the neighbours' weights. `auto`: take the mean with them for 70 % of the run, and later if it lowers
+    the validation loss. A number: move by this share of the way towards their mean, if they started from the same weights
+    and the gate admits it. 0: never."""
     local: Annotated[tuple[str, ...], Field(strict=False)] = ()
     """Names or patterns of tensors that stay at this site, such as `["head.*"]`, besides the `local` of `join`. They are
     never sent or overwritten, and may differ in shape between sites. This also holds in a global model."""
     final_average_wait_s: NonNegativeFloat = 60.0
-    """With `averaging_share`: after the last step, wait at most this long for the teachers' last weights, and end with the
-    mean of all if it is better on held-out data; 0: end with the site's own."""
+    """With `averaging_share`: after the last step, wait at most this long for the teachers' last weights, unless `wait_s`
+    is set, and end with the mean of all if it is better on held-out data; 0: end with the site's own."""
     loss: Literal["soft-cross-entropy", "kl", "squared-error"] = "soft-cross-entropy"
     """The distillation loss: soft cross-entropy with the teachers' mean prediction, KL(teacher || student), or squared error
     on logits."""
@@ -81,6 +89,13 @@ class CodistillationConfig(StrictModel):
         """Models that have trained apart for long have no useful mean."""
         is_auto = isinstance(table, dict) and table.get("averaging_share") == "auto"
         return {"burn_in_steps": 0} | table if is_auto else table
+
+    @model_validator(mode="before")
+    @classmethod
+    def _keep_given_interval(cls, table: Any) -> Any:
+        """The ranks get all keys, and could not tell which of them the file has set."""
+        is_given = isinstance(table, dict) and "exchange_interval_steps" in table
+        return {"min_exchanges": 0} | table if is_given else table
 
     @model_validator(mode="after")
     def _check(self) -> Self:

@@ -120,7 +120,9 @@ class Capacity:
         layout = TeacherLayout(self._state.schema, ranks.world_size)
         num_weights = sum(self._sizes.values())
         num_spared = sum(tensors[name].numel() - to_local(tensors[name]).numel() for name in part.cuts())
-        return (layout.num_owned(local_ranks) if layout.is_cut else num_weights) * teacher_bytes(
+        return self._averaging_bytes() * len(local_ranks) + (
+            layout.num_owned(local_ranks) if layout.is_cut else num_weights
+        ) * teacher_bytes(
             num_others=len(self._others),
             num_ranks=len(local_ranks),
             has_rank_zero=ranks.rank == 0,
@@ -129,8 +131,18 @@ class Capacity:
             is_cut=layout.is_cut,
         )
 
+    @property
+    def _averages(self) -> bool:
+        return bool(self._spec.codistillation.averaging_share and self._others)
+
+    def _averaging_bytes(self) -> int:
+        """Each rank keeps two snapshots of its weights on the host, and a move while the gate tries it."""
+        own = (to_local(self._state.tensors[name]) for name in self._sizes)
+        return sum(each.numel() * (2 * each.itemsize + 4) for each in own) if self._averages else 0
+
     def _require_device_memory(self, part: ModelPart) -> None:
-        require_device_memory(part, self._spec.codistillation.teacher_precision, len(self._others))
+        precision = self._spec.codistillation.teacher_precision
+        require_device_memory(part, precision, len(self._others), averages=self._averages)
 
 
 def _bytes_on_host(model: nn.Module) -> int:

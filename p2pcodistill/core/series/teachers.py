@@ -1,7 +1,8 @@
 """The checkpoints of a large model that codistils: see `series`.
 
-Every tensor with any numbers lies in a fragment. The record has the empty tensors, which hold digests in their names, and
-`START`. A rank keeps references of its own fragments only: of the site's own model, and of each teacher.
+Every tensor with any numbers lies in a fragment. The record has the empty tensors, which hold digests in their names,
+`START` and the site's position. A rank keeps references of its own fragments only: of the site's own model, and of
+each teacher.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION, FrameHe
 from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.core.checkpoint.fragments import cut_teacher, is_always_cut, owners_of
-from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot, dtype_name
+from p2pcodistill.core.checkpoint.snapshot import METADATA, Schema, Snapshot, dtype_name
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.rpc import RankRpc
@@ -398,7 +399,10 @@ class TeacherFollower(FragmentFollower[_Decoders]):
         return CHECKSUMS in names
 
     def _decode_record(self, header: FrameHeader, frame: bytes | memoryview) -> Reference:
-        if sum(entry.num_elements > 0 for entry in header.entries) > 2 or not header.entries:
+        if (
+            sum(entry.num_elements > 0 for entry in header.entries if entry.name != METADATA) > 2
+            or not header.entries
+        ):
             raise MalformedError(
                 "a teacher's record holds other tensors than digests, its start and checksums"
             )

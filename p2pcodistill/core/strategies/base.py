@@ -26,12 +26,14 @@ from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.ranks import Ranks as Ranks
+from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.bank import Forward, TeacherBank
 from p2pcodistill.core.teachers.batch import Batch as Batch
 from p2pcodistill.core.teachers.fit import TeacherFit
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.judge import Judge
 from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.event import Event
@@ -57,6 +59,10 @@ class Link(Protocol):
         """The weights that the student began with."""
 
     @property
+    def run_clock(self) -> RunClock:
+        """The progress of the site and of its teachers."""
+
+    @property
     def newest(self) -> Mapping[str, Version]:
         """The newest version that each teacher had announced at the last sync; the same on every rank."""
 
@@ -79,8 +85,27 @@ class Link(Protocol):
             step: The steps that the student has made.
         """
 
+    def awaits_last(self, step: int, teachers: Collection[str]) -> bool:
+        """On every rank, after `sync`: wait by `codistillation.wait_s` for the last weights of some teachers.
+
+        Args:
+            step: The steps that the student has made.
+            teachers: Those whose last weights are of use.
+
+        Returns:
+            Whether any of them is still training, and has not been given up.
+        """
+
+    def optimizers(self) -> Optimizers:
+        """The script's optimizers.
+
+        Returns:
+            Those that `join` was given, or else those that have made steps since.
+        """
+
     def note_move(self, amounts: Mapping[str, Tensor]) -> None:
-        """Say that a strategy has changed the student's tensors, so that a published moving average follows at once.
+        """Say that a strategy has changed the student's tensors, so that copies of them follow at once: a published moving
+        average, and that of a schedule-free optimizer.
 
         Args:
             amounts: What it has added, by the tensor's name.

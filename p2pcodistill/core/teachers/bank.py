@@ -16,10 +16,11 @@ from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.loss import _Loss
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.snapshot import START, Schema
+from p2pcodistill.core.checkpoint.snapshot import START, Schema, own_names
 from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.gate import MEAN, Verdict
@@ -251,15 +252,11 @@ class TeacherBank:
         self._fill(teacher, parts)
         teacher.version, teacher.start = version, None if start is None else start.clone()
 
-    def set_mean(self, amounts: Mapping[str, Tensor], *, like: str) -> None:
-        """Put the student's tensors on trial, with these amounts added to some. They begin in the state that the teacher
-        `like` carries."""
-        mean, own = self._slots[MEAN], self.student.state().items()
-        self._fill(mean, own)
-        with torch.no_grad(), in_training_mode(mean.module):
-            targets = mean.part.state()
-            for name, amount in amounts.items():
-                targets[name].add_(amount.to(targets[name]))
+    def copy_student(self, *, like: str) -> None:
+        """Give the model for trials the student's tensors, and the state that the teacher `like` carries."""
+        mean = self._slots[MEAN]
+        with in_training_mode(self.student.module):
+            self._fill(mean, self.student.state().items())
         mean.state = self.teachers[like].state
 
     def _fill(self, teacher: Teacher, tensors: Iterable[tuple[str, Tensor]]) -> None:
@@ -291,10 +288,12 @@ class TeacherBank:
 
     @torch.no_grad()
     def copy_to_student(self, name: str) -> None:
-        """Copy the weights and buffers of the teacher `name` into the student."""
+        """Copy the weights and buffers of the teacher `name` into the student, whose criterion keeps its class weights."""
+        of_criteria = buffers_of(self.student.module, _Loss)
         with self.opened(name) as kept:
             for tensor_name, target in self.student.state().items():
-                target.copy_(kept[tensor_name])
+                if tensor_name not in of_criteria:
+                    target.copy_(kept[tensor_name])
 
     def dry_run(self, inputs: Any, name: str) -> Tensor:
         """The logits of a teacher, whatever its weights are, starting without a state. Its own carried state stays."""
@@ -352,6 +351,17 @@ def own_containers(inputs: Any) -> Any:
     if type(inputs) is tuple:
         return tuple(own_containers(part) for part in inputs)
     return copy.copy(inputs) if isinstance(inputs, MutableMapping | list) else inputs
+
+
+def buffers_of(model: nn.Module, kind: type[nn.Module]) -> frozenset[str]:
+    """The names of the buffers that its modules of this `kind` hold themselves."""
+    own_name = own_names(model)
+    return frozenset(
+        own_name(f"{path}.{name}".lstrip("."))
+        for path, module in model.named_modules(remove_duplicate=False)
+        if isinstance(module, kind)
+        for name in module._buffers
+    )
 
 
 def device_of(model: nn.Module) -> torch.device:

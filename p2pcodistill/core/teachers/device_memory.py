@@ -34,13 +34,21 @@ def spare_bytes(device: torch.device) -> int | None:
     return max(0, free_bytes - max(0, released_bytes))
 
 
-def require_device_memory(part: ModelPart, precision: Precision, num_teachers: int) -> None:
-    """Raise ConfigError if so many teachers cannot fit beside the student. A model on several devices is not judged."""
+def require_device_memory(
+    part: ModelPart, precision: Precision, num_teachers: int, *, averages: bool = False
+) -> None:
+    """Raise ConfigError if so many teachers cannot fit beside the student. A site that `averages` has one more copy, in
+    which means are tried. A model on several devices is not judged."""
     devices = {parameter.device for parameter in part.module.parameters()}
     if len(devices) != 1 or not num_teachers or (spare := spare_bytes(*devices)) is None:
         return
-    if (needed := num_teachers * teacher_bytes(part, precision)) > spare:
+    if (needed := (num_teachers + averages) * teacher_bytes(part, precision)) > spare:
+        first = (
+            "choose a topology with fewer neighbours"
+            if averages
+            else "lower codistillation.teacher_precision"
+        )
         raise ConfigError(
             f"teachers need {needed / 1e9:.3g} GB on {devices.pop()}, which has {spare / 1e9:.3g} GB beside the training: "
-            "lower codistillation.teacher_precision, shard the model over more GPUs, or train adapters"
+            f"{first}, shard the model over more GPUs, or train adapters"
         )

@@ -244,14 +244,15 @@ class WeightsAveraged(Event):
     student_loss: float | None
     share: float | None = None
     keeps_last_layer: bool = False
+    """Only in logs of 0.6.0."""
     chosen_by: str = ""
-    """`validation` or `gate`; empty if the site's file fixes the share."""
+    """`rule` for a mean that nobody had to judge, `validation` or `gate`; empty if the site's file fixes the share."""
 
 
 @dataclass(frozen=True, slots=True)
 class WeightsAdopted(Event):
-    """After `step` updates, this version of `teacher` replaced the student's weights, because it was ahead, or for a common
-    start. The losses are as in `WeightsAveraged`."""
+    """After `step` updates, this version of `teacher` replaced the student's weights, for a common start, or because it was
+    the best at the end. The losses are as in `WeightsAveraged`."""
 
     name: ClassVar[str] = "weights-adopted"
     step: int
@@ -296,6 +297,47 @@ class FinalMeanTried(Event):
     own_loss: float | None
     is_kept: bool
     why: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class TeachersAwaited(Event):
+    """After `step` updates, the student waits for these `teachers`, each for at most `wait_s` without progress. The `phase`
+    is `start` (for a first checkpoint), `pace` (the student is ahead) or `end` (for the last weights)."""
+
+    name: ClassVar[str] = "teachers-awaited"
+    step: int
+    teachers: list[str]
+    phase: str
+    wait_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class WaitEnded(Event):
+    """The student goes on after `waited_s`. Those that it has `given_up` are not waited for until they send more."""
+
+    name: ClassVar[str] = "wait-ended"
+    step: int
+    waited_s: float
+    given_up: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class ProgressTold(Event):
+    """The checkpoint of `teacher` that was loaded after `step` updates is from this fraction of that site's run."""
+
+    name: ClassVar[str] = "progress-told"
+    step: int
+    teacher: str
+    progress: float
+
+
+@dataclass(frozen=True, slots=True)
+class EndedAhead(Event):
+    """A site that does not wait made its last `step` when these teachers had announced less than half of theirs."""
+
+    name: ClassVar[str] = "ended-ahead"
+    step: int
+    teacher_steps: dict[str, int]
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,9 +1,8 @@
-"""With `averaging_share = "auto"`, a site takes as much of its neighbours' weights as its validation allows."""
+"""With `averaging_share = "auto"`, a site takes full means for 70 % of its run, and then asks its validation."""
 
 from __future__ import annotations
 
 import functools
-import math
 from collections import Counter
 from typing import Any, TypeVar
 
@@ -13,12 +12,14 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill import CodistillationConfig, Codistiller
-from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.strategies.averaging import shares
-from p2pcodistill.core.strategies.averaging.moves import WeightAveraging
-from p2pcodistill.core.strategies.averaging.shares import FACTORS, Share, judge_other_task, last_layer, search
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.saved_state import pack, unpack
+from p2pcodistill.core.strategies.averaging.batch_norm import FreshStatistics
+from p2pcodistill.core.strategies.averaging.moves import Move
+from p2pcodistill.core.strategies.averaging.origins import Origins
+from p2pcodistill.core.strategies.averaging.rule import Action, decide
+from p2pcodistill.core.teachers.batch import Batch
 from p2pcodistill.core.teachers.schedule import in_turn
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WeightsAdopted, WeightsAveraged, WeightsKept
@@ -46,6 +47,7 @@ class Site:
         shift: int = 0,
         validation_steps: int = 0,
         weight: float = 0.0,
+        length: int | None = 120,
         **options: Any,
     ) -> None:
         generator = torch.Generator().manual_seed(ord(name))
@@ -63,6 +65,7 @@ class Site:
             exchange=board.exchange(name, teachers, on_event=self.events.append),
             teachers=[dict.fromkeys(teachers, 1.0)],
             clock=lambda: self.num_steps + validation_steps * self.num_validations,
+            progress=Progress(length),
             **{"validate": self.validate} | options,
         )
 
@@ -118,29 +121,6 @@ def test_a_site_that_numbers_its_classes_differently_is_not_harmed() -> None:
     assert other.validate() < 1.02 * alone("b").validate()
 
 
-def test_means_without_the_last_layer_are_taken_in_full_or_not_at_all() -> None:
-    board = MemoryBoard()
-    odd = Site(board, "a", "b", shift=1, validation_steps=4)
-    train(600, odd, Site(board, "b", "a"))
-    taken = {each.step: each.share for each in odd.told(WeightsAveraged) if each.keeps_last_layer}
-    assert {*taken.values()} == {0.5}
-    assert taken.keys() - odd.validated_steps, "between searches, too, or the models drift apart"
-    assert any("their tasks or mixes" in each.why for each in odd.told(WeightsKept))
-
-
-def test_a_neighbour_with_another_task_stays_refused_after_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
-    board = MemoryBoard()
-    site, other = Site(board, "a", "b"), Site(board, "b", "a")
-    monkeypatch.setattr(shares, "search", lambda *_, **__: Share(0.0, True, loss=1.2, own_loss=1.0))
-    train(30, site, other)
-    resumed = Site(board, "a", "b")
-    resumed.model.load_state_dict(site.model.state_dict())
-    resumed.codistiller.load_state_dict(site.codistiller.state_dict())
-    monkeypatch.setattr(shares, "search", lambda *_, **__: Share(1.0, True, loss=1.0, own_loss=1.0))
-    train(30, resumed, other)
-    assert resumed.told(WeightsKept) and not resumed.told(WeightsAveraged)
-
-
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_neighbour_with_an_unrelated_task_does_not_harm_a_short_run(seed: int) -> None:
     board = MemoryBoard()
@@ -148,35 +128,6 @@ def test_a_neighbour_with_an_unrelated_task_does_not_harm_a_short_run(seed: int)
     other.inputs = other.inputs[:, torch.randperm(24, generator=torch.Generator().manual_seed(seed))]
     train(120, site, other)
     assert site.validate() < 1.02 * alone("a").validate()
-
-
-@pytest.mark.parametrize(("without_last_layer", "is_left_out"), [(0.9, True), (0.99, False)])
-def test_the_last_layer_of_another_task_is_examined_although_the_whole_mean_passes(
-    without_last_layer: float, is_left_out: bool
-) -> None:
-    losses = {Share(0.0): 1.0, Share(1.0): 0.98, Share(1.0, True): without_last_layer}
-    found = search(losses.__getitem__, FACTORS, 0.0, has_other_task=True)
-    assert found is not None and found[:2] == (1.0, is_left_out)
-
-
-def test_another_task_may_cost_a_little_at_first_and_only_a_clear_gain_ends_its_refusal() -> None:
-    assert judge_other_task(0.01, 0.01, step=100)[0]
-    is_taken, refused = judge_other_task(0.01, 0.01, step=500)
-    assert not is_taken and not judge_other_task(refused, -0.04, step=525)[0]
-    assert judge_other_task(refused, -0.3, step=5000)[0]
-    assert not judge_other_task(-0.08, 0.09, step=2000)[0]
-
-
-@pytest.mark.parametrize("seed", [0, 1], ids=["same seed", "own seed"])
-def test_a_latecomer_catches_up_and_does_not_drag_the_other_down(seed: int) -> None:
-    board = MemoryBoard()
-    early = Site(board, "a", "b")
-    train(120, early)
-    before = early.validate()
-    late = Site(board, "b", "a", model=network(seed))
-    train(15, early, late)
-    assert len(late.told(WeightsAdopted)) == 1 and not early.told(WeightsAdopted)
-    assert early.validate() < before and late.validate() < 1.2 * before
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -191,31 +142,6 @@ def test_ruined_weights_leave_no_trace(seed: int) -> None:
         site.update()
     assert site.told(WeightsKept)
     torch.testing.assert_close(site.model.state_dict(), alone("a").model.state_dict(), rtol=0, atol=0)
-
-
-def test_a_slow_validation_is_asked_rarely_and_the_gate_guards_in_between() -> None:
-    board = MemoryBoard()
-    site, other = Site(board, "a", "b", validation_steps=8), Site(board, "b", "a")
-    train(160, site, other)
-    assert site.num_validations <= 12 < len(site.told(WeightsAveraged))
-    train(5, site)
-    before = site.validate()
-    for weight in other.model.parameters():
-        nn.init.normal_(weight, std=30.0)
-    for _ in range(20):
-        other.codistiller.step()
-        site.update()
-    assert "on local batches" in site.told(WeightsKept)[-1].why and site.validate() < 1.1 * before
-
-
-@pytest.mark.parametrize("validate", [None, lambda _model: 1.0], ids=["none", "one that reads another model"])
-def test_without_validation_the_gate_decides_and_the_last_layer_stays(validate: Any) -> None:
-    board = MemoryBoard()
-    site = Site(board, "a", "b", validate=validate)
-    train(60, site, Site(board, "b", "a"))
-    assert {(each.chosen_by, each.keeps_last_layer) for each in site.told(WeightsAveraged)} == {
-        ("gate", True)
-    }
 
 
 def test_another_architecture_only_teaches_and_teachers_take_turns() -> None:
@@ -242,40 +168,6 @@ def test_a_slow_site_keeps_what_a_finished_one_has_taught() -> None:
     assert 80 < slow.told(WeightsAveraged)[-1].step <= 121
 
 
-def test_the_search_backs_off_and_leaves_a_harmful_last_layer_out() -> None:
-    def loss_of(share: Share) -> float:
-        return 1 - share.factor / 10 + share.factor * (not share.keeps_last_layer)
-
-    assert search(loss_of, FACTORS, 0.0)[:2] == (1.0, True)
-    assert search(lambda share: (share.factor - 0.15) ** 2, FACTORS, 0.0)[:2] == (0.2, False)
-    assert search(lambda share: math.nan if share.factor else -1.0, FACTORS, 0.5).factor == 0
-
-
-def test_a_slight_harm_of_the_last_layer_is_not_taken_for_another_task() -> None:
-    def loss_of(share: Share) -> float:
-        return 1 + share.factor * (0.001 if share.keeps_last_layer else 0.002)
-
-    assert search(loss_of, FACTORS, 0.0015)[:2] == (0.5, False)
-
-
-def test_the_last_layer_is_found_wherever_it_was_registered() -> None:
-    model = nn.ModuleDict({"head": nn.Linear(8, 3), "body": nn.Linear(5, 8)})
-    assert last_layer(ModelPart.of(model), 3) == {"head.weight", "head.bias"}
-    assert not last_layer(ModelPart.of(model["head"]), 3), "nothing else could move"
-
-
-def test_a_checkpoint_that_is_many_exchanges_late_counts_and_two_snapshots_do() -> None:
-    student = ModelPart.of(nn.Linear(1, 1, bias=False))
-    averaging = WeightAveraging(student, Start(student.read()), [{"b": 1.0}], share=0.5, interval_steps=10)
-    for step in range(10, 100, 10):
-        student.state()["weight"].fill_(step)
-        averaging.remember(step)
-        averaging.hear({"b": Version(0, step)}, step)
-        assert len(averaging._snapshots) <= 2
-    move = averaging.find_move("b", Version(0, 30), {"weight": torch.full((1, 1), 34.0)}, 90)
-    assert move is not None and float(move.differences["weight"]) == pytest.approx(2.0)
-
-
 def test_a_late_checkpoint_is_judged_with_the_sites_own_of_that_time_and_undoes_no_step() -> None:
     seen: list[Tensor] = []
 
@@ -284,7 +176,7 @@ def test_a_late_checkpoint_is_judged_with_the_sites_own_of_that_time_and_undoes_
         return 1 / len(seen)
 
     board = MemoryBoard()
-    site, other = Site(board, "a", "b", validate=validate), Site(board, "b", "")
+    site, other = Site(board, "a", "b", validate=validate, length=14), Site(board, "b", "")
     twin = Site(MemoryBoard(), "a", "")
     train(10, site, twin)
     own = site.model[0].weight.detach().clone()
@@ -314,18 +206,11 @@ def test_candidates_are_judged_with_statistics_of_their_own_and_leave_none() -> 
         return site.validate(model)
 
     board = MemoryBoard()
-    site = Site(board, "a", "b", model=normed(), validate=validate)
+    site = Site(board, "a", "b", model=normed(), validate=validate, length=14)
     train(30, site, Site(board, "b", "a", model=normed()))
     norm = site.model[1]
     assert site.num_validations >= 4 and norm.training
     assert (norm.momentum, norm.num_batches_tracked, norm.running_mean.any()) == (0.0, 30, False)
-
-
-def test_a_loop_that_shows_the_gate_nothing_only_takes_what_it_has_validated() -> None:
-    board = MemoryBoard()
-    site, other = Site(board, "a", "b", validation_steps=20, outputs="none"), Site(board, "b", "a")
-    train(80, site, other)
-    assert site.told(WeightsAveraged) and all(each.loss is not None for each in site.told(WeightsAveraged))
 
 
 def test_a_validation_that_raises_on_a_neighbours_weights_refuses_them() -> None:
@@ -357,13 +242,153 @@ def test_a_site_that_came_with_a_trained_model_keeps_it_from_a_worse_one() -> No
     assert site.codistiller.teacher_versions and not site.told(WeightsAdopted)
 
 
-def test_a_refusal_outlasts_a_restart_until_the_next_validation() -> None:
+@pytest.mark.parametrize(
+    ("progress", "neighbour", "action"),
+    [
+        (0.69, "has_same_start", Action.AVERAGE),
+        (0.1, "has_same_start is_far_ahead", Action.AVERAGE),
+        (0.7, "has_same_start", Action.AVERAGE_IF_BETTER),
+        (0.4, "has_same_start is_far_behind", Action.AVERAGE_IF_BETTER),
+        (0.1, "has_same_start may_have_diverged", Action.AVERAGE_IF_BETTER),
+        (0.0, "has_first_start", Action.ADOPT),
+        (0.0, "is_far_ahead", Action.ADOPT),
+        (0.5, "has_first_start", Action.ADOPT_IF_BETTER),
+        (0.5, "has_first_start is_far_behind", Action.KEEP),
+        (0.0, "", Action.KEEP),
+    ],
+)
+def test_the_rule(progress: float, neighbour: str, action: Action) -> None:
+    facts = ["has_same_start", "has_first_start", "is_far_behind", "is_far_ahead", "may_have_diverged"]
+    assert decide(progress, **{fact: fact in neighbour.split() for fact in facts}) is action
+
+
+@pytest.mark.parametrize(("validate", "judge"), [(True, "validation"), (False, "gate")])
+def test_means_are_only_judged_after_70_percent_of_the_run(validate: bool, judge: str) -> None:
     board = MemoryBoard()
-    other = Site(board, "b", "")
-    site = Site(board, "a", "b", validate=lambda model: (model[0].weight - twin.model[0].weight).norm())
-    twin = Site(board, "a", "", num_students=0)
-    train(25, twin, site, other)
-    resumed = Site(board, "a", "b", model=site.model, validate=None)
-    resumed.codistiller.load_state_dict(site.codistiller.state_dict())
-    train(30, resumed, other)
-    assert resumed.told(WeightsKept) and not resumed.told(WeightsAveraged)
+    site = Site(board, "a", "b", **{} if validate else {"validate": None})
+    other = Site(board, "b", "a")
+    for each in (site, other):  # without noise, each mean would lower the loss
+        each.inputs[:32] = each.inputs[32:64]
+    train(120, site, other)
+    early = [each for each in site.told(WeightsAveraged) if each.step < 84]
+    assert [(each.chosen_by, each.share) for each in early] == [("rule", 0.5)] * 8
+    late = [
+        each for each in site.events if isinstance(each, WeightsAveraged | WeightsKept) and each.step >= 84
+    ]
+    assert len(late) >= 2
+    for each in late:
+        assert isinstance(each, WeightsKept) or (each.chosen_by == judge and each.loss < each.student_loss)
+
+
+def test_a_slow_validation_is_asked_rarely_and_no_mean_is_taken_without_it() -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", "b", validation_steps=8, length=10), Site(board, "b", "a")
+    train(160, site, other)
+    assert 2 <= site.num_validations <= 12
+    assert {each.chosen_by for each in site.told(WeightsAveraged)} == {"validation"}
+
+
+def test_a_latecomer_with_its_own_seed_catches_up_and_does_not_drag_the_other_down() -> None:
+    board = MemoryBoard()
+    early = Site(board, "a", "b", length=200)
+    train(120, early)
+    before = early.validate()
+    late = Site(board, "b", "a", model=network(1), length=200)
+    train(15, early, late)
+    assert len(late.told(WeightsAdopted)) == 1 and not early.told(WeightsAdopted)
+    assert early.validate() < before and late.validate() < 1.2 * before
+
+
+def test_the_mean_with_a_neighbour_that_is_far_behind_is_judged() -> None:
+    board = MemoryBoard()
+    early = Site(board, "a", "b", length=400)
+    train(120, early)
+    train(35, early, Site(board, "b", "", length=400))
+    assert early.told(WeightsAveraged) or early.told(WeightsKept)
+    assert all(each.chosen_by == "validation" for each in early.told(WeightsAveraged))
+
+
+@pytest.mark.parametrize("validate", [True, False])
+def test_a_fine_tuning_that_has_diverged_stays_out_although_its_weights_are_of_the_usual_size(
+    validate: bool,
+) -> None:
+    board, models = MemoryBoard(), [network(), network()]
+    for model in models:
+        model.load_state_dict(alone("a").model.state_dict())
+    site = Site(board, "a", "b", model=models[0], **{} if validate else {"validate": None})
+    diverged = Site(board, "b", "", model=models[1])
+    site.optimizer.param_groups[0]["lr"] = diverged.optimizer.param_groups[0]["lr"] = 0.01
+    train(1, site, diverged)
+    with torch.no_grad():
+        models[1][2].bias[0] += 0.8 * torch.cat([each.flatten() for each in models[1].parameters()]).norm()
+    train(40, site, diverged)
+    assert site.told(WeightsKept) and not site.told(WeightsAveraged)
+
+
+def test_a_checkpoint_that_is_many_exchanges_late_counts_and_two_snapshots_do() -> None:
+    origins, state = Origins(["b"]), {"weight": torch.zeros(1)}
+    for step in range(10, 100, 10):
+        state["weight"].fill_(step)
+        origins.remember(step, state, 10)
+        origins.note_announced({"b": Version(0, step)}, step)
+        assert len(origins._snapshots) <= 2
+    origin = origins.find("b", Version(0, 30), 90, 10, like_step=30)
+    Move({"weight": torch.tensor([34.0])}, origin, 0.5).add_to(state)
+    assert float(state["weight"]) == pytest.approx(92.0)
+
+
+@pytest.mark.parametrize("best", [0.0, 0.5, 1.0], ids=["own", "mean", "neighbour's"])
+def test_finish_keeps_the_best_of_three(best: float) -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", "b", length=9), Site(board, "b", "", length=9)
+    train(9, site, other)
+    other.codistiller.publish()
+    wanted = site.model[0].weight.detach().lerp(other.model[0].weight.detach(), best)
+    while (
+        site.codistiller._try_endings(lambda: float((site.model[0].weight.detach() - wanted).norm())) is None
+    ):
+        pass
+    torch.testing.assert_close(site.model[0].weight, wanted, rtol=0, atol=5e-4)
+
+
+def test_a_state_of_0_6_0_is_resumed_and_its_versions_do_not_count_again() -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", "b"), Site(board, "b", "")
+    train(15, site, other)
+    resumed = Site(board, "a", "b", model=site.model)
+    saved = {
+        "settled": {"b": [0, 10]},
+        "moved": {"b": 12},
+        "heard": {"b": []},
+        "shares": {"b": [0, 0.5, True]},
+    }
+    resumed.codistiller.load_state_dict(
+        pack(unpack(site.codistiller.state_dict()) | {"averaging": saved}, 0, [])
+    )
+    train(4, resumed, other)
+    assert not resumed.told(WeightsAveraged)
+    train(6, resumed, other)
+    assert [each.teacher_step for each in resumed.told(WeightsAveraged)] == [20]
+
+
+def test_candidates_cost_a_compiled_part_no_graphs() -> None:
+    graphs: list[object] = []
+
+    def backend(graph: Any, _: Any) -> Any:
+        graphs.append(graph)
+        return graph.forward
+
+    def compiled() -> nn.Module:
+        model = nn.Sequential(network(), nn.BatchNorm1d(4))
+        return nn.Sequential(torch.compile(model, backend=backend, fullgraph=True))
+
+    torch.compiler.reset()
+    site = Site(MemoryBoard(), "a", "b", model=compiled())
+    site.update()
+    statistics = FreshStatistics(site.codistiller.context)
+    for step in range(0, 40, 10):
+        statistics.note_batch(Batch(torch.zeros(8, 4), site.inputs[:8], None, None), step)
+    num_graphs = len(graphs)
+    with torch.no_grad(), statistics.measured():
+        assert site.model[0]._orig_mod[1].num_batches_tracked == 5
+    assert len(graphs) == num_graphs

@@ -16,7 +16,8 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import START, Snapshot
-from p2pcodistill.core.strategies.averaging.moves import WeightAveraging
+from p2pcodistill.core.strategies.averaging.moves import Move, Origin, floats_of
+from p2pcodistill.core.strategies.averaging.trials import shares_of
 from p2pcodistill.core.teachers.criterion import Criterion
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
@@ -272,35 +273,24 @@ def test_a_student_that_begins_with_its_teachers_weights_does_not_average_with_t
 
 
 def test_buffers_stay_in_their_range() -> None:
-    def counting(share: float) -> ModelPart:
-        model = nn.Linear(1, 1)
-        model.register_buffer("share", torch.tensor(share))
-        return ModelPart.of(model)
-
-    part = counting(0.9)
-    averaging = WeightAveraging(part, Start(part.read()), [{"b": 1.0}], share=0.5, interval_steps=10)
-    averaging.remember(10)
-    averaging.hear({"b": Version(0, 60)}, 12)
-    move = averaging.find_move("b", Version(0, 60), counting(0.1).state(), 14)
-    assert move is not None
-    part.state()["share"].fill_(0.2)
-    averaging.carry_out("b", move, 54)
-    assert float(part.state()["share"]) == pytest.approx(0.15)
+    state = {"share": torch.tensor(0.9)}
+    move = Move({"share": torch.tensor(0.1)}, Origin({"share": torch.tensor(0.9)}), 0.5, {"share"}).on_host(
+        state
+    )
+    state["share"].fill_(0.2)
+    move.add_to(state)
+    assert float(state["share"]) == pytest.approx(0.15)
 
 
 def test_tied_weights_move_once() -> None:
-    def tied(value: float) -> nn.Module:
+    def tied(value: float) -> ModelPart:
         model = nn.Sequential(nn.Linear(2, 2, bias=False), nn.Linear(2, 2, bias=False))
         model[1].weight = model[0].weight
         nn.init.constant_(model[0].weight, value)  # type: ignore[arg-type]
-        return model
+        return ModelPart.of(model)
 
-    student = ModelPart.of(tied(0.0))
-    averaging = WeightAveraging(student, Start(student.read()), [{"b": 1.0}], share=0.5, interval_steps=10)
-    averaging.hear({"b": Version(0, 1)}, 1)
-    move = averaging.find_move("b", Version(0, 1), ModelPart.of(tied(1.0)).state(), 1)
-    assert move is not None
-    averaging.carry_out("b", move, 1)
+    student = tied(0.0)
+    Move(floats_of(tied(1.0)), Origin(), 0.5).add_to(floats_of(student))
     assert student.module[0].weight.unique().tolist() == [0.5]  # type: ignore[index, union-attr, operator]
 
 
@@ -388,16 +378,8 @@ def test_a_site_without_teachers_ends_with_its_own_weights(exchange: ScriptedExc
 
 
 def test_under_a_schedule_the_shares_add_up_to_the_share() -> None:
-    schedule = build_topology("random-matching", list("abcdefgh")).schedule_of("a")
-    teachers = {name for table in schedule for name in table}
-    assert len(teachers) > 3
-    student, theirs = ModelPart.of(nn.Linear(1, 1)), {"weight": torch.ones(1, 1), "bias": torch.ones(1)}
-    for tensor in student.state().values():
-        tensor.zero_()
-    averaging = WeightAveraging(student, Start(student.read()), schedule, share=0.5, interval_steps=10)
-    averaging.hear(dict.fromkeys(teachers, Version(0, 1)), 1)
-    moves = [averaging.find_move(name, Version(0, 1), theirs, 1) for name in teachers]
-    assert sum(float(move.differences["bias"]) for move in moves if move) == pytest.approx(0.5)
+    shares = shares_of(build_topology("random-matching", list("abcdefgh")).schedule_of("a"), 0.5)
+    assert len(shares) > 3 and sum(shares.values()) == pytest.approx(0.5)
 
 
 def test_teachers_take_turns_if_versions_come_faster_than_means_are_tried() -> None:

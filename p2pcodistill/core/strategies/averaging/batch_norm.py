@@ -6,8 +6,10 @@ Those of the student belong to other weights. Judged with them, a good mean look
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Iterator
 
+import torch
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.distributed.meeting import has_any_failed
@@ -30,11 +32,13 @@ class FreshStatistics:
             if isinstance(each, _NormBase) and each.track_running_stats
         ]
         self._batches: list[KeptBatch] = []
+        self._next_step = 0.0
 
     def note_batch(self, batch: Batch, step: int) -> None:
         """Call this for every training batch."""
-        is_due = not self._batches or (step + 1) % self._context.config.exchange_interval_steps == 0
-        if is_due and any(norm.training for norm in self._norms):
+        if step >= self._next_step and any(norm.training for norm in self._norms):
+            assert self._context.link is not None, "there are teachers"
+            self._next_step = step + self._context.link.run_clock.interval_steps(step)
             num_rows = max(1, batch.logits.shape[0]) if batch.logits.ndim else 1
             kept = KeptBatch(batch.inputs, None, None, self._context.teachers.device)
             self._batches = [kept, *self._batches][: min(_MAX_BATCHES, -(-_MIN_ROWS // num_rows))]
@@ -58,6 +62,7 @@ class FreshStatistics:
         is_sharded = context.teachers.student.is_sharded
         try:
             with (
+                _uncompiled(),
                 same_random_numbers(context.teachers.device),
                 leaving_no_trace(context.model, keeps_hooks=is_sharded),
             ):
@@ -78,3 +83,11 @@ class FreshStatistics:
                 "forward= fails on the student, so means of weights are judged with the old statistics of batch norm, "
                 "and are refused more often: let it work on any model that it is given",
             )
+
+
+def _uncompiled() -> contextlib.AbstractContextManager[object]:
+    """Each momentum would cost a compiled part one of the eight graphs that Dynamo keeps. Importing that takes seconds."""
+    if "torch._dynamo" not in sys.modules:
+        return contextlib.nullcontext()
+    stance: contextlib.AbstractContextManager[object] = torch.compiler.set_stance("force_eager")
+    return stance

@@ -1,23 +1,35 @@
-"""Before the student's weights move towards a teacher's, the mean of both is tried on the next batches.
+"""What comes of each checkpoint of a teacher: the `rule` is asked, the move is judged if it has to be, and carried out.
 
-A teacher whose data differ may do badly on this site's, and the mean of both well. So the mean is what is judged, by the
-gate, in a model of its own beside the teachers. One mean is tried at a time, and teachers take turns. A move that the
-site's validation has just chosen (`shares`) needs no such trial.
+The site's validation judges at once. With a fixed share, or without a validation, the gate tries the mean on the next
+training batches, in a model of its own beside the teachers. It tries one mean at a time, and teachers take turns.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import tells_last
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.strategies.averaging.adoption import YOUNG_STEPS, margin_of_adoption
-from p2pcodistill.core.strategies.averaging.moves import WeightAveraging, WeightDelta, floats_of
-from p2pcodistill.core.strategies.averaging.shares import UNVALIDATED, Share, Shares
+from p2pcodistill.core.strategies.averaging.moves import (
+    Move,
+    Origin,
+    distance_and_size,
+    floats_of,
+    running_statistics,
+)
+from p2pcodistill.core.strategies.averaging.origins import Origins
+from p2pcodistill.core.strategies.averaging.rule import YOUNG_UNTIL, Action, decide
+from p2pcodistill.core.strategies.averaging.trained import TrainedTensors
+from p2pcodistill.core.strategies.averaging.validation import MoveValidation
 from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.teachers.copying import in_training_mode
+from p2pcodistill.core.teachers.gate import MEAN
 from p2pcodistill.core.telemetry.training_events import WeightsAdopted, WeightsAveraged, WeightsKept
 
 DIFFERENT_START = (
@@ -27,61 +39,81 @@ DIFFERENT_START = (
 NEVER_JUDGED = (
     "no batch was there to judge their mean by: call codistiller.loss in each update, also with weight = 0"
 )
-UNMEASURED = "the gate has no loss to try a mean by, and the validation has not judged this one"
+UNMEASURED = "the site has no loss to judge their mean by: pass join validate="
 RECOVERY_STEPS = 10
-"""A mean may cost accuracy for a few steps. For so many, it is remembered, and can be undone if training ends."""
+"""A mean may cost accuracy for a few steps. If training ends within so many, the student may go back to before it."""
+MAX_DISTANCE_RATIO = 3.0
+"""Sound sites are hardly further from each other than from their start. This is how much further a teacher may be."""
+START_MARGIN = 0.1
+"""Untrained networks differ in their loss by about this fraction."""
+_ADOPTIONS = (Action.ADOPT, Action.ADOPT_IF_BETTER)
 
 
-@dataclass(frozen=True, slots=True)
-class TakenMean:
-    """After `step` updates, these `amounts`, which are on the host, moved the student towards a version of `teacher`."""
+class RecentMean(NamedTuple):
+    """After `step` updates, the student took a mean with this version of `teacher`, which no validation had judged."""
 
     teacher: str
     version: Version
-    amounts: Mapping[str, Tensor]
     step: int
 
 
 @dataclass(frozen=True, slots=True)
-class _Trial:
+class _Proposal:
+    """`action` is None with a fixed share, for which the gate's margin alone decides."""
+
     teacher: str
     version: Version
     start: Tensor | None
-    move: WeightDelta
-    share: Share
+    action: Action | None
+    move: Move
     step: int
-    margin: float | None = None
-    """Of an adoption; None for a mean."""
 
 
 class MeanTrials:
-    """Tries what `averaging` would do with each teacher of `context`, and does it if the gate admits that.
+    """Moves the student of `context` towards its teachers. All ranks have to make the same calls at the same steps."""
 
-    Without `shares`, moves are taken whole, and no weights are adopted. All ranks have to make the same calls at the same
-    steps.
-    """
-
-    def __init__(self, context: Context, averaging: WeightAveraging, shares: Shares | None) -> None:
+    def __init__(self, context: Context) -> None:
         assert context.link is not None, "there are teachers"
-        self.averaging, self._shares = averaging, shares
         self._bank, self._gate, self._limits = context.teachers, context.gate, context.limits
         self._report, self._link, self._judge = context.report, context.link, context.judge
-        self._interval_steps = context.config.exchange_interval_steps
-        self._max_steps = max(self._interval_steps, 4 * context.config.agreement_interval_steps)
-        self._trial: _Trial | None = None
-        self._unlike_steps: dict[str, int] = {}  # since when each has had another start
+        self._config, self._ranks, self._clock = context.config, context.ranks, context.link.run_clock
+        self._student = student = context.teachers.student
+        self.is_auto = context.config.averaging_share == "auto"
+        self._shares = shares_of(context.schedule, context.config.averaging_share)
+        self._buffers, self._statistics = student.read().buffers, running_statistics(student)
+        self.origins = Origins(self._bank.teachers)
+        self.trained = TrainedTensors(student, context.ranks, context.link.optimizers)
+        self.validation = MoveValidation(context)
+        self._trial: _Proposal | None = None
+        self._first_loss: float | None = None  # of the weights that the student came with
+        self._early: dict[str, float | None] = {}  # the student's last exchange when these came early
+        self._tried_steps = dict.fromkeys(self._bank.teachers, -1)
+        self._unlike: dict[str, int] = {}  # since which step each has had another start
         self._told: set[str] = set()  # of whom it has been said that they only teach
         self.refused: set[str] = set()
         """The teachers whose last mean was not taken."""
-        self.recent: TakenMean | None = None
-        """The last mean that was taken, unless that is more than `RECOVERY_STEPS` ago, or another has been tried since."""
-        self._tried_steps = dict.fromkeys(self._bank.teachers, -1)
-        self._adoption_steps: dict[
-            str, int
-        ] = {}  # from which each teacher's weights may be tried whole again
+        self.suspected: set[str] = set()
+        """Those of them whose weights may have diverged."""
+        self.recent: RecentMean | None = None
+        """While this is set, the gate's model for trials holds the student from before that mean."""
+
+    def after_first_update(self, step: int) -> None:
+        """Until then, a script may still be loading its weights and its validation."""
+        self.trained.after_first_update(step)
+        if self.is_auto and self._clock.progress(step) <= YOUNG_UNTIL:
+            self._first_loss = self.validation.own_loss()
+
+    def remember(self, step: int) -> None:
+        """Call this when the student publishes, after `step` updates."""
+        if self._unlike.keys() != self._bank.teachers.keys():
+            names = [name for name in self.trained.names(step) if name not in self._buffers]
+            with in_training_mode(self._student.module):
+                state = floats_of(self._student)
+                own = {name: state[name] for name in names}
+                self.origins.remember(step, own, self._clock.interval_steps(step))
 
     def advance(self, step: int) -> None:
-        """After `step` updates and a round of agreement: end the present trial if there is a result, and begin the next."""
+        """After `step` updates and a round of agreement: end the gate's trial if there is a result, and go on."""
         if self.recent is not None and step - self.recent.step > RECOVERY_STEPS:
             self.recent = None
         if self._trial is not None and not self._conclude(self._trial, step):
@@ -89,179 +121,262 @@ class MeanTrials:
         self._trial = None
         versions = self._bank.versions
         for name in sorted(versions, key=self._tried_steps.__getitem__):
-            if self._trial is None and name not in self._limits.expired:
-                self._consider(name, versions[name], step)
+            version = versions[name]
+            is_new = self.origins.is_new(name, version)
+            is_due = not self._is_early(name, version, step) if is_new else self._counts_again(name, step)
+            if is_due and self._trial is None and name not in self._limits.expired:
+                with torch.no_grad():
+                    self._consider(name, version, step, is_new=is_new)
+                self.origins.settle(name, version)
 
     def stop(self) -> None:
-        """Forget the present trial."""
+        """Forget the gate's present trial."""
         if self._trial is not None:
             self._gate.end_trial()
             self._trial = None
-
-    def skip_present(self) -> None:
-        """The student has begun anew with a teacher's weights: only newer versions count."""
-        for name, version in self._bank.versions.items():
-            self.averaging.settle(name, version)
 
     def is_like(self, name: str) -> bool:
         """Whether this teacher has the student's definition, and began with the same weights."""
         teacher = self._bank.teachers[name]
         told = teacher.start if self._bank.is_like_student(name) else None
-        teacher.is_averaged = self.averaging.is_like(name, told)
+        self._link.start.reconsider(told)
+        teacher.is_averaged = self._link.start.is_same(told)
         return teacher.is_averaged
 
-    def _consider(self, name: str, version: Version, step: int) -> None:
-        is_new = self.averaging.is_new(name, version)
-        if not (is_new or self._counts_again(name, version, step)):
-            return
-        is_like = self.is_like(name)
-        if not self._try_adoption(name, version, step, is_like=is_like):
-            if is_like:
-                self._try_mean(name, version, step, is_new=is_new)
-            else:
-                self._tell_unlike(name, version, step)
-        self.averaging.settle(name, version)
+    # --- when a checkpoint counts ----------------------------------------------------------------------------------------
 
-    def _counts_again(self, name: str, version: Version, step: int) -> bool:
-        """A slow site would forget what a teacher has taught once that has finished. So the teacher's last weights count
-        at each exchange, until the site has made as many steps."""
-        is_due = (
-            self._shares is not None and self._tried_steps[name] + self._interval_steps <= step < version.step
+    def _is_early(self, name: str, version: Version, step: int) -> bool:
+        """A faster site that waits for this one sends its checkpoint first. That is kept for the student's next exchange,
+        so that both take the mean of the same two checkpoints."""
+        clock = self._clock
+        if clock.published is None or not self._config.wait_s or name not in clock.told:
+            return False
+        ahead = (clock.told[name].progress - clock.published) / clock.interval(step)
+        if 0.5 < ahead < 1.5 and self.is_like(name):
+            return self._early.setdefault(name, clock.published) == clock.published
+        return False
+
+    def _counts_again(self, name: str, step: int) -> bool:
+        """A slow site that nobody waits for would forget what a teacher has taught once that has finished. So the teacher's
+        last weights count at each exchange, until the site has made as many steps."""
+        teacher, next_step = (
+            self._bank.teachers[name],
+            self._tried_steps[name] + self._clock.interval_steps(step),
         )
-        return is_due and tells_last(self._bank.teachers[name].start) and self.is_like(name)
+        if not self.is_auto or self._config.wait_s or teacher.version is None:
+            return False
+        return next_step <= step < teacher.version.step and tells_last(teacher.start) and self.is_like(name)
 
-    def _tell_unlike(self, name: str, version: Version, step: int) -> None:
-        if self._shares is None:
-            why = DIFFERENT_START
-        elif not self._bank.is_like_student(name):
-            why = "it has another architecture"
-        elif self._bank.teachers[name].start is None:
-            why = "it does not average, so that its checkpoints are too coarse: give it --average, too"
-        elif step - self._unlike_steps.setdefault(name, step) >= max(
-            2 * YOUNG_STEPS, 2 * self._interval_steps
-        ):
-            why = "it started from other weights, and neither site has taken over the other's; a common seed avoids that"
-        else:
-            return  # it may be taking over this site's
+    # --- what is proposed ------------------------------------------------------------------------------------------------
+
+    def _consider(self, name: str, version: Version, step: int, *, is_new: bool) -> None:
+        self._early.pop(name, None)
+        is_like, clock = self.is_like(name), self._clock
+        if is_like:
+            self._unlike.pop(name, None)
+        elif why := self._why_never(name):
+            self._unlike.setdefault(name, step)
+            self._tell_once(name, version, step, why)
+            return
+        lead, far = clock.lead(name, version.step, step), clock.far(name, step)
+        origin: Origin | None = Origin()
+        if is_like and is_new:
+            like_step = step - lead * clock.length(step)
+            origin = self.origins.find(name, version, step, clock.interval_steps(step), like_step=like_step)
+        if origin is None:
+            return
+        names = [each for each in self.trained.names(step) if not is_like or each not in self._statistics]
+        told = self._bank.teachers[name].start
+        assert told is not None, "it has told its start"
+        with self._bank.opened(name) as state:
+            theirs = {each: state[each] for each in names}
+            action, is_suspect = None, not self.is_auto
+            if self.is_auto:
+                is_suspect = is_like and self._may_have_diverged(theirs, version, step)
+                action = decide(
+                    clock.progress(step),
+                    has_same_start=is_like,
+                    has_first_start=float(told.double().sum())
+                    < float(self._link.start.describe().double().sum()),
+                    is_far_behind=lead > far,
+                    is_far_ahead=-lead > far,
+                    may_have_diverged=is_suspect,
+                )
+            (self.suspected.add if is_suspect else self.suspected.discard)(name)
+            if action is not Action.KEEP:
+                move = Move(theirs, origin, self._shares[name] if is_like else 1.0, self._buffers)
+                self._propose(_Proposal(name, version, told, action, move, step))
+        if not (is_like or self.is_like(name)):
+            patience_steps = (
+                3 * clock.interval_with(name, step) * clock.length(step)
+            )  # it may adopt this site's
+            if step - self._unlike.setdefault(name, step) >= patience_steps:
+                why = "it started from other weights, and neither site has taken over the other's; a common seed avoids that"
+                self._tell_once(name, version, step, why)
+
+    def _why_never(self, name: str) -> str:
+        """Why the student cannot come to share the start of this teacher; empty if it can."""
+        told, own = self._bank.teachers[name].start, self._link.start.describe()
+        if not self.is_auto:
+            return DIFFERENT_START
+        if not self._bank.is_like_student(name):
+            return "it has another architecture"
+        if told is None:
+            return "it does not average, so that its checkpoints are too coarse: give it --average, too"
+        return "" if (told.shape, told.dtype) == (own.shape, own.dtype) else DIFFERENT_START
+
+    def _tell_once(self, name: str, version: Version, step: int, why: str) -> None:
         if name not in self._told:
             self._told.add(name)
             self._report(WeightsKept(step, name, *version, why))
 
-    def _try_adoption(self, name: str, version: Version, step: int, *, is_like: bool) -> bool:
-        """Whether the teacher's weights have replaced the student's, or are on trial for that."""
-        told, own = self._bank.teachers[name].start, self.averaging.start.describe()
-        if self._shares is None or not self._bank.is_like_student(name) or told is None:
-            return False
-        if (told.shape, told.dtype) != (own.shape, own.dtype) or step < self._adoption_steps.get(name, 0):
-            return False
-        margin = margin_of_adoption(
-            step, version.step, self._interval_steps, None if is_like else (own, told)
-        )
-        if margin is None or not (margin > 0 or self._shares.has_time(name, step)):
-            return False
-        self.recent = None  # its memory is needed
-        with self._bank.opened(name) as theirs:
-            move = self.averaging.move_onto(theirs)
-        share = self._shares.of_adoption(name, move, margin)
-        self._adoption_steps[name] = 2 * step
-        if share.factor:
-            self._begin(name, version, move, share, step, margin)
-        return bool(share.factor)
+    def _may_have_diverged(self, theirs: Mapping[str, Tensor], version: Version, step: int) -> bool:
+        """Whether these weights are further from the student's than zero is, or than training in their steps explains."""
+        names = [name for name in theirs if name not in self._buffers]
+        with in_training_mode(self._student.module):
+            distance, size = distance_and_size(floats_of(self._student), theirs, names, self._ranks)
+            travelled = self._link.start.distance_to(self._student.read(), names)
+        is_near = distance < min(size, MAX_DISTANCE_RATIO * max(1.0, version.step / step) * travelled)
+        return self._ranks.min_max(not is_near and distance != 0)[1] > 0
 
-    def _try_mean(self, name: str, version: Version, step: int, *, is_new: bool) -> None:
-        self.recent = None  # its memory is needed
-        with self._bank.opened(name) as theirs:
-            averaging = self.averaging
-            move = (
-                averaging.find_move(name, version, theirs, step)
-                if is_new
-                else averaging.move_again(name, theirs)
-            )
-        if move is None:
-            return
+    # --- who judges it ---------------------------------------------------------------------------------------------------
+
+    def _propose(self, proposal: _Proposal) -> None:
+        name, step = proposal.teacher, proposal.step
         self._tried_steps[name] = step
-        share = Share(1.0) if self._shares is None else self._shares.of_mean(name, move, step)
-        if share.factor:
-            self._begin(name, version, move, share, step)
-        elif share.keeps_last_layer:
-            self._refuse(
-                name,
-                version,
-                step,
-                "their tasks or mixes of classes differ, and averaging has not lowered the validation loss enough",
-            )
-        else:
-            self._refuse(name, version, step, "no share of its weights has lowered the validation loss")
-
-    def _begin(
-        self,
-        name: str,
-        version: Version,
-        move: WeightDelta,
-        share: Share,
-        step: int,
-        margin: float | None = None,
-    ) -> None:
-        move = move.scaled(share.factor, but=() if self._shares is None else self._shares.left_out(share))
-        told = self._bank.teachers[name].start
-        trial = _Trial(name, version, told, move, share, step, margin)
-        if share.loss is not None:
-            self._take(trial, step, share.loss, share.own_loss)
+        if proposal.action is Action.AVERAGE:
+            self._take(proposal, step)
             return
-        self._bank.set_mean(move.amounts(floats_of(self._bank.student)), like=name)
+        if self.is_auto and self._judge.is_available:
+            is_first = proposal.action is Action.ADOPT and name not in self._unlike
+            if not (is_first or self.validation.has_time(name, step)):
+                return
+            self.recent = None
+            if (losses := self.validation.losses(name, proposal.move)) is not None:
+                if self._is_good(proposal.action, *losses):
+                    self._take(proposal, step, *losses, chosen_by="validation")
+                else:
+                    self._refuse(proposal, step, "their mean did not lower the validation loss")
+                return
+        self.recent = None
+        with in_training_mode(self._student.module):
+            self._trial = replace(proposal, move=proposal.move.on_host(floats_of(self._student)))
+            self._bank.copy_student(like=name)
+        with self._bank.opened(MEAN) as mean:
+            proposal.move.add_to(mean)
         self._gate.begin_trial()
-        self._trial = trial
 
-    def _conclude(self, trial: _Trial, step: int) -> bool:
-        """Whether the trial has ended, and with it all that follows from its result."""
-        is_last_chance = step >= trial.step + self._max_steps
+    def _is_good(self, action: Action | None, loss: float, own_loss: float) -> bool:
+        """A common start may cost what the site has learnt in this launch, but not what it came with: a site with few steps
+        may have loaded a trained model."""
+        return loss < own_loss or (action is Action.ADOPT and loss < (self.start_loss or -math.inf))
+
+    @property
+    def start_loss(self) -> float | None:
+        """Weights with a higher validation loss are worse than those that the student came with."""
+        return None if self._first_loss is None else self._first_loss + START_MARGIN * abs(self._first_loss)
+
+    def _conclude(self, trial: _Proposal, step: int) -> bool:
+        """Whether the gate's trial has ended, and with it all that follows from its result."""
+        max_steps = max(self._clock.interval_steps(step), 4 * self._config.agreement_interval_steps)
+        is_last_chance = step >= trial.step + max_steps
         verdict = self._gate.conclude_trial(is_last_chance=is_last_chance)
         if verdict is None and not is_last_chance:
             return False
         self._gate.end_trial()
         why = NEVER_JUDGED if verdict is None else verdict.why
-        if verdict and verdict.loss is None and self._shares is not None and self._judge.is_available:
-            why = why or UNMEASURED
+        if verdict is not None and not why and trial.action is not None:
+            if verdict.loss is None or verdict.student_loss is None:
+                why = UNMEASURED
+            elif trial.action is not Action.ADOPT and not verdict.loss < verdict.student_loss:
+                why = "their mean did not lower the loss on local batches"
         if trial.teacher in self._limits.expired:
             why = "it is too old by now, or not trusted any more"
         if verdict is None or why:
-            self._refuse(trial.teacher, trial.version, step, why)
-        elif trial.margin is None or _is_within(trial.margin, verdict.loss, verdict.student_loss):
-            self._take(trial, step, verdict.loss, verdict.student_loss)
+            self._refuse(trial, step, why)
+        else:
+            with torch.no_grad():
+                self._take(trial, step, verdict.loss, verdict.student_loss, chosen_by="gate")
         return True
 
-    def _refuse(self, name: str, version: Version, step: int, why: str) -> None:
-        self.refused.add(name)
-        self._report(WeightsKept(step, name, *version, why))
+    # --- what comes of it ------------------------------------------------------------------------------------------------
 
-    def _take(self, trial: _Trial, step: int, loss: float | None, own_loss: float | None) -> None:
-        name, share = trial.teacher, trial.share
+    def _refuse(self, proposal: _Proposal, step: int, why: str) -> None:
+        if proposal.action not in _ADOPTIONS:
+            self.refused.add(proposal.teacher)
+            self._report(WeightsKept(step, proposal.teacher, *proposal.version, why))
+
+    def _take(
+        self,
+        proposal: _Proposal,
+        step: int,
+        loss: float | None = None,
+        own_loss: float | None = None,
+        *,
+        chosen_by: str = "rule",
+    ) -> None:
+        name, version, move = proposal.teacher, proposal.version, proposal.move
         self.refused.discard(name)
-        self.recent = TakenMean(name, trial.version, self.averaging.carry_out(name, trial.move, step), step)
-        self._link.note_move(self.recent.amounts)
-        if trial.margin is None:
-            chosen_by = "" if self._shares is None else "gate" if share is UNVALIDATED else "validation"
+        self.suspected.discard(name)
+        may_end_soon = chosen_by == "gate" or (chosen_by == "rule" and self._clock.is_assumed(step))
+        self.trained.names(step)
+        with in_training_mode(self._student.module):
+            if may_end_soon and self.recent is None and proposal.action not in _ADOPTIONS:
+                self._bank.copy_student(like=name)
+                self.recent = RecentMean(name, version, step)
+            state = floats_of(self._student)
+            self._link.note_move(move.amounts(state))
+            move.add_to(state)
+            self.trained.note_move(state)
+        if proposal.action in _ADOPTIONS:
+            self._begin_anew(proposal, loss if chosen_by == "validation" else None)
+            self._report(WeightsAdopted(step, name, *version, loss, own_loss))
+        else:
+            self.origins.note_move(name)
+            chosen_by = chosen_by if self.is_auto else ""
             self._report(
-                WeightsAveraged(
-                    step,
-                    name,
-                    *trial.version,
-                    loss,
-                    own_loss,
-                    share=trial.move.share,
-                    keeps_last_layer=share.keeps_last_layer,
-                    chosen_by=chosen_by,
-                )
+                WeightsAveraged(step, name, *version, loss, own_loss, share=move.share, chosen_by=chosen_by)
             )
-            return
-        self.averaging.forget_snapshots()
-        if not self.averaging.start.is_same(trial.start):
-            self.averaging.start.adopt(trial.start, self._bank.student.read())
-            self._adoption_steps[name] = step + step // 4  # it may soon pass on another start
+
+    def _begin_anew(self, adoption: _Proposal, loss: float | None) -> None:
+        """The student has a teacher's weights, and passes their start on at once if its neighbours are waiting."""
+        self.origins.forget_snapshots()
+        self._link.start.adopt(adoption.start, self._student.read())
+        self._first_loss, self._clock.owes_exchange = loss, True
+        self._unlike.clear()
+        for name in self._bank.versions:
             self.is_like(name)
-        self._report(WeightsAdopted(step, name, *trial.version, loss, own_loss))
+        self._warn_of_other_constants(adoption)
+
+    def _warn_of_other_constants(self, adoption: _Proposal) -> None:
+        with in_training_mode(self._student.module), self._bank.opened(adoption.teacher) as theirs:
+            own = floats_of(self._student)
+            frozen = [name for name in own if name not in adoption.move.theirs and name not in self._buffers]
+            distance, size = distance_and_size(own, theirs, frozen, self._ranks)
+        if distance > size / 2:
+            self._judge.warn(
+                "frozen",
+                f"the weights that this site does not train, such as {frozen[0]!r}, stay as they are, but differ from "
+                f"{adoption.teacher}'s, so averaging the rest may do harm: give all sites the same seed or pretrained model",
+            )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Plain data."""
+        return self.origins.state_dict() | self.trained.state_dict()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from `state`."""
+        self.origins.load_state_dict(state)
+        self.trained.load_state_dict(state)
 
 
-def _is_within(margin: float, loss: float | None, own_loss: float | None) -> bool:
-    """A site never gives up its weights for some that it could not measure."""
-    return loss is not None and own_loss is not None and loss < own_loss + margin * abs(own_loss)
+def shares_of(schedule: Sequence[Mapping[str, float]], share: float | str) -> dict[str, float]:
+    """The mixing coefficient of each teacher. With "auto", the site counts as much as each of them.
+
+    Every version of every teacher counts, whoever's turn it is. So the coefficients are means over the tables."""
+    shares = {name: 0.0 for table in schedule for name in table}
+    total = len(shares) / (len(shares) + 1) if isinstance(share, str) else share
+    for table in schedule:
+        for name, weight in table.items():
+            shares[name] += total * weight / sum(table.values()) / len(schedule)
+    return shares

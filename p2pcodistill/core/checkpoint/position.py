@@ -1,0 +1,46 @@
+"""What the checkpoints of a site that waits for its neighbours tell of its progress.
+
+It travels as the tensor `METADATA`, which is no part of the schema, so that releases without waiting pass over it
+in a whole checkpoint. They refuse a checkpoint in fragments that has it.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from dataclasses import replace
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
+
+_LAYOUT = struct.Struct("<4sdd?")
+_MAGIC = b"pos1"
+POSITION_BYTES = _LAYOUT.size
+
+
+class Position(NamedTuple):
+    """Both numbers are fractions of the site's run. `progress` exceeds 1 if the run is longer than was assumed."""
+
+    progress: float
+    interval: float
+    """The time between two exchanges."""
+    is_last: bool
+
+    def add_to(self, snapshot: Snapshot) -> Snapshot:
+        """The same snapshot, which also tells this position."""
+        note = torch.tensor([*_LAYOUT.pack(_MAGIC, *self)], dtype=torch.uint8, device="cpu")
+        return replace(
+            snapshot, tensors=snapshot.tensors | {METADATA: note}, buffers=snapshot.buffers | {METADATA}
+        )
+
+    @classmethod
+    def read_from(cls, note: Tensor | None) -> Position | None:
+        """The position in a peer's tensor `METADATA`; None for anything else."""
+        if note is None or note.dtype != torch.uint8 or note.shape != (POSITION_BYTES,):
+            return None
+        magic, progress, interval, is_last = _LAYOUT.unpack(bytes(note.tolist()))
+        is_valid = magic == _MAGIC and 0 <= progress < math.inf and 1e-12 < interval <= 1
+        return cls(progress, interval, is_last) if is_valid else None

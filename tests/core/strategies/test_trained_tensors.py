@@ -1,0 +1,204 @@
+"""No mean, adoption or final mean changes a tensor that the site's own training does not change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from core.codistill.scripted import descend
+from torch import Tensor, nn
+
+from p2pcodistill import CodistillationConfig, Codistiller
+from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import (
+    FinalMeanTried,
+    WeightsAdopted,
+    WeightsAveraged,
+    WorkerWarned,
+)
+from p2pcodistill.simulation.board import MemoryBoard
+
+NUM_STEPS = 60
+
+
+class Network(nn.Module):
+    def __init__(self, seed: int, constant: float) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.backbone, self.norm = nn.Linear(8, 8), nn.BatchNorm1d(8)
+        torch.manual_seed(seed)
+        self.head = nn.Linear(8, 1)
+        self.criterion = nn.BCEWithLogitsLoss(pos_weight=torch.tensor([constant]))
+        self.register_buffer("offset", torch.full((8,), constant / 10))
+        self.register_buffer("running", torch.tensor(constant))
+        self.detaches = False
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        features = self.norm(self.backbone(inputs - self.offset))
+        return self.head(features.detach() if self.detaches else features)
+
+
+def everything(model: Network) -> torch.optim.Optimizer:
+    return torch.optim.SGD(model.parameters(), 0.1)
+
+
+def without_gradient(model: Network) -> torch.optim.Optimizer:
+    model.backbone.requires_grad_(False)
+    return everything(model)
+
+
+def left_out(model: Network) -> torch.optim.Optimizer:
+    return torch.optim.SGD([*model.head.parameters(), *model.norm.parameters()], 0.1)
+
+
+def at_rate_zero(model: Network) -> torch.optim.Optimizer:
+    groups = [{"params": model.head.parameters()}, {"params": model.backbone.parameters(), "lr": 0.0}]
+    return torch.optim.SGD(groups, 0.1)
+
+
+def detached(model: Network) -> torch.optim.Optimizer:
+    model.detaches = True
+    return everything(model)
+
+
+def by_hand(model: Network) -> None:
+    return None
+
+
+class Site:
+    def __init__(
+        self,
+        board: MemoryBoard,
+        name: str,
+        model: Network,
+        make: Callable[[Network], Any] = everything,
+        share: float | str = "auto",
+    ) -> None:
+        self.model, self.optimizer, self.events = model, make(model), list[Event]()
+        self.inputs = torch.randn(256, 8, generator=torch.Generator().manual_seed(ord(name)))
+        self.labels, other = (self.inputs[:, :1] > 0).float(), "ab".replace(name, "")
+        self.codistiller = Codistiller(
+            model,
+            CodistillationConfig(
+                averaging_share=share, burn_in_steps=0, exchange_interval_steps=5, weight=0.0
+            ),
+            exchange=board.exchange(name, other, on_event=self.events.append),
+            teachers=[{other: 1.0}],
+            validate=self.loss,
+            outputs="multi-label",
+            progress=Progress(NUM_STEPS),
+            clock=lambda: 0.0,
+        )
+
+    def loss(self, model: Any) -> Tensor:
+        return model.criterion(model(self.inputs), self.labels)
+
+    def update(self) -> None:
+        self.model.zero_grad()
+        logits = self.model(self.inputs)
+        loss = self.model.criterion(logits, self.labels)
+        (loss + self.codistiller.loss(logits, self.inputs, self.labels)).backward()
+        descend(self.model.head, 0.1) if self.optimizer is None else self.optimizer.step()
+        self.codistiller.step()
+
+    def end(self) -> None:
+        """The mean of both sites seems best."""
+        losses = iter([9.0, 8.0])
+        while self.codistiller._try_endings(lambda: next(losses, 9.0)) is None:
+            pass
+
+    def has(self, kind: type[Event]) -> bool:
+        return any(isinstance(event, kind) for event in self.events)
+
+
+def train(num_steps: int, *sites: Site) -> None:
+    for _ in range(num_steps):
+        for site in sites:
+            site.update()
+
+
+@pytest.mark.parametrize("share", ["auto", 0.5])
+@pytest.mark.parametrize("freeze", [without_gradient, left_out, at_rate_zero, detached, by_hand])
+def test_means_leave_frozen_weights_and_constants_alone(freeze: Any, share: float | str) -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", Network(0, 19.0), freeze, share), Site(board, "b", Network(0, 1.0))
+    site.model.norm.eval()
+    own = site.model.state_dict()
+    kept = {
+        name: own[name].clone() for name in own if not name.startswith(("head", "norm.weight", "norm.bias"))
+    }
+    train(NUM_STEPS, site, other)
+    other.codistiller.publish()
+    site.end()
+    assert site.has(WeightsAveraged)
+    assert [each.is_kept for each in site.events if isinstance(each, FinalMeanTried)] == [True]
+    torch.testing.assert_close({name: own[name] for name in kept}, kept, rtol=0, atol=0)
+
+
+def test_an_adoption_leaves_them_alone_and_tells_of_a_backbone_that_differs() -> None:
+    board = MemoryBoard()
+    ahead = Site(board, "b", Network(1, 1.0))
+    train(NUM_STEPS, ahead)
+    site = Site(board, "a", Network(2, 2.0), without_gradient)
+    site.model.backbone.weight.data[4:].neg_()
+    backbone = site.model.backbone.weight.clone()
+    train(5, site)
+    assert site.has(WeightsAdopted) and site.model.criterion.pos_weight == 2.0
+    assert torch.equal(site.model.backbone.weight, backbone)
+    assert any("'backbone.weight'" in each.why for each in site.events if isinstance(each, WorkerWarned))
+
+
+def test_an_adoption_during_warm_up_takes_weights_that_have_not_moved_yet() -> None:
+    board = MemoryBoard()
+    ahead = Site(board, "b", Network(1, 1.0))
+    train(NUM_STEPS, ahead)
+    site = Site(board, "a", Network(2, 1.0), lambda model: torch.optim.SGD(model.parameters(), 0.0))
+    train(5, site)
+    torch.testing.assert_close(site.model.head.weight, ahead.model.head.weight, rtol=0, atol=1e-2)
+
+
+def test_a_layer_joins_in_once_it_is_unfrozen_and_leaves_once_it_is_frozen() -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", Network(0, 1.0), without_gradient), Site(board, "b", Network(0, 1.0))
+
+    def distance() -> float:
+        return float((site.model.backbone.weight - other.model.backbone.weight).detach().norm())
+
+    train(20, site, other)
+    before = distance()
+    site.model.backbone.requires_grad_(True)
+    train(12, site, other)
+    assert distance() < before / 2
+    site.model.backbone.requires_grad_(False)
+    train(1, site, other)
+    frozen, num_events = site.model.backbone.weight.clone(), len(site.events)
+    train(9, site, other)
+    assert any(isinstance(each, WeightsAveraged) for each in site.events[num_events:])
+    assert torch.equal(site.model.backbone.weight, frozen)
+
+
+def test_a_buffer_that_training_changes_is_averaged_unless_it_is_the_criterions() -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", Network(0, 2.0)), Site(board, "b", Network(0, 1.0))
+    for _ in range(30):
+        site.model.running += 1e-3
+        site.model.criterion.pos_weight += 1e-3
+        train(1, site, other)
+    assert site.model.running < 1.2 and site.model.criterion.pos_weight == pytest.approx(2.03)
+
+
+def test_a_schedule_free_optimizer_does_not_pull_an_adoption_back() -> None:
+    from schedulefree import AdamWScheduleFree
+
+    board = MemoryBoard()
+    ahead = Site(board, "b", Network(1, 1.0))
+    train(NUM_STEPS, ahead)
+    site = Site(board, "a", Network(2, 1.0), lambda model: AdamWScheduleFree(model.parameters(), 1e-4))
+    site.optimizer.train()
+    train(30, site)
+    site.optimizer.eval()
+    assert site.has(WeightsAdopted)
+    torch.testing.assert_close(site.model.head.weight, ahead.model.head.weight, rtol=0, atol=2e-2)
