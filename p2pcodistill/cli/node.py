@@ -26,6 +26,7 @@ _KEYS_OF_FLAGS: dict[str, tuple[str, ...]] = {
     **{name: (name,) for name in ("name", "listen", "peers", "identity", "topology", "run", "run_folder")},
     "task": ("task", "name"),
     "data": ("task", "data"),
+    "baseline": ("trains_baseline",),
     "average": ("codistillation", "averaging_share"),
 }
 _COULD_AVERAGE = (
@@ -102,6 +103,12 @@ def add_node(commands: Commands) -> None:
         type=seconds,
         help="keep pace with the other sites, and give one up once it has made no progress for this long",
     )
+    node.add_argument(
+        "--baseline",
+        action="store_true",
+        default=None,
+        help="after the run, also train alone, to see whether this site has gained",
+    )
     add_set(node)
     node.add_argument(
         "--check",
@@ -176,6 +183,17 @@ def _node(options: argparse.Namespace) -> int:
         for warning in overview_of(config.task.located_in(base_folder)).warnings:
             print(f"p2pcodistill: {escaped(warning)}", file=sys.stderr)
 
+    baseline = None
+    if config.trains_baseline and config.group.program is not None:
+        from p2pcodistill.cli.baseline import ScriptBaseline
+
+        baseline = ScriptBaseline(config, base_folder)
+        if baseline.is_all_that_is_left():
+            print(
+                "The run has finished, so only its baseline is trained. A new training needs another --run."
+            )
+            return asyncio.run(baseline.conclude())
+
     async def run() -> int:
         with make_view(f"{config.run}: {config.name}", sys.stdout) as view:
             node = Node(
@@ -215,6 +233,9 @@ def _node(options: argparse.Namespace) -> int:
                 print(f"p2pcodistill: {node.state.steps_judged.in_words}", file=sys.stderr)
             if options.describe:
                 print_table_one(node.run_folder)
+        status = outcome.exit_status
+        if baseline is not None and not status:
+            status = await baseline.conclude()
         folder, here = node.run_folder, Path.cwd()
         folder = folder.relative_to(here) if folder.is_relative_to(here) else folder
         hint = (
@@ -225,12 +246,13 @@ def _node(options: argparse.Namespace) -> int:
             print(told, flush=True)
         except OSError:  # nobody reads the output any more, which must not change the exit status
             drop_output()
-        return outcome.exit_status
+        return status
 
     with (
         describing(options.describe),
         evaluating(options.evaluate),
         advising_new_run(options.words, config, base_folder),
+        baseline.comparing() if baseline else contextlib.nullcontext(),
     ):
         return asyncio.run(run())
 
@@ -328,6 +350,7 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
         "listen": options.listen,
         "topology": options.topology and map_files(options.topology, lambda path: str(Path(path).absolute())),
         "run": options.run,
+        "trains_baseline": options.baseline,
         "identity": options.identity and str(Path(options.identity).absolute()),
         "run_folder": options.run_folder and str(Path(options.run_folder).absolute()),
     }

@@ -1,10 +1,18 @@
-"""Real sites whose script is started again after its run has finished."""
+"""Real sites whose script is started again after its run has finished: by the user, or alone for its baseline."""
 
+import asyncio
+import io
 import json
+import os
+import sys
 
 import pytest
+from helpers.ports import free_ports
 
+from p2pcodistill.core.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE
+from p2pcodistill.core.group.job.key import JobKey
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.simulation.reporting import report_runs
 
 TRAIN = """
 import pathlib, sys, time, torch, p2pcodistill
@@ -38,10 +46,11 @@ WAYS = {
 }
 
 
-async def finished_pair(sites, monkeypatch, way, **keys):
+async def finished_pair(sites, monkeypatch, way, *arguments, **keys):
     monkeypatch.chdir(sites.folder)
     (sites.folder / "train.py").write_text(TRAIN)
-    berlin, lagos = sites.make("berlin", "lagos", group={"script": "train.py"}, **WAYS[way])
+    group = {"script": "train.py", "script_arguments": [*arguments]}
+    berlin, lagos = sites.make("berlin", "lagos", group=group, **WAYS[way])
     berlin.set(**keys)
     await sites.start_together(berlin, lagos)
     assert (await berlin.wait(), await lagos.wait()) == (0, 0), berlin.log() + lagos.log()
@@ -67,3 +76,56 @@ async def test_a_folder_that_0_6_0_has_finished_refuses_step_0_and_keeps_all(sit
     assert (sites.folder / "berlin.pt").read_bytes() == model
     after = SiteHistory.read(berlin.run_folder / "events.jsonl")
     assert (after.reached_end, after.evaluations) == (True, before.evaluations)
+
+
+async def test_a_job_is_refused_and_its_node_waits_for_another(sites):
+    (sites.folder / "train.py").write_text(TRAIN)
+    address = f"tcp://127.0.0.1:{free_ports(1)[0]}"
+    berlin, _ = sites.make("berlin", "lagos", job={"listen": address}, linger_s=0.0)
+    JobKey.of(berlin.identity, run="test", site="berlin").save(sites.folder / "job.key")
+    told = {
+        JOB_KEY_VARIABLE: "job.key",
+        NODE_VARIABLE: address,
+        "P2PCODISTILL_SITE_NUMBER": "0",
+        "P2PCODISTILL_NUM_SITES": "2",
+    }
+
+    async def launch():
+        await berlin.start()
+        job = await asyncio.create_subprocess_exec(
+            sys.executable,
+            "train.py",
+            cwd=sites.folder,
+            env=os.environ | told,
+            stderr=asyncio.subprocess.PIPE,
+        )
+        return (await job.communicate())[1].decode(), job.returncode
+
+    assert (await launch())[1] == 0, berlin.log()
+    await berlin.wait()
+    said, status = await launch()
+    assert status and "--run test-2" in said
+    await berlin.until("job-awaited", lambda record: "--run test-2" in record["why"])
+
+
+@pytest.mark.parametrize(("way", "is_asked_later"), [("averaging", False), ("global model", True)])
+async def test_a_baseline_gives_the_verdict_and_changes_no_file(sites, monkeypatch, way, is_asked_later):
+    """The script would resume from the model that the run has saved in the working folder, and then overwrite it."""
+    berlin = await finished_pair(sites, monkeypatch, way, "--resume", trains_baseline=not is_asked_later)
+    if is_asked_later:
+        await berlin.start("--baseline")
+        assert await berlin.wait() == 0, berlin.log()
+        assert len(berlin.all("node-started")) == 1
+    baseline = berlin.run_folder / "baseline"
+    assert (
+        (baseline / "site.txt").read_text() == (berlin.run_folder / "site.txt").read_text() == "berlin 0 2 0"
+    )
+    (lone,) = baseline.glob("mirror/**/berlin.pt")
+    model = sites.folder / "berlin.pt"
+    assert model.stat().st_mtime < (baseline / "config.json").stat().st_mtime
+    assert model.read_bytes() != lone.read_bytes()
+    report_runs([str(berlin.run_folder)], stream=(report := io.StringIO()))
+    last_lines = "\n".join((sites.folder / "berlin.log").read_text().splitlines()[-5:])
+    for text in (last_lines, report.getvalue(), (berlin.run_folder / "report.html").read_text()):
+        assert "site berlin ended better than alone" in text
+        assert ("only holds if" in text) == is_asked_later

@@ -51,7 +51,7 @@ class NodeConfig(CoreConfig):
     """When this day has ended (UTC), such as `2027-03-31`, the node stops and does not start again; none: no limit. In a run
     with a lead, a site can only set an earlier day than the run's."""
     trains_baseline: bool = False
-    """After the run, train the same task alone, to see whether this site has gained. This doubles its training time."""
+    """After the run, train the same task or script alone, to see whether this site has gained. This doubles its training time."""
     cards: CardsConfig | None = None
     consortium: ConsortiumConfig | None = None
     task: TaskConfig = LanguageModelConfig()
@@ -116,8 +116,10 @@ class NodeConfig(CoreConfig):
 
     @model_validator(mode="after")
     def _check_figures(self) -> Self:
-        if self.trains_baseline and not self.uses_task:
-            raise ConfigError("trains_baseline needs a site at which the node trains [task]: remove it")
+        if self.trains_baseline and (self.only_relays or self.job.listen is not None):
+            raise ConfigError(
+                "trains_baseline needs a site whose node launches the training itself: remove it"
+            )
         if self.privacy is None:
             return self
         if self.trains_baseline:

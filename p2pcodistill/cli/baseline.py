@@ -1,0 +1,186 @@
+"""`node --baseline` with a script: after the run, a node without peers runs it again, in a mirror of the user's files."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from p2pcodistill.assembly import this_site
+from p2pcodistill.assembly.config import NodeConfig, Place, identity_file_of
+from p2pcodistill.assembly.mirror.folders import own_folder, saved_by
+from p2pcodistill.assembly.mirror.originals import Originals, entries, mirrored
+from p2pcodistill.assembly.plan import SitePlan
+from p2pcodistill.core.node import Node
+from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths, lock_folder
+from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.node_events import GroupJoined, GroupStarted
+from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.errors import GroupError, RunFolderError, UserError, escaped
+from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.script_result import OLD_FILES, pass_on_late_warning, require_result
+from p2pcodistill.report.site_baseline import baseline_lines, compare_with_baseline, mark_done
+from p2pcodistill.report.terminal.view import make_view
+from p2pcodistill.services.features import FEATURES
+
+_LEASES_INTERVAL_S = 0.2
+
+
+class ScriptBaseline:
+    """The baseline of the site with this `config`, which has `trains_baseline` and a script. Raises UserError."""
+
+    def __init__(self, config: NodeConfig, base_folder: Path) -> None:
+        self._config, self._base_folder = config, base_folder.absolute()
+        self._plan = SitePlan(config, base_folder=base_folder)
+        self._run = RunPaths(self._plan.run_folder)
+        self._folder = self._run.path / BASELINE_FOLDER
+
+    def is_all_that_is_left(self) -> bool:
+        """Whether the run has finished well, and lacks its baseline. The script must not be started with peers then."""
+        self._plan.check_run_folder()
+        history = SiteHistory.read(self._run.events)
+        has_ended_well = history.state.has_finished and not ending_of(history.state).is_fault
+        can_compare = bool(self._plan.neighbours and history.evaluations)
+        return has_ended_well and can_compare and compare_with_baseline(self._run.path, history) is None
+
+    def comparing(self) -> contextlib.AbstractContextManager[None]:
+        """Ranks that are launched within this context note what they begin with, and validate their final model."""
+        return _environment({this_site.SIMULATION_VARIABLE: this_site.Simulation().model_dump_json()})
+
+    async def conclude(self) -> int:
+        """After the run: train the baseline if it is lacking, and print the verdict. Returns the exit status of a signal
+        that has stopped it, or else 0, since the run has its model in any case."""
+        with lock_folder(self._run.path, "node"):
+            history = SiteHistory.read(self._run.events)
+            try:
+                if compare_with_baseline(self._run.path, history) is None:
+                    if status := await self._train(history):
+                        print(
+                            "The baseline was stopped: the same command begins it anew, and leaves the run as it is."
+                        )
+                        return status
+                    pass_on_late_warning(self._run.path)
+                    mark_done(self._run.path, history := SiteHistory.read(self._run.events))
+            except UserError as error:
+                print(f"p2pcodistill: the run has finished, but has no baseline: {error}", file=sys.stderr)
+                return 0
+        if (saved := saved_by(self._folder)) is not None:
+            print(escaped(f"The lone model is in {os.path.relpath(saved)}"))
+        if (entry := compare_with_baseline(self._run.path, history)) is not None:
+            print(*map(escaped, baseline_lines(entry)), sep="\n")
+        return 0
+
+    async def _train(self, history: SiteHistory) -> int:
+        """Raises UserError if the baseline can tell nothing."""
+        if not self._plan.neighbours:
+            raise GroupError("this site has no peers, so it has trained alone already")
+        if not history.evaluations:
+            require_result("the script", self._run.path)
+        self._clear_folder()
+        originals = Originals(self._plan.script, self._config.group.script_arguments, Path.cwd())
+        runs = (
+            self._run.path
+            if originals.started_in.is_relative_to(self._run.path.parent)
+            else self._run.path.parent
+        )
+        try:
+            originals.require_safe()
+            originals.lease()
+            with (
+                own_folder(self._folder, originals.started_in, runs, originals.roots, self._begun_s()) as own,
+                contextlib.chdir(own),
+                _environment(self._variables(history, originals)),
+            ):
+                status = await self._run_node(originals)
+        finally:
+            originals.release()
+        if written := originals.written():
+            print(
+                f"p2pcodistill: written during the baseline: {escaped(', '.join(written[:3]))}",
+                file=sys.stderr,
+            )
+        if not status:
+            require_result("the lone script", self._folder)
+            pass_on_late_warning(self._folder)
+            if (start := SiteHistory.read(RunPaths(self._folder).events).start) and start.step:
+                raise GroupError(f"the lone script has resumed the run at step {start.step}: {OLD_FILES}")
+        return status
+
+    def _clear_folder(self) -> None:
+        """An earlier baseline was stopped, has failed, or is that of a shorter run."""
+        if entries(self._folder):
+            if not mirrored(self._folder, Path("/")).exists():
+                raise RunFolderError(
+                    f"{self._folder} holds other files: move them away, and run the command again"
+                )
+            shutil.rmtree(self._folder)
+
+    def _begun_s(self) -> float:
+        """When the script was launched that first joined the run."""
+        begun_s = 0.0
+        for record in EventTail(self._run.events).read():
+            if record.get("event") == GroupJoined.name:
+                break
+            if record.get("event") == GroupStarted.name:
+                begun_s = record["time_unix_s"]
+        return begun_s
+
+    def _variables(self, history: SiteHistory, originals: Originals) -> dict[str, str]:
+        """The script keeps its `site()`. Of a budget that the members have shared, it gets what it has spent."""
+        place, spent = Place.of(self._config), history.state.budget.spent
+        site = {
+            this_site.NUMBER_VARIABLE: place.index,
+            this_site.NUM_SITES_VARIABLE: place.num_members,
+            this_site.SEED_VARIABLE: place.seed,
+        }
+        told = this_site.Simulation(num_tokens=None if spent is None else max(1, spent.own_tokens))
+        return {
+            **{name: os.environ.get(name, str(value)) for name, value in site.items()},
+            **originals.environment(self._folder, os.environ.get("PYTHONPATH")),
+            this_site.SIMULATION_VARIABLE: told.model_dump_json(),
+        }
+
+    async def _run_node(self, originals: Originals) -> int:
+        config, script = self._config, self._plan.script
+        alone = NodeConfig(
+            name=config.name,
+            run=f"{config.run[:50]}-alone",  # a trainer resumes from the checkpoints that have its run's name
+            listen="tcp://127.0.0.1:0",
+            identity=identity_file_of(config, self._base_folder),
+            run_folder=self._folder,
+            group=config.group.model_copy(
+                update={"script": script and mirrored(self._folder, script.resolve()), "max_restarts": 0}
+            ),
+        )
+        with make_view(f"{config.run}: {config.name} alone", sys.stdout) as view:
+            node = Node(
+                alone,
+                base_folder=self._base_folder,
+                features=FEATURES,
+                subscriber=lambda record: view.update("alone", config.name, record),
+            )
+            running = asyncio.create_task(node.run())
+            try:
+                while not (await asyncio.wait([running], timeout=_LEASES_INTERVAL_S))[0]:
+                    originals.require_no_writer()
+            finally:
+                running.cancel()
+                await asyncio.wait([running])
+        outcome = running.result()
+        return 0 if outcome.reason == "finished" else outcome.exit_status
+
+
+@contextlib.contextmanager
+def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            del os.environ[name]
+        os.environ.update(before)
