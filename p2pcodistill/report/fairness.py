@@ -54,7 +54,7 @@ def is_score(own: Sequence[SiteHistory], of_script: Sequence[SiteHistory]) -> bo
     `of_script` vote: a single model may learn nothing, or overfit from the start."""
 
     def found(runs: Sequence[SiteHistory]) -> list[bool | None]:
-        return [run.last_evaluation and run.last_evaluation.is_loss for run in runs]
+        return [run.last_evaluation.is_loss for run in runs if run.last_evaluation]
 
     if False in found(own):
         return True

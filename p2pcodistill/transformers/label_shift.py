@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn import functional
-from torch.utils.data import DataLoader
+from torch.utils.data import BatchSampler, DataLoader
 from transformers import Trainer
 
 from p2pcodistill.assembly.validation_sample import loader_like
@@ -87,7 +87,7 @@ def _labels_of(examples: Any, num_workers: int) -> Iterable[Any] | None:
     if not len(rows) or (len(rows) > MAX_LOADED_EXAMPLES and not isinstance(rows, list)):
         return None
     like = DataLoader(rows, num_workers=0 if isinstance(rows, list) else num_workers, collate_fn=_labels_in)
-    batches = [each.tolist() for each in torch.arange(len(rows), device="cpu").split(_BATCH_SIZE)]
+    batches = [*BatchSampler(range(len(rows)), _BATCH_SIZE, drop_last=False)]
     labels = [*itertools.takewhile(bool, loader_like(like, batches))]
     return itertools.chain(*labels) if len(labels) == len(batches) else None
 

@@ -343,7 +343,9 @@ class Judge:
 
     def note_logged(self, figure: float, step: int) -> bool:
         """On any rank: the script has logged this `val_loss`. Returns whether it may count as a loss."""
-        self._logged.append(figure)
+        if math.isfinite(figure):  # `falls` only needs the ends and the extremes
+            first, *later = *self._logged, figure
+            self._logged = [first, *([min(later), max(later), figure] if len(later) > 1 else later)]
         if (is_same := self._compare_with_shown(figure, step)[1]) is not None:
             self._logs_plain_loss = is_same and self._logs_plain_loss is not False
         if (is_loss := self.is_loss(figure)) is not None:
