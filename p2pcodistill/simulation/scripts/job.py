@@ -129,9 +129,9 @@ class ScriptJob:
 
 def originals_of(scenario: ScenarioConfig, started_in: Path) -> Originals:
     """The user's files, with the arguments of all sites and arms."""
-    arguments = [
-        each for of in (scenario.group, *scenario.sites, *scenario.arms) for each in of.script_arguments
-    ]
+    arguments = [*scenario.group.script_arguments]
+    arguments += [argument for site in scenario.sites for argument in site.script_arguments]
+    arguments += [argument for arm in scenario.arms for argument in arm.script_arguments]
     return Originals(scenario.group.script, arguments, started_in)
 
 
