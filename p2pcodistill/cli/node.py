@@ -161,6 +161,7 @@ def _node(options: argparse.Namespace) -> int:
             tell_averaging,
             tell_endings,
             tell_first_pass,
+            tell_lead,
             tell_teaching,
         )
         from p2pcodistill.report.convergence import convergence_in_words
@@ -222,6 +223,7 @@ def _node(options: argparse.Namespace) -> int:
                 *tell_teaching(config.name, node.state),
                 *tell_first_pass(config.name, node.state),
                 *tell_averaging(config.name, node.state),
+                *tell_lead(config.name, node.state),
             ):
                 print(told)
             for told in tell_endings(config.name, node.state):

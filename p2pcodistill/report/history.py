@@ -42,6 +42,7 @@ from p2pcodistill.core.telemetry.training_events import (
     StepsCounted,
     TeacherExpired,
     TeacherGated,
+    TeachersAwaited,
     TeacherSwapped,
     TrainingEnded,
     TrainingStarted,
@@ -209,7 +210,7 @@ class SiteHistory:
                 case GroupStarted():
                     history.num_group_starts += 1
                     awaited_s = None
-                case FinalMeanAwaited():
+                case FinalMeanAwaited() | TeachersAwaited(phase="end") if awaited_s is None:
                     awaited_s = elapsed_s
                 case TrainingStarted():
                     history._go_back_to(event.start_step)

@@ -8,7 +8,12 @@ from typing import Any
 
 from rich.filesize import decimal
 
-from p2pcodistill.core.telemetry.state.ending import averaging_in_words, tell_endings, tell_teaching
+from p2pcodistill.core.telemetry.state.ending import (
+    averaging_in_words,
+    tell_endings,
+    tell_lead,
+    tell_teaching,
+)
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.report.arms import KINDS, ArmResult
 from p2pcodistill.report.convergence import convergence_of_arms
@@ -29,7 +34,7 @@ def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
             if not summary["is_compared"] and history.state.regression is None:  # whose headline has them
                 found += [f"{site}: {fact}." for fact in history.state.facts]
             name = f"{site} ({arm.name}{of_seed(arm.seed, summary)})" if summary["is_compared"] else site
-            found += [f"{told}." for told in tell_endings(name, history.state)]
+            found += [f"{told}." for tell in (tell_endings, tell_lead) for told in tell(name, history.state)]
             if "against_alone" not in summary or arm.seed != arms[0].seed:  # else `simulate` tells it
                 found += [f"{told}." for told in tell_teaching(name, history.state)]
             found += [f"{name} {told}" for told in _on_training(history, summary["num_steps"])]

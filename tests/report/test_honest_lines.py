@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -26,26 +27,31 @@ from p2pcodistill.core.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.core.telemetry.state.ending import ending_of, tell_lead
 from p2pcodistill.core.telemetry.training_events import (
+    EndedAhead,
     Evaluated,
     FinalMeanAwaited,
+    ProgressTold,
     StateKept,
     StepMeasured,
     StepsCounted,
     TeacherExpired,
     TeacherGated,
+    TeachersAwaited,
     TeacherSwapped,
     TeachersWeighed,
     TrainingCheckpointed,
     TrainingEnded,
     TrainingStarted,
+    WaitEnded,
     WeightsAveraged,
 )
 from p2pcodistill.report.link_words import link_sentence
 from p2pcodistill.report.terminal.plain import PlainView, time_stamp
 from p2pcodistill.report.terminal.progress import describe
 from p2pcodistill.report.terminal.screen import screen
+from p2pcodistill.report.terminal.status import Disk, SiteStatus
 
 RING = ["lagos", "tokyo"]
 NODE = NodeStarted("berlin", "run", "", 1, RING, 1, RING, RING, distant_members=["lima"])
@@ -162,7 +168,9 @@ def test_the_screen_says_so_while_it_lasts() -> None:
     assert "without any" not in screen_of(*MET, at(100), *LOST, at(500), PeerConnected("lagos"))
 
 
-@pytest.mark.parametrize("last", [END[0], FinalMeanAwaited(RING, 60.0)])
+@pytest.mark.parametrize(
+    "last", [END[0], FinalMeanAwaited(RING, 60.0), TeachersAwaited(1000, RING, "end", 60.0)]
+)
 @pytest.mark.parametrize("was_connected", [False, True])
 def test_the_link_is_not_blamed_for_a_neighbour_that_came_too_late(last: Event, was_connected: bool) -> None:
     late = [
@@ -204,3 +212,45 @@ def test_a_line_of_progress_keeps_what_matters_within_120_columns() -> None:
     assert lines[-1].endswith(
         "training, step 400/1000, held-out 0.250, averages with lagos and tokyo, 1:00 left"
     )
+
+
+def status_of(*events: Event) -> str:
+    status = SiteStatus(Path(), state_of(*events), True, 0.0, Disk(0, 0, {}))
+    return "\n".join(told for _, told in status.lines())
+
+
+@pytest.mark.parametrize(("phase", "why"), [("start", "start"), ("pace", "catch up"), ("end", "finish")])
+def test_all_views_say_for_whom_a_site_waits_while_it_does(phase: str, why: str) -> None:
+    waits = [*MET, at(400), TeachersAwaited(410, ["lagos"], phase, 600.0)]
+    for view in (screen_of, status_of, lambda *events: describe(state_of(*events))):
+        assert f"waits for lagos to {why}" in view(*waits)
+        for end in (WaitEnded(410, 2.0, []), NodeStopping("SIGINT"), GroupExited(1, 2.0)):
+            assert "waits for" not in view(*waits, end)
+    waiting = card_of(*waits).waiting
+    assert waiting is not None and (waiting.members, waiting.reason) == (("lagos",), phase)
+
+
+def test_waits_at_every_exchange_do_not_flood_the_log() -> None:
+    stream = io.StringIO()
+    view = PlainView("title", stream, lambda: 0.0)
+    paced = [TeachersAwaited(50, RING, "pace", 600.0), WaitEnded(50, 2.0, [])] * 30
+    start = [TeachersAwaited(1, RING, "start", 600.0), WaitEnded(1, 600.2, ["tokyo"])]
+    for event in (*LAUNCH, *start, *paced):
+        view.update("run", "berlin", to_record(event))
+    told = stream.getvalue()
+    assert "to start, or until 600 s" in told and told.count("goes on without tokyo") == 1
+    assert "catch up" not in told
+
+
+def test_a_neighbour_is_shown_by_its_progress_and_never_past_its_last_step() -> None:
+    told = [*AVERAGED, ProgressTold(50, "lagos", 0.25)]
+    assert "lagos, which is at 25% of its run" in screen_of(*told) and "step 50 (25%" in status_of(*told)
+    assert "1001" not in status_of(TeacherSwapped(900, "lagos", 1, 1001), ProgressTold(900, "lagos", 1.0))
+
+
+def test_a_site_that_ends_far_ahead_names_the_flag() -> None:
+    ahead = [*MET, *AVERAGED, EndedAhead(1000, {"lagos": 150}), *END]
+    (told,) = tell_lead("berlin", state_of(*ahead))
+    assert "lagos at step 150" in told and "--wait" in told and "--wait" in status_of(*ahead)
+    assert not ending_of(state_of(*ahead)).is_fault
+    assert tell_lead("berlin", state_of(*ahead, GroupStarted(0, 1, 1))) == []

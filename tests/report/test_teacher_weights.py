@@ -34,25 +34,17 @@ def test_what_was_taken_of_the_weights_and_that_no_validation_chose_it() -> None
     state.learning.update(WeightsAdopted(30, "tokyo", 1, 25, None, None))
     state.learning.update(WeightsAveraged(55, "tokyo", 1, 50, None, None, 0.5, True, "gate"))
     taken, doubt = tell_averaging("berlin", state)
-    assert all(part in taken for part in ("tokyo at step 30", "1 of 1", "0.50", "last layer"))
+    assert all(part in taken for part in ("tokyo at step 30", "1 of 1", "0.50"))
     assert "validate=" in doubt and "as if alone" not in tell_teaching("berlin", state)[0]
 
 
-def test_a_site_that_left_out_most_means_of_every_neighbour_is_warned() -> None:
+def test_means_that_the_validation_has_refused_are_counted_and_no_cause_for_alarm() -> None:
     state = taught_with(0.0)
-    for step in (25, 50):
+    state.learning.update(WeightsAveraged(25, "tokyo", 1, 25, 1.0, 1.1, 0.3, True, "validation"))  # of 0.6.0
+    for step in (50, 75):
         state.learning.update(WeightsKept(step, "tokyo", 1, step, "it did harm"))
-    assert "worse than alone" not in tell_averaging("berlin", state)[-1], "it has taken nothing"
-    state.learning.update(WeightsAveraged(75, "tokyo", 1, 75, 1.0, 1.1, 0.3, True, "validation"))
-    assert "worse than alone" in tell_averaging("berlin", state)[-1]
-    state.learning.update(WeightsAveraged(75, "lima", 1, 75, 1.0, 1.1, 0.3, False, "validation"))
-    assert "worse than alone" not in tell_averaging("berlin", state)[-1]
-
-
-def test_a_site_whose_validation_kept_its_last_layer_is_warned() -> None:
-    state = taught_with(0.0)
-    state.learning.update(WeightsAveraged(75, "tokyo", 1, 75, 1.0, 1.1, 0.3, True, "validation"))
-    assert "worse than alone" in tell_averaging("berlin", state)[-1]
+    (told,) = tell_averaging("berlin", state)
+    assert "1 of 3 exchanges" in told and "last layer" not in told
 
 
 def test_who_taught_and_how_much() -> None:

@@ -132,6 +132,8 @@ def full_card(state: SiteState, now_unix_s: float) -> Card:
     waiting = None
     if awaited is not None:
         waiting = {"members": tuple(awaited.members[:MAX_NAMES]), "reason": awaited.reason}
+    elif state.wait is not None:
+        waiting = {"members": tuple(state.wait.teachers[:MAX_NAMES]), "reason": state.wait.phase}
     elif state.mean_awaited is not None and state.mean_awaited.teachers:
         waiting = {"members": tuple(state.mean_awaited.teachers[:MAX_NAMES]), "reason": "end"}
     elif state.awaited_sum is not None:

@@ -1,11 +1,18 @@
-"""What came of averaging weights, in words."""
+"""For whom a site waits, and what came of averaging weights, in words."""
 
 from __future__ import annotations
 
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
-from p2pcodistill.core.telemetry.training_events import FinalMeanAwaited, FinalMeanTried
+from p2pcodistill.core.telemetry.training_events import (
+    FinalMeanAwaited,
+    FinalMeanTried,
+    TeachersAwaited,
+    WaitEnded,
+    WeightsAdopted,
+)
 from p2pcodistill.core.words import counted, named
+from p2pcodistill.federated.global_model import status
 
 
 def wait_in_words(awaited: FinalMeanAwaited) -> str:
@@ -15,12 +22,35 @@ def wait_in_words(awaited: FinalMeanAwaited) -> str:
     )
 
 
+def awaited_in_words(wait: TeachersAwaited, *, is_brief: bool = False) -> str:
+    """For whom a site with `wait_s` waits, and why."""
+    limit = "" if is_brief else f", or until {wait.wait_s:g} s pass without progress"
+    return printable(status.wait_in_words(wait.teachers, wait.phase) + limit)
+
+
+def given_up_in_words(ended: WaitEnded) -> str | None:
+    """Without whom a site goes on; None if all have come."""
+    names = " and ".join(map(named, ended.given_up))
+    return f"has waited {ended.waited_s:.0f} s, and goes on without {names}" if names else None
+
+
+def adoption_in_words(adopted: WeightsAdopted) -> str:
+    """Why a site has taken a neighbour's weights."""
+    loss, own = adopted.loss, adopted.student_loss
+    is_better = loss is not None and own is not None and loss < own
+    why = f"whose loss is {loss:.3f} against its own {own:.3f}" if is_better else "to have the same start"
+    return f"replaces its weights with those of {named(adopted.teacher)}, {why}"
+
+
 def partner_in_words(name: str, teacher: TeacherState) -> str | None:
     """How often a site has averaged with the neighbour `name` so far; None if it has not."""
     if not teacher.num_averaged:
         return None
     num_tried = teacher.num_averaged + teacher.num_unmoved
-    return f"averages with {named(name)}: {teacher.num_averaged} of {counted(num_tried, 'mean')} taken"
+    where = "" if teacher.progress is None else f", which is at {teacher.progress:.0%} of its run"
+    return (
+        f"averages with {named(name)}{where} ({teacher.num_averaged} of {counted(num_tried, 'mean')} taken)"
+    )
 
 
 def final_mean_in_words(tried: FinalMeanTried) -> str:
@@ -32,4 +62,6 @@ def final_mean_in_words(tried: FinalMeanTried) -> str:
     losses = f"from {tried.own_loss:.3f} to {tried.loss:.3f}"
     if tried.is_kept:
         return f"averaged its weights {how}, which took its held-out loss {losses}"
+    if tried.loss < tried.own_loss:
+        return f"did not average its weights {how}: a neighbour's weights alone were better than the mean"
     return f"did not average its weights {how}: that would have taken its held-out loss {losses}"

@@ -50,6 +50,8 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherExpired,
     TeacherGated,
     TeacherReadmitted,
+    TeachersAwaited,
+    WaitEnded,
     WeightsAdopted,
     WeightsKept,
     WorkerWarned,
@@ -69,7 +71,13 @@ from p2pcodistill.federated.sums.events import (
 )
 from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.terminal import troubles
-from p2pcodistill.report.terminal.averaging import final_mean_in_words, wait_in_words
+from p2pcodistill.report.terminal.averaging import (
+    adoption_in_words,
+    awaited_in_words,
+    final_mean_in_words,
+    given_up_in_words,
+    wait_in_words,
+)
 from p2pcodistill.report.terminal.progress import (
     advice_in_words,
     describe,
@@ -157,7 +165,10 @@ class PlainView:
                 isinstance(event, Evaluated | OwnModelAdvanced | BaselineAdvanced | SyntheticMeasured)
                 and silent_s >= self._interval_s
             )
-            or (isinstance(event, StepMeasured | StepsCounted) and silent_s >= 4 * self._interval_s)
+            or (
+                (isinstance(event, StepMeasured | StepsCounted) or shown.progress.wait is not None)
+                and silent_s >= 4 * self._interval_s
+            )
         ):
             shown.line_s = now_s
             who = f"{group} {site}: "
@@ -285,10 +296,16 @@ def _news(event: Event, progress: SiteState) -> str | None:
             )
         case TeacherReadmitted():
             return f"learns from {named(event.teacher)} again"
-        case WeightsKept() if progress.learning.of(event.teacher).num_unmoved == 1:
+        case WeightsKept() if (
+            of := progress.learning.of(event.teacher)
+        ).num_unmoved == 1 and not of.num_averaged:
             return f"does not average its weights with {named(event.teacher)} for now: {event.why}"
         case WeightsAdopted():
-            return f"replaces its weights with those of {named(event.teacher)}, to catch up or to have the same start"
+            return adoption_in_words(event)
+        case TeachersAwaited() if event.phase != "pace":  # which recurs at every exchange
+            return awaited_in_words(event)
+        case WaitEnded():
+            return given_up_in_words(event)
         case FinalMeanAwaited():
             return wait_in_words(event)
         case FinalMeanTried():

@@ -19,6 +19,7 @@ from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.core.words import counted, named
 from p2pcodistill.metrics.scores import few_rows_caveat, show
 from p2pcodistill.report.figure_words import ABSENT, against_fp16, byte_count, reasons_in_words, speed
+from p2pcodistill.report.terminal.averaging import awaited_in_words
 
 _MAX_NAMED_PEERS = 3
 _SERVING = "serving its result to its peers"
@@ -139,6 +140,8 @@ def _parts_of(progress: SiteState) -> Iterator[tuple[_Need, str]]:
         yield _Need.ALWAYS, printable(f"without the rows of {names}")
     if spent := progress.budget.in_words:
         yield _Need.TROUBLE, spent
+    if progress.wait is not None:
+        yield _Need.TROUBLE, awaited_in_words(progress.wait, is_brief=True)
     if progress.loss is not None:
         yield _Need.TRAINING if progress.val_loss is not None else _Need.RESULT, f"loss {progress.loss:.3f}"
     if progress.val_loss is not None:

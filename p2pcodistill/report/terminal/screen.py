@@ -108,7 +108,8 @@ def screen(
         if group in folded:
             body.append(Text(f"{group}  ", style="bold cyan").append(_fold(sites), style="not bold default"))
         else:
-            body.append(Text(group, style="bold cyan"))
+            is_titled = len(groups) == 1 and title.startswith(f"{group}: ")
+            body += [] if is_titled else [Text(group, style="bold cyan")]
             body += [rows.pop(0) for _ in sites]
     # The last groups are the ones at work, so lines that do not fit are dropped at the top.
     lines += body[max(0, len(body) - max_body_lines) :] + notices

@@ -15,7 +15,7 @@ from typing import Any, TextIO
 
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.core.runfolder import EVENTS_FILE, is_locked
-from p2pcodistill.core.telemetry.state.ending import averaging_in_words, ending_of
+from p2pcodistill.core.telemetry.state.ending import averaging_in_words, ending_of, tell_lead
 from p2pcodistill.core.telemetry.state.site import ENDED, printable
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.errors import RunFolderError
@@ -117,11 +117,13 @@ class SiteStatus:
             "steps_per_s": state.steps_per_s,
             "tokens_per_s": state.tokens_per_s,
             "waiting_share": state.waiting_share,
+            "waits_for": state.wait.teachers if state.wait else [],
             "stalled_s": state.stalled.silent_s if state.stalled else None,
             "time_left_s": state.time_left_s,
             "teachers": {
                 name: {
                     "step": None if teacher.in_use is None else teacher.in_use[1],
+                    "progress": teacher.progress,
                     "staleness_steps": staleness_steps.get(name),
                     "age_s": self.age_s(teacher.in_use_since_s),
                     "num_taught_steps": state.learning.num_taught_steps(teacher),
@@ -243,6 +245,7 @@ class SiteStatus:
         yield "disk", f"{free} free; the run folder takes {total} ({parts})"
         for shortfall in ending_of(state).shortfalls:
             yield "outcome", shortfall
+        yield from (("outcome", told) for told in tell_lead("it", state))
 
     def _teacher_in_words(self, name: str, teacher: TeacherState) -> str:
         end = self.state.global_model and self.state.global_model.finished
@@ -272,7 +275,14 @@ class SiteStatus:
             if not self.state.numbers_frames_by_steps:
                 return f"its contribution is {duration(age_s)} old{resting}"
             held = "its contribution up to step"
-        return f"{held} {teacher.in_use[1]}, {duration(age_s)} old, {stale} steps behind its newest{resting}"
+        held += f" {teacher.in_use[1]}"
+        if teacher.progress is not None:  # the last checkpoint may be numbered one past the last step
+            held = (
+                f"{held} ({teacher.progress:.0%} of its run)"
+                if teacher.progress < 1
+                else "the end of its run"
+            )
+        return f"{held}, {duration(age_s)} old, {stale} steps behind its newest{resting}"
 
     def _link_in_words(self, peer: str) -> str:
         state = self.state

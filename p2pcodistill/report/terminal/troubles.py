@@ -9,7 +9,7 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.ending import full_graph_advice
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.federated.global_model.status import state_in_words
-from p2pcodistill.report.terminal.averaging import wait_in_words
+from p2pcodistill.report.terminal.averaging import awaited_in_words, wait_in_words
 from p2pcodistill.report.terminal.progress import next_start_in_words, reload_in_words, stall_in_words
 
 KINDS = (
@@ -22,6 +22,7 @@ KINDS = (
     "job",
     "members",
     "weights",
+    "waiting",
     "model",
     "stall",
     "reload",
@@ -61,6 +62,8 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
         yield Trouble("members", state.admission_awaited)
     if state.state == "averaging" and state.mean_awaited is not None:
         yield Trouble("weights", wait_in_words(state.mean_awaited))
+    if state.wait is not None:
+        yield Trouble("waiting", awaited_in_words(state.wait))
     if state.global_model is not None and state.global_model.finished is None:
         for words in state_in_words(state.global_model, state.site):
             yield Trouble("model", words)

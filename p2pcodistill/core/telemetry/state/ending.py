@@ -106,8 +106,6 @@ def averaging_in_words(name: str, teacher: TeacherState) -> str:
     if count := teacher.num_averaged:
         words = f"averaged its weights with {name} in {count} of {count + teacher.num_unmoved} exchanges"
         words += f", with a mean share of {teacher.total_share / count:.2f}" if teacher.total_share else ""
-        if teacher.num_without_last_layer:
-            words += f" ({teacher.num_without_last_layer} of them without the last layer)"
         told.append(
             words + (f"; it left out the last exchange, as {teacher.unmoved}" if teacher.unmoved else "")
         )
@@ -120,12 +118,6 @@ def tell_averaging(site: str, state: CoreState) -> list[str]:
     """What a site that averages has taken of each neighbour's weights."""
     teachers = state.learning.teachers.items()
     told = [f"{site} {words}" for name, teacher in teachers if (words := averaging_in_words(name, teacher))]
-    averaged = [teacher for _, teacher in teachers if teacher.num_averaged]
-    if averaged and all(map(_seems_unlike, averaged)):
-        told.append(
-            f"{site} kept its last layer or all of its weights in most exchanges, so its data or labels may differ. "
-            "Such a site may end worse than alone, which only a comparison with a run alone can show"
-        )
     if count := sum(teacher.num_unvalidated for _, teacher in teachers):
         told.append(
             f"{site} had no validation that could judge {count} of these means, so it went by the gate. That only keeps out "
@@ -134,10 +126,19 @@ def tell_averaging(site: str, state: CoreState) -> list[str]:
     return [*map(_whole, told)]
 
 
-def _seems_unlike(teacher: TeacherState) -> bool:
-    """Without a validation, the last layer always stays at home, which tells nothing."""
-    num_rejected = teacher.num_unmoved + teacher.num_without_last_layer - teacher.num_unvalidated
-    return 2 * num_rejected > teacher.num_averaged + teacher.num_unmoved
+def tell_lead(site: str, state: CoreState) -> list[str]:
+    """That a site has ended far ahead of its neighbours, and the flag against that."""
+    if state.ended_ahead is None:
+        return []
+    behind = " and ".join(
+        f"{named(name)} at step {step}" for name, step in state.ended_ahead.teacher_steps.items()
+    )
+    return [
+        _whole(
+            f"{site} made its last step far ahead of its neighbours, with {behind}, so it had little to learn from. "
+            "With --wait SECONDS (codistillation.wait_s), sites keep pace with each other"
+        )
+    ]
 
 
 def _whole(sentence: str) -> str:

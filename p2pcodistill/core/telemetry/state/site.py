@@ -48,6 +48,7 @@ from p2pcodistill.core.telemetry.state.scores import ScoreState
 from p2pcodistill.core.telemetry.state.teachers import TeacherTracker
 from p2pcodistill.core.telemetry.state.totals import TrafficTotals
 from p2pcodistill.core.telemetry.training_events import (
+    EndedAhead,
     Evaluated,
     EvaluatingStarted,
     FinalMeanAwaited,
@@ -59,10 +60,12 @@ from p2pcodistill.core.telemetry.training_events import (
     StepsCounted,
     TaskDescribed,
     TeacherRefused,
+    TeachersAwaited,
     TeacherSwapped,
     TrainingCheckpointed,
     TrainingEnded,
     TrainingStarted,
+    WaitEnded,
     WorkerWarned,
 )
 
@@ -103,6 +106,16 @@ _SIGNS_OF_LIFE = (
     JobAwaited,
 )
 """Events that workers which make no step do not cause."""
+_ENDS_OF_WAITS = (
+    WaitEnded,
+    TrainingEnded,
+    GroupStarted,
+    GroupExited,
+    JobAwaited,
+    NodeStarted,
+    NodeStopping,
+    NodeStopped,
+)
 WAITING_MEMORY_S = 1800.0
 """Large models exchange every few minutes, and may wait for a part of each interval."""
 SPEED_SMOOTHING = 0.2
@@ -182,6 +195,10 @@ class CoreState:
     """Whether training is over."""
     mean_awaited: FinalMeanAwaited | None = None
     """For whose last weights the site waits; None if it does not."""
+    wait: TeachersAwaited | None = None
+    """For whom a site with `wait_s` waits; None if it does not."""
+    ended_ahead: EndedAhead | None = None
+    """The teachers that a site without that key has left far behind."""
     final_mean: FinalMeanTried | None = None
     """Whether the site ended with the mean of its own and its teachers' weights."""
     num_published: int = 0
@@ -229,7 +246,7 @@ class CoreState:
             self.stalled = None
         if isinstance(event, StepMeasured | StepsCounted):  # most of a long log
             self.state = "stopping" if self.state == "stopping" else "training"
-            self.step = event.step
+            self.step, self.wait = event.step, None
             if isinstance(event, StepMeasured):
                 self.loss, self.tokens_per_s = event.loss, event.tokens_per_s
                 if not self.counts_steps or self.steps_per_s is None:
@@ -303,6 +320,8 @@ class CoreState:
 
     def take(self, event: Event) -> None:
         """Take any but the most frequent events into account. An override calls this method first."""
+        if isinstance(event, _ENDS_OF_WAITS):
+            self.wait = None
         match event:
             case NodeStarted():
                 if event.only_relays and self.state == "finished":  # it is started for sites that go on
@@ -371,6 +390,7 @@ class CoreState:
             case GroupStarted():
                 self.state = "starting"
                 self.has_finished = self.only_evaluates = False
+                self.ended_ahead = None
                 self.warnings.clear()
             case GroupJoined():
                 self.has_joined = True
@@ -405,6 +425,11 @@ class CoreState:
             case FinalMeanAwaited():
                 self.state = "stopping" if self.state == "stopping" else "averaging"
                 self.mean_awaited = event
+            case TeachersAwaited() if self.state != "stopping":
+                self.wait, self.step = event, max(self.step, event.step)
+                self.state = "averaging" if event.phase == "end" else self.state
+            case EndedAhead():
+                self.ended_ahead = event
             case FinalMeanTried():
                 self.final_mean, self.mean_awaited = event, None
             case Refused() if self.is_expected(event):
@@ -444,7 +469,10 @@ class CoreState:
     @property
     def state_in_words(self) -> str:
         """`state` for people. To them, a site only trains once it has told of a step."""
-        return "starting" if self.state == "training" and not self.step else self.state
+        is_starting = not self.step or (
+            self.wait is not None and self.wait.phase == "start" and self.step == 1
+        )
+        return "starting" if self.state == "training" and is_starting else self.state
 
     @property
     def numbers_frames_by_steps(self) -> bool:

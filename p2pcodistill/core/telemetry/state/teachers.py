@@ -17,12 +17,14 @@ from p2pcodistill.core.telemetry.node_events import (
 )
 from p2pcodistill.core.telemetry.training_events import (
     FinalMeanAwaited,
+    ProgressTold,
     StepMeasured,
     StepsCounted,
     TeacherExpired,
     TeacherGated,
     TeacherReadmitted,
     TeacherRefused,
+    TeachersAwaited,
     TeachersUnmeasured,
     TeacherSwapped,
     TeachersWeighed,
@@ -53,6 +55,8 @@ class TeacherState:
     in_use: Version | None = None
     in_use_since_s: float | None = None
     """When the version in use was announced here."""
+    progress: float | None = None
+    """The fraction of its run from which that version is, if it tells."""
     gated: str | None = None
     """Why the gate keeps it out."""
     is_outdated: bool = False
@@ -78,7 +82,6 @@ class TeacherState:
     """How often the student's weights moved towards its own."""
     total_share: float = 0.0
     """The sum of the shares of these moves."""
-    num_without_last_layer: int = 0
     num_unvalidated: int = 0
     """Moves whose share no validation had chosen, although one was to."""
     adopted_step: int | None = None
@@ -168,7 +171,7 @@ class TeacherState:
 
     def use(self, version: Version, time_s: float) -> None:
         """`version` replaced the one before."""
-        self.in_use, self.expired = version, None
+        self.in_use, self.expired, self.progress = version, None, None
         self.in_use_since_s = next((heard_s for heard, heard_s in self.heard_s if heard == version), time_s)
         self.heard_s = [heard for heard in self.heard_s if heard[0] > version]
 
@@ -207,7 +210,7 @@ class TeacherTracker:
                 self.step = event.step
             case TrainingEnded():
                 self.step, self._is_over = event.step, True
-            case FinalMeanAwaited() | GroupExited(exit_status=0):
+            case FinalMeanAwaited() | TeachersAwaited(phase="end") | GroupExited(exit_status=0):
                 self._is_over = True
             case FramePublished():  # the last one may be numbered one past the last step
                 if event.step != self._num_steps + 1 or not self._num_steps:
@@ -229,6 +232,8 @@ class TeacherTracker:
                 if teacher.first_step is None:
                     teacher.first_step = event.step
                 self._note(teacher, event.step)
+            case ProgressTold():
+                self.of(event.teacher).progress = event.progress
             case TeacherGated():
                 self._gated_earlier.discard(event.teacher)
                 self.of(event.teacher).gated = event.why
@@ -266,7 +271,6 @@ class TeacherTracker:
                 teacher = self.of(event.teacher)
                 teacher.num_averaged += 1
                 teacher.total_share += event.share or 0.0
-                teacher.num_without_last_layer += event.keeps_last_layer
                 teacher.num_unvalidated += event.chosen_by == "gate"
                 teacher.unmoved = None
             case WeightsAdopted():
