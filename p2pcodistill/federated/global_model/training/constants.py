@@ -15,9 +15,9 @@ from torch import Tensor
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.loss import _Loss
 
-from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.strategies.offers import PoolsBuffers
+from p2pcodistill.core.teachers.bank import buffers_of
 from p2pcodistill.core.teachers.copying import sample_of
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model.member import Member
@@ -31,9 +31,9 @@ class Constants:
     def __init__(self, part: ModelPart, warn: Callable[[str], None]) -> None:
         self._part, self._warn = part, warn
         state = part.read()
-        self.of_losses = _buffers_of(part, _Loss) & state.buffers
+        self.of_losses = buffers_of(part.module, _Loss) & state.buffers
         """The buffers of PyTorch's loss functions, which are known to be settings before any update."""
-        self._statistics = _buffers_of(part, _NormBase)
+        self._statistics = buffers_of(part.module, _NormBase)
         self._frozen = [
             name
             for name, weight in part.parameters().items()
@@ -123,16 +123,6 @@ class Constants:
         new = {(finding, name) for name in names} - self._told
         self._told |= new
         return bool(new)
-
-
-def _buffers_of(part: ModelPart, kind: type[torch.nn.Module]) -> set[str]:
-    own_name = own_names(part.module)
-    return {
-        own_name(f"{path}.{name}".lstrip("."))
-        for path, module in part.module.named_modules(remove_duplicate=False)
-        if isinstance(module, kind)
-        for name in module._buffers
-    }
 
 
 def _are_equal(one: Tensor, other: Tensor) -> bool:

@@ -127,7 +127,8 @@ class Saving:
         if not (has_own or self._ranks.min_max(has_all)[1]):
             raise GroupError(
                 "the codistiller's state lacks fragments of the global model: give each rank the state that it has saved, "
-                "or save and load with torch.distributed.checkpoint, which allows another number of ranks"
+                "or save and load with torch.distributed.checkpoint, which allows another number of ranks. If the model or "
+                "its local tensors have changed since, begin a new run"
             )
         loaded = []
         for number in range(self._ranks.min_max(max(map(len, pieces.values()), default=0))[1]):
