@@ -111,7 +111,7 @@ def test_neither_a_neighbours_weights_nor_an_average_overwrite_local_tensors() -
     assert torch.equal(teacher.body[1].running_mean, student.body[1].running_mean)
 
     teacher.train()(INPUTS_BF)
-    bank.set_mean({}, like="a")
+    bank.copy_student(like="a")
     bank.copy_to_student("a")
     travelling = {"body.0.weight", "body.0.bias", "body.3.weight", "body.3.bias"}
     assert average.take_snapshot(2).tensors.keys() == travelling
