@@ -130,7 +130,7 @@ def test_the_server_weighs_its_clients() -> None:
     assert [client[0].tolist() for client in clients] == [[2.0, 3.0]] * 2
 
 
-@pytest.mark.parametrize("arm", [arm for arm in natural_sites.ARMS if arm != "averaged"])
+@pytest.mark.parametrize("arm", natural_sites.ARMS)
 def test_each_arm_learns_and_only_some_end_with_one_model(
     arm: str, hands: list[Hand], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -280,7 +280,7 @@ class GlobalModel(Collaboration):
         if self._budget_tokens or self._first_step + step == self._num_steps:
             return frozenset()
         num_turns = self._owners.num_turns
-        interval_steps = self._context.config.exchange_interval_steps
+        interval_steps = self._orders.interval_steps
         return turns_between(
             (step - 1) * num_turns // interval_steps, step * num_turns // interval_steps, num_turns
         )
@@ -444,8 +444,8 @@ class GlobalModel(Collaboration):
             self._link.inbox()  # the node takes this for a sign of life
             if self._due:
                 self._background.is_wanted.set()
-            lasting = before.is_held, before.step, before.teaching_share
-            return Orders(*lasting, before.progress, before.omits_shift, is_busy=True), None
+            lasting = before.is_held, before.step, before.teaching_share, before.progress
+            return Orders(*lasting, before.omits_shift, before.interval_steps, is_busy=True), None
         coordinator.collect()
         job = coordinator.listen(in_background=self._background is not None and self._has_begun)
         if not self._has_begun:
@@ -711,6 +711,7 @@ class GlobalModel(Collaboration):
             member = self._coordinator.member
             self._ending = self._ending or Ending(member)
             result = self._ending.poll()
+            self._coordinator.warn_of_unequal_steps()
         if not self._ranks.broadcast_object(result is not None):
             return None
         if (keeper := self._keeper()) is not None:

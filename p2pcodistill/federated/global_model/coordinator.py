@@ -19,6 +19,7 @@ from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.mismatches import Mismatches
 from p2pcodistill.federated.global_model.shares import label_shift
 from p2pcodistill.federated.global_model.states import Trigger
+from p2pcodistill.federated.global_model.unequal_steps import common_interval, unplanned_warning
 from p2pcodistill.federated.global_model.work import Interval
 
 MAX_LISTENING_S = 2.0
@@ -37,6 +38,8 @@ class Orders:
     """The share of the run's budget that is spent."""
     omits_shift: bool = False
     """Whether the loss on labels does without the correction for label shift."""
+    interval_steps: int = 0
+    """The steps between the site's exchanges; 0 before the first orders."""
     is_busy: bool = False
     """Whether the member is at work in the background."""
     resets_optimizer: bool = False
@@ -94,6 +97,7 @@ class Coordinator:
         self._teaching: dict[str, float] = {}
         """The members that teach instead of training along, each with its share in that."""
         self._pooled: list[tuple[str, int, float]] = []
+        self._has_warned_of_steps = False
 
     @property
     def gone(self) -> list[str]:
@@ -175,12 +179,15 @@ class Coordinator:
             interval = Interval()
             due = frozenset()
             correction.replace()
+        if (interval_steps := self._interval_steps()) != member.own.metadata.interval_steps:
+            member.tell(interval_steps=interval_steps)
         is_held = member.must_wait(interval)
         if member.catch_up():
             resets_optimizer |= self._recover()
             self._changed.add(member.roster.site)
             is_held = member.must_wait(Interval())
         orders = Orders(is_held, member.own.metadata.step, drops_interval=drops_interval)
+        orders.interval_steps = interval_steps
         orders.progress = member.pace.progress(interval)
         orders.due = due | member.pace.due_turns(interval) if may_correct else due
         orders.resets_optimizer = resets_optimizer
@@ -191,6 +198,7 @@ class Coordinator:
         for warning in self.mismatches.new_warnings() if changed and self.mismatches else ():
             self._context.report(WorkerWarned(warning))
         if changed or correction.replaces:
+            self.warn_of_unequal_steps()
             self._far_ahead = member.pace.far_ahead([*self._far_ahead, *self._gone])
             before = self._teaching
             self._teaching = self._teachers()
@@ -220,6 +228,20 @@ class Coordinator:
                 told = [replace(metadata, weight=weights[name]) for name, metadata in metadata_of.items()]
                 orders.logit_shift = label_shift(self._class_counts, told).tolist()
         return orders
+
+    def _interval_steps(self) -> int:
+        """An outer optimizer's rate suits the file's interval, and its shares go by the tokens in one."""
+        member = self.member
+        config = self._context.config
+        if not config.min_exchanges or member.config.has_outer_optimizer:
+            return config.exchange_interval_steps
+        return common_interval(member.own.metadata, member.others.values(), config)
+
+    def warn_of_unequal_steps(self) -> None:
+        """Once, when the members' metadata first show them."""
+        if not self._has_warned_of_steps and (warning := unplanned_warning(self.member.vetting.metadata_of)):
+            self._has_warned_of_steps = True
+            self._context.report(WorkerWarned(warning))
 
     def _recover(self) -> bool:
         """Let a member that has dropped an interval train on. Returns whether the ranks have to reset their optimizers."""

@@ -1,0 +1,96 @@
+"""Members that make unequal numbers of steps exchange equally often, or are warned if they do not tell them."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import pytest
+from federated.global_model.hospitals import Run, Site, Student, accuracy, late_links
+
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.telemetry.node_events import FramePublished
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.federated.global_model.events import ContributionLeftOut, MembersGivenUp
+from p2pcodistill.federated.global_model.unequal_steps import common_interval
+from p2pcodistill.simulation.copies import Copies
+
+
+def train(num_steps: Mapping[str, int], *, untold: str = "", **codistillation: Any) -> Run:
+    names = [*num_steps]
+
+    def make_student(name: str, join: Any) -> Student:
+        hidden = {"num_steps": None} if name in untold else {}
+        site = Site(classes=range(8), num_steps=num_steps[name])
+        student = Student(names.index(name), site, lambda model, **told: join(model, **told | hidden))
+        run.launched.append((name, student))
+        return student
+
+    copies = Copies(
+        build_topology("full", names),
+        make_student,
+        codistillation=CodistillationConfig(**codistillation),
+        global_model=GlobalModelConfig(),
+        shapes=late_links(names, 0.2),
+        on_event=lambda time_s, name, event: run.events.append((time_s, name, event)),
+    )
+    run = Run(copies)
+    copies.run()
+    return run
+
+
+def warnings_of(run: Run, site: str) -> list[str]:
+    return [str(event) for event in run.of(WorkerWarned, site) if "num_steps" in str(event)]
+
+
+@pytest.mark.parametrize(
+    ("num_steps", "intervals"),
+    [
+        ((780, 420, 180, 120), [26, 14, 6, 4]),
+        ((10_000, 1000, 10), [50, 5, 1]),
+        ((300, 300), [50, 50]),
+        ((300, 310), [50, 50]),
+        ((780, 120, 0), [50, 50, 50]),
+    ],
+)
+def test_the_interval_follows_the_lengths_of_all_runs(
+    num_steps: tuple[int, ...], intervals: list[int]
+) -> None:
+    members = [Metadata(num_steps=count) for count in num_steps]
+    assert [common_interval(own, members, CodistillationConfig()) for own in members] == intervals
+
+
+def test_a_member_that_only_comes_for_the_end_changes_no_interval() -> None:
+    others = [Metadata(num_steps=780), Metadata(is_final=True)]
+    assert common_interval(Metadata(num_steps=120), others, CodistillationConfig()) == 4
+
+
+def test_unequal_members_exchange_equally_often_and_end_with_one_model() -> None:
+    run = train({"a": 150, "b": 60, "c": 30})
+    # Besides 30 exchanges, each publishes a greeting, and confirms the model once or twice.
+    assert {len(run.of(FramePublished, name)) for name in "abc"} <= {32, 33}
+    assert [
+        event for *_, event in run.events if isinstance(event, ContributionLeftOut | MembersGivenUp)
+    ] == []
+    assert run.differ() == warnings_of(run, "a") == []
+    assert accuracy(run.students["a"].model) > 0.9
+
+
+def test_a_file_that_sets_the_interval_sends_no_more_than_that() -> None:
+    run = train({"a": 150, "b": 50}, exchange_interval_steps=50)
+    assert [len(run.of(FramePublished, name)) for name in "ab"] == [5, 3]
+
+
+@pytest.mark.parametrize(("untold", "named"), [("ab", "at a, b"), ("b", "at b")])
+def test_all_are_warned_once_of_unequal_steps_that_are_not_told(untold: str, named: str) -> None:
+    run = train({"a": 40, "b": 20}, untold=untold, exchange_interval_steps=10)
+    for name in "ab":
+        (warning,) = warnings_of(run, name)
+        assert "b has finished after 20 steps" in warning
+        assert named in warning
+
+
+def test_equal_steps_need_not_be_told() -> None:
+    run = train({"a": 40, "b": 40}, untold="ab", exchange_interval_steps=10)
+    assert warnings_of(run, "a") == warnings_of(run, "b") == []
