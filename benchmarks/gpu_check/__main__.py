@@ -20,7 +20,7 @@ import psutil
 import torch
 import torch.distributed as dist
 
-from benchmarks.gpu_check import jobs, ranks, speed, values
+from benchmarks.gpu_check import averaging, jobs, ranks, speed, values
 from benchmarks.gpu_check.global_model import global_model
 from benchmarks.gpu_check.resuming import resuming_on_ranks
 from benchmarks.gpu_check.student import GPU, Finding, Scale
@@ -33,6 +33,7 @@ CHECKS: dict[str, tuple[Callable[[Scale], Iterator[Finding]], float]] = {
     "losses": (values.losses, 45),
     "reference_loop": (values.reference_loop, 50),
     "global_model": (global_model, 30),
+    "averaging": (averaging.averaging, 60),
     "process_groups": (values.process_groups, 50),
     "cuda_graph": (jobs.cuda_graph, 30),
     "room": (jobs.room, 30),
@@ -49,6 +50,7 @@ CHECKS: dict[str, tuple[Callable[[Scale], Iterator[Finding]], float]] = {
 RANK_CHECKS: dict[str, tuple[Callable[[ranks.Job], Iterator[Finding]], float]] = {
     "teachers_on_ranks": (ranks.teachers_on_ranks, 160),
     "global_model_on_ranks": (ranks.global_model_on_ranks, 200),
+    "averaging_on_ranks": (averaging.averaging_on_ranks, 40),
     "resuming_on_ranks": (resuming_on_ranks, 100),
     "written_text_on_ranks": (jobs.written_text_on_ranks, 60),
     "stops_on_ranks": (ranks.stops_on_ranks, 60),

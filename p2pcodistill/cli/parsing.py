@@ -14,6 +14,8 @@ Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 
 AVERAGE = "codistillation.averaging_share=auto"
 """What `--average` stands for."""
+SUGGESTED_WAIT_S = 600
+"""The `codistillation.wait_s` of the runs with averaging that `new` and `simulate` set up."""
 
 
 def add_set(

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.cli.parsing import Commands, add_set, positive, require_file_first
+from p2pcodistill.cli.parsing import SUGGESTED_WAIT_S, Commands, add_set, positive, require_file_first
 from p2pcodistill.errors import ConfigError
 
 _EPILOG = """\
@@ -190,7 +190,12 @@ def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, An
         },
         "arms": [{"name": kind, "kind": kind}, {"name": "alone", "kind": "alone"}],
     }
-    averaged = {"name": "averaged", "kind": "codistilled", "codistillation": {"averaging_share": "auto"}}
+    waits = {} if "wait_s" in str(assigned.get("codistillation")) else {"wait_s": SUGGESTED_WAIT_S}
+    averaged = {
+        "name": "averaged",
+        "kind": "codistilled",
+        "codistillation": {"averaging_share": "auto"} | waits,
+    }
     has_chosen = kind == "global-model" or "averaging_share" in str(assigned.get("codistillation"))
     if options.average and (has_chosen or "arms" in assigned):
         raise ConfigError("--set has chosen a way already: leave out --average")

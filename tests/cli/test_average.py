@@ -1,4 +1,4 @@
-"""`--average` is all that a user sets."""
+"""`--average` and `--wait` are all that a user sets."""
 
 from __future__ import annotations
 
@@ -33,10 +33,26 @@ def test_it_is_not_passed_over_beside_a_global_model() -> None:
         config_of("--average", "--set", "global_model={}")
 
 
+def test_wait_sets_the_key_of_the_sites_way() -> None:
+    assert config_of("--wait", "90").codistillation.wait_s == 90 and not config_of().codistillation.wait_s
+    config = config_of("--wait", "90", "--set", "global_model={}")
+    assert config.global_model.wait_s == 90 and not config.codistillation.wait_s
+    with pytest.raises(ConfigError, match=r"\[global_model\], wait_s"):
+        config_of("--set", "codistillation.wait_s=9", "--set", "global_model={}")
+
+
+@pytest.mark.parametrize("text", ["10m", "nan", "inf", "train.toml"])
+def test_wait_takes_seconds(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises((SystemExit, ConfigError)) as refusal:
+        config_of("--wait", text)
+    assert "number of seconds" in capsys.readouterr().err + str(refusal.value)
+
+
 @pytest.mark.parametrize("kind", ["classifier", "pretraining", "script"])
 def test_new_writes_it_in_place_of_a_global_model(kind: str, tmp_path: Path) -> None:
     assert cli.main(["new", str(tmp_path / "trial"), "--kind", kind, "--average"]) == 0
     table = tomllib.loads((tmp_path / "trial/north.toml").read_text())
     assert (
-        table["codistillation"] == {"averaging_share": "auto"} and not {"global_model", "sums"} & table.keys()
+        table["codistillation"] == {"averaging_share": "auto", "wait_s": 600}
+        and not {"global_model", "sums"} & table.keys()
     )

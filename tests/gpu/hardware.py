@@ -149,6 +149,8 @@ class Machine:
         self.num_gpus = num_gpus
         self.waits: list[str] = []
         """Why and where the thread that made this machine has waited for a device. Tests may clear it."""
+        self.num_blocking_bytes = 0
+        """Of the copies between the host and a device for which that thread has waited."""
         self.faults: list[str] = []
         """Each `DeviceFault` of any thread, also if it was caught."""
         self.num_bytes: Counter[str] = Counter()
@@ -243,6 +245,7 @@ class Machine:
         allocation = _allocation_of(on_host)
         if not (non_blocking and allocation is not None and _is_dense(on_host)):
             self.wait_for(gpu, f"a tensor is copied from {origin} to {goal}")
+            self.num_blocking_bytes += source.nbytes * (threading.get_ident() == self._owner)
         elif goal == HOST:
             allocation.written = stream.queue()
         else:

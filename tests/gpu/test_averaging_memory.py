@@ -1,12 +1,17 @@
-"""Averaging takes one more copy of the trained weights on the device, as the manual says, also for the last mean."""
+"""Averaging takes one more copy of the trained weights on the device, as the manual says, also for the last mean. It
+does not make the training thread wait for copies."""
 
 from __future__ import annotations
 
+import itertools
+
+import pytest
 import torch
 from gpu.hardware import Machine
 from torch import nn
 
 from p2pcodistill import CodistillationConfig, Codistiller
+from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged
 from p2pcodistill.simulation.board import MemoryBoard
@@ -28,8 +33,53 @@ def test_student_teacher_and_one_copy_are_all_that_is_on_the_device(gpu: Machine
         site.loss(model(inputs), inputs)
         peer.step(is_last=step == 8)
         site.step(is_last=step == 8)
-    losses = iter([3.0, 2.0, 1.0])
-    while (has_changed := site.try_final_mean(lambda: next(losses))) is None:
+    losses = itertools.count(100, -1)
+    while (has_changed := site._try_endings(lambda: next(losses))) is None:
         pass
     assert has_changed and any(isinstance(event, WeightsAveraged) for event in events)
     assert 3 * num_bytes <= gpu.peak_bytes["cuda:0"] < 3.5 * num_bytes
+
+
+@pytest.mark.parametrize(("share", "judges"), [("auto", {"rule", "validation"}), (0.5, {""})])
+def test_an_exchange_copies_less_than_a_tenth_of_the_model_while_the_training_thread_waits(
+    gpu: Machine, monkeypatch: pytest.MonkeyPatch, share: float | str, judges: set[str]
+) -> None:
+    def layers() -> nn.Module:
+        torch.manual_seed(0)
+        return nn.Sequential(*(nn.Linear(256, 256) for _ in range(3)))
+
+    config = CodistillationConfig(
+        burn_in_steps=0, exchange_interval_steps=4, averaging_share=share, weight=0.0
+    )
+    board, events, model = MemoryBoard(), list[Event](), layers().to("cuda")
+    others = [layers(), layers()]
+    peers = [
+        Codistiller(other, config, exchange=board.exchange(name, []), teachers=[])
+        for name, other in zip("bc", others, strict=True)
+    ]
+    exchange = board.exchange("a", ["b", "c"], on_event=events.append)
+    monkeypatch.setattr(exchange, "publish", lambda _snapshot: None)  # at a real site, another thread encodes
+    site = Codistiller(
+        model,
+        config,
+        exchange=exchange,
+        teachers=[{"b": 1.0, "c": 1.0}],
+        validate=lambda model: 2 - model[0].bias.mean(),
+        progress=Progress(32),
+        clock=lambda: 0.0,
+    )
+    inputs = torch.zeros(1, 256).to("cuda")
+    for step in range(1, 33):
+        if step == 2:  # the first update takes samples of the start
+            gpu.num_blocking_bytes = 0
+        site.loss(model(inputs), inputs)
+        for each, change in zip((model, *others), (0.01, 0.02, 0.02), strict=True):
+            each[0].bias.data += change
+        for name, peer in zip("bc", peers, strict=True):
+            peer.step()
+            if held := board.newest.get(name):  # as a real site decodes them
+                held.tensors = {key: each.pin_memory() for key, each in held.tensors.items()}
+        site.step()
+    taken = [event for event in events if isinstance(event, WeightsAveraged)]
+    assert len(taken) >= 7 and {each.chosen_by for each in taken} == judges
+    assert 0 < gpu.num_blocking_bytes / 8 < 0.1 * sum(weight.nbytes for weight in model.parameters())

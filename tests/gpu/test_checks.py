@@ -16,7 +16,7 @@ from p2pcodistill.federated.global_model import vectors
 
 @pytest.mark.parametrize(
     "name",
-    ["global_model", "losses"],
+    ["global_model", "losses", "averaging"],
 )
 def test_a_check_passes(name, gpu, monkeypatch):
     def find_waits(run):

@@ -178,8 +178,8 @@ def _add_new(commands: Commands) -> None:
     new.add_argument(
         "--average",
         action="store_true",
-        help="in place of a global model: each site codistils a model of its own, and also averages weights as far as its "
-        "validation allows",
+        help="in place of a global model: each site codistils a model of its own, and also averages weights and keeps "
+        "pace with its neighbours",
     )
     run = new.add_argument_group("the run, with --lead")
     run.add_argument("--lead", dest="name", metavar="NAME", help="this site's name; it admits the others")

@@ -26,7 +26,7 @@ from p2pcodistill.cli.consortium.accept import (
 )
 from p2pcodistill.cli.consortium.signed_commit import commit_to_sign
 from p2pcodistill.cli.output import tell
-from p2pcodistill.cli.parsing import AVERAGE
+from p2pcodistill.cli.parsing import AVERAGE, SUGGESTED_WAIT_S
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.members import MemberList, fingerprint, short_digest
 from p2pcodistill.consortium.run_file import SUFFIX, RunFile
@@ -110,9 +110,10 @@ script = "train.py"                 # yours, with p2pcodistill.join: docs/how-to
 num_ranks = 1                       # for GPUs: their number, and device = "cuda"
 """,
 }
-_AVERAGING = """
+_AVERAGING = f"""
 [codistillation]
-averaging_share = "auto"            # also take the neighbours' weights, as far as the validation allows
+averaging_share = "auto"            # also average with the neighbours' weights
+wait_s = {SUGGESTED_WAIT_S}                        # keep pace with them; they learn this site's number of steps
 """
 _MIN_MEMBERS = 3
 _MEMBERS_OF_A_SUM = """\
@@ -226,7 +227,8 @@ def _whole_table(options: argparse.Namespace, run: str) -> dict[str, Any]:
         table |= {} if options.steps else {"sums": {}}
     if options.last_day is not None:
         table["last_day"] = options.last_day
-    table = override(table, [AVERAGE, *options.set] if options.average else options.set)
+    averaging = [AVERAGE, f"codistillation.wait_s={SUGGESTED_WAIT_S}"] if options.average else []
+    table = override(table, [*averaging, *options.set])
     has_code = any(
         isinstance(table.get(name), dict) and key in table[name]
         for name, key in (("group", "script"), ("group", "module"), ("job", "listen"))

@@ -3,6 +3,8 @@ and for their last weights.
 
 Sites cannot wait for each other in a circle. Each tells its progress at least once an interval, and only waits for one
 that has told more than an interval less than its own. So the site that has told the least never waits.
+
+A site that waits must not look gone to those that wait for it. So after half of its limit, it makes one step and publishes.
 """
 
 from __future__ import annotations
@@ -17,8 +19,9 @@ from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.telemetry.training_events import TeachersAwaited, WaitEnded
 
-MAX_LEAD_EXCHANGES = 1.5
-"""A site trains on for half an interval while a neighbour's checkpoint is due, which hides the time of its transfer."""
+MAX_LEAD_EXCHANGES = 1.25
+"""A site trains on for a quarter of an interval while a neighbour's checkpoint is due. More would hide slower transfers, but
+late means teach less."""
 
 Phase: TypeAlias = Literal["start", "pace", "end"]
 _Sign: TypeAlias = tuple[Version | None, Version | None]
@@ -36,7 +39,13 @@ class Waiting:
         self._absent: dict[str, Version | None] = {}  # not waited for until another version is loaded
         self._awaited: dict[str, tuple[_Sign, float]] = {}  # with the time since the last progress
         self._began_s: float | None = None
+        self._stepped_s = 0.0  # when the site last made a step within this wait
         self._given_up: list[str] = []
+        self._is_end = False
+
+    def holds(self, step: int) -> bool:
+        """After `step` updates: whether to `poll` before the next."""
+        return self._began_s is not None or bool(self.behind(step))
 
     def behind(self, step: int) -> list[str]:
         """The teachers that the next update has to wait for. One that is far behind has to catch up by itself."""
@@ -74,19 +83,24 @@ class Waiting:
             )
         finished = self._rounds.finished & self._awaited.keys()
         silent = {name for name, (_, since_s) in self._awaited.items() if now_s - since_s >= self._wait_s}
-        finished, silent = self._ranks.broadcast_object([sorted(finished), sorted(silent - finished)])
+        is_overdue = self._began_s is not None and now_s - self._stepped_s >= self._wait_s / 2
+        finished, silent, is_overdue = self._ranks.broadcast_object(
+            [sorted(finished), sorted(silent - finished), is_overdue]
+        )
         for name in (*finished, *silent):
             self._absent[name] = versions.get(name)
             del self._awaited[name]
         self._given_up += silent
-        if self._awaited:
-            self._began_s = now_s if self._began_s is None else self._began_s
-            if self._awaited.keys() != before.keys():
-                phase: Phase = "end" if is_end else "start" if self._awaited.keys() - versions else "pace"
-                self._report(TeachersAwaited(step, [*self._awaited], phase, self._wait_s))
-        elif self._began_s is not None:
+        if self._awaited and self._began_s is None:
+            self._began_s = self._stepped_s = now_s
+        if self._awaited and (self._awaited.keys(), is_end) != (before.keys(), self._is_end):
+            phase: Phase = "end" if is_end else "start" if self._awaited.keys() - versions else "pace"
+            self._report(TeachersAwaited(step, [*self._awaited], phase, self._wait_s))
+        if not self._awaited and self._began_s is not None:
             self._report(WaitEnded(step, now_s - self._began_s, self._given_up))
-            # Others have waited for this site meanwhile, and are about to give it up, too.
-            self._clock.owes_exchange |= bool(self._given_up)
             self._began_s, self._given_up = None, []
+        self._is_end = is_end
+        if self._awaited and is_overdue and not is_end:
+            self._stepped_s, self._clock.owes_exchange = now_s, True
+            return False
         return bool(self._awaited)

@@ -233,7 +233,7 @@ class WithTeachers(Collaboration):
             self.rounds.run(step)
         elif self.rounds.is_impatient or agreement_is_due(self._config, step):
             self.rounds.begin(step)
-        self._step, self._is_held = step, not is_last and bool(self._waiting.behind(step))
+        self._step, self._is_held = step, not is_last and self._waiting.holds(step)
         return time.perf_counter() - start_s
 
     def _tell_of_assumed_length(self, step: int) -> None:

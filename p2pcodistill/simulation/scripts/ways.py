@@ -90,6 +90,7 @@ def advice(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult]
         if needs
         else "The sites' files need no line for it."
     )
-    if scenario.of_arm(arm).codistillation.averaging_share == "auto":
-        best += ", which p2pcodistill node --average selects"
+    if (table := scenario.of_arm(arm).codistillation).averaging_share == "auto":
+        wait = f" --wait {table.wait_s:g}" if table.wait_s else ""
+        best += f", which p2pcodistill node --average{wait} selects"
     return [f"{best}{caveat}.", how]

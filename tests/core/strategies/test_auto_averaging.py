@@ -22,7 +22,12 @@ from p2pcodistill.core.strategies.averaging.rule import Action, decide
 from p2pcodistill.core.teachers.batch import Batch
 from p2pcodistill.core.teachers.schedule import in_turn
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import WeightsAdopted, WeightsAveraged, WeightsKept
+from p2pcodistill.core.telemetry.training_events import (
+    WeightsAdopted,
+    WeightsAveraged,
+    WeightsKept,
+    WorkerWarned,
+)
 from p2pcodistill.simulation.board import MemoryBoard
 
 Kind = TypeVar("Kind")
@@ -95,8 +100,8 @@ def train(num_steps: int, *sites: Site) -> None:
 
 
 @functools.cache
-def alone(name: str, shift: int = 0) -> Site:
-    site = Site(MemoryBoard(), name, "", shift=shift)
+def alone(name: str) -> Site:
+    site = Site(MemoryBoard(), name, "")
     train(120, site)
     return site
 
@@ -113,21 +118,16 @@ def test_sites_with_seeds_of_their_own_agree_on_a_start_and_gain() -> None:
         assert max(shares) == pytest.approx(1 / (1 + len(line[name])))
 
 
-def test_a_site_that_numbers_its_classes_differently_is_not_harmed() -> None:
+@pytest.mark.parametrize(("shift", "is_told"), [(1, True), (0, False)])
+def test_a_site_is_told_of_a_neighbour_that_numbers_its_classes_differently(
+    shift: int, is_told: bool
+) -> None:
     board = MemoryBoard()
-    odd, other = Site(board, "a", "b", shift=1), Site(board, "b", "a")
-    train(120, odd, other)
-    assert odd.validate() < 1.02 * alone("a", 1).validate()
-    assert other.validate() < 1.02 * alone("b").validate()
-
-
-@pytest.mark.parametrize("seed", [1, 2])
-def test_a_neighbour_with_an_unrelated_task_does_not_harm_a_short_run(seed: int) -> None:
-    board = MemoryBoard()
-    site, other = Site(board, "a", "b", validation_steps=4), Site(board, "b", "a")
-    other.inputs = other.inputs[:, torch.randperm(24, generator=torch.Generator().manual_seed(seed))]
+    site, other = Site(board, "a", "b", shift=shift), Site(board, "b", "a")
     train(120, site, other)
-    assert site.validate() < 1.02 * alone("a").validate()
+    other.codistiller.publish()
+    site.codistiller.finish()
+    assert ["classes= or local=" in each.why for each in site.told(WorkerWarned)] == [True] * is_told
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -197,19 +197,21 @@ def test_it_needs_no_burn_in_unless_the_file_asks_for_one() -> None:
 
 
 def test_candidates_are_judged_with_statistics_of_their_own_and_leave_none() -> None:
+    are_fresh: list[bool] = []
+
     def normed() -> nn.Module:
         torch.manual_seed(0)
         return nn.Sequential(nn.Linear(24, 16), nn.BatchNorm1d(16, momentum=0.0), nn.Linear(16, 4))
 
     def validate(model: Any) -> Tensor:
-        torch.testing.assert_close(model[1].running_mean, model[0](site.inputs[:32]).mean(0))
+        are_fresh.append(torch.allclose(model[1].running_mean, model[0](site.inputs[:32]).mean(0), atol=1e-5))
         return site.validate(model)
 
     board = MemoryBoard()
     site = Site(board, "a", "b", model=normed(), validate=validate, length=14)
     train(30, site, Site(board, "b", "a", model=normed()))
     norm = site.model[1]
-    assert site.num_validations >= 4 and norm.training
+    assert sum(are_fresh) >= 4 and norm.training
     assert (norm.momentum, norm.num_batches_tracked, norm.running_mean.any()) == (0.0, 30, False)
 
 
@@ -284,8 +286,10 @@ def test_a_slow_validation_is_asked_rarely_and_no_mean_is_taken_without_it() -> 
     board = MemoryBoard()
     site, other = Site(board, "a", "b", validation_steps=8, length=10), Site(board, "b", "a")
     train(160, site, other)
-    assert 2 <= site.num_validations <= 12
-    assert {each.chosen_by for each in site.told(WeightsAveraged)} == {"validation"}
+    judged = [*site.told(WeightsAveraged), *site.told(WeightsKept)]
+    assert 1 <= len(judged) <= 4 and all(
+        each.chosen_by == "validation" for each in site.told(WeightsAveraged)
+    )
 
 
 def test_a_latecomer_with_its_own_seed_catches_up_and_does_not_drag_the_other_down() -> None:

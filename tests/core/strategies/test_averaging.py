@@ -457,7 +457,7 @@ def test_a_short_run_waits_for_the_last_weights_of_a_long_one_which_does_not_wai
     sites["b"].publish()
     assert final_mean(sites["a"]) is False and final_mean(sites["b"]) is False
     assert events["a"][-1] == FinalMeanTried(5, ["b"], 1.0, 1.0, False)
-    assert events["b"][-1] == FinalMeanTried(30, [], None, None, False, "a was only at step 6")
+    assert events["b"][-1] == FinalMeanTried(30, ["a"], 1.0, 1.0, False)
     assert sites["a"].teacher_versions == {"b": (0, 31)}
 
 
@@ -489,6 +489,8 @@ def test_the_last_mean_has_the_statistics_that_suit_it_and_its_loss_is_logged(be
     for name, site in sites.items():
         models[name].state_dict()["1.bias"].fill_(2.0 * (name == "b"))
         site.step()
+        models[name].state_dict()["0.running_mean"].add_(1e-3)  # as training would
+        site.step()
     for site in sites.values():
         site.publish()
 
@@ -496,7 +498,7 @@ def test_the_last_mean_has_the_statistics_that_suit_it_and_its_loss_is_logged(be
         return float(5 * (own["1.bias"][0] - 1).abs() + (own["0.running_mean"][0] - best_offset).abs())
 
     assert final_mean(sites["a"], held_out) is True
-    assert held_out() < 0.02 and events["a"][-1] == Evaluated(1, held_out(), 0.0, {})
+    assert held_out() < 0.02 and events["a"][-1] == Evaluated(2, held_out(), 0.0, {}, is_logged=False)
 
 
 @pytest.mark.parametrize(

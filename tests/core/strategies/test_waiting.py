@@ -38,7 +38,7 @@ from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.training.trainer.loop import Join
 
 Kind = TypeVar("Kind")
-WAIT_S = 20.0
+WAIT_S = 6.0
 TRUTH = torch.randn(8, 3, generator=torch.Generator().manual_seed(0))
 
 
@@ -103,8 +103,8 @@ class Run:
 
 
 def test_sites_of_unequal_length_and_speed_exchange_equally_often_and_take_every_mean() -> None:
-    lengths = {"a": 600, "b": 150, "c": 60, "d": 90}
-    run = Run(lengths, {"a": 0.1, "b": 0.02, "c": 0.1, "d": 0.5})
+    lengths = {"a": 300, "b": 150, "c": 60, "d": 90}
+    run = Run(lengths, {"a": 0.1, "b": 0.05, "c": 0.1, "d": 0.25})
     for name, length in lengths.items():
         assert run.published(name) == [1, *range(length // 30, length + 1, length // 30), length + 1]
         leads = [each.step / length - each.progress for each in run.told(name, ProgressTold)]
@@ -134,13 +134,13 @@ def test_plain_codistillation_keeps_pace_after_unequal_fractions_of_burn_in() ->
 
 
 def test_the_limit_only_counts_while_a_neighbour_makes_no_progress() -> None:
-    run = Run({"a": 60, "b": 60}, {"a": 0.01, "b": WAIT_S / 4})
+    run = Run({"a": 30, "b": 30}, {"a": WAIT_S / 20, "b": WAIT_S * 0.45})
     assert sum(each.waited_s for each in run.told("a", WaitEnded)) > 10 * WAIT_S and not run.given_up("a")
 
 
 def test_a_neighbour_that_is_gone_costs_one_wait_and_is_the_only_one_given_up() -> None:
-    faults = [{"kind": "kill", "sites": ("c",), "at_step": 30}]
-    run = Run(dict.fromkeys("abcd", 120), {"a": 0.1, "b": 0.2, "c": 0.1, "d": 0.1}, faults=faults)
+    faults = [{"kind": "kill", "sites": ("c",), "at_step": 15}]
+    run = Run(dict.fromkeys("abcd", 60), {"a": 0.1, "b": 0.3, "c": 0.1, "d": 0.1}, faults=faults)
     assert [run.given_up(name) for name in "abd"] == [[], ["c"], ["c"]]
     assert max(each.waited_s for each in run.told("b", WaitEnded)) < WAIT_S + 1
 
@@ -154,10 +154,10 @@ def test_a_latecomer_catches_up_and_halts_nobody() -> None:
 
 
 def test_sites_with_seeds_of_their_own_agree_on_a_start_before_they_have_trained() -> None:
-    lengths = {"a": 300, "b": 300, "c": 300, "d": 300}
-    run = Run(lengths, own_seeds=True)
+    lengths = dict.fromkeys("abcd", 100)
+    run = Run(lengths, own_seeds=True, min_exchanges=10)
     steps = {
-        name: [each.step for each in run.told(name, WeightsAdopted) if each.step < 300] for name in lengths
+        name: [each.step for each in run.told(name, WeightsAdopted) if each.step < 100] for name in lengths
     }
     assert sum(map(bool, steps.values())) == 3 and max(map(max, filter(None, steps.values()))) <= 16
     assert all(len(run.told(name, FinalMeanTried)[0].teachers) == 2 for name in lengths)

@@ -247,7 +247,7 @@ class MeanTrials:
         if proposal.action is Action.AVERAGE:
             self._take(proposal, step)
             return
-        if self.is_auto and self._judge.is_available:
+        if self.is_auto and self.validation.is_available:
             is_first = proposal.action is Action.ADOPT and name not in self._unlike
             if not (is_first or self.validation.has_time(name, step)):
                 return

@@ -19,7 +19,7 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.telemetry import training_events
 from p2pcodistill.federated.sums.asking import SumAnswered, SumAsked
 
-OF_VERSION_6 = [
+OF_VERSION_7 = [
     "Attach version token host pid num_ranks",
     "TurnedAway why",
     "Attached spec",
@@ -37,7 +37,7 @@ OF_VERSION_6 = [
     "Stepping",
     "Left",
     "SumAsked name number form among is_lasting is_private data num_more_bytes patience num_rows",
-    "Welcome offers known revoked",
+    "Welcome offers known revoked finished",
     "FrameOffered offer",
     "VersionKnown origin incarnation step age_s",
     "TrustChanged teacher is_trusted",
@@ -50,6 +50,7 @@ OF_VERSION_6 = [
     "OwnFramesRecovered",
     "CopyWanted origin incarnation step copied_step",
     "CheckpointWanted index",
+    "RunFinished why new_run is_complete",
 ]
 
 
@@ -61,7 +62,7 @@ def test_other_messages_need_another_version():
         " ".join([kind.__name__, *(field.name for field in dataclasses.fields(kind))])
         for kind in (carried.get(kind, kind) for kind in kinds)
     ]
-    assert (JOB_LINK_VERSION, messages) == (6, OF_VERSION_6)
+    assert (JOB_LINK_VERSION, messages) == (7, OF_VERSION_7)
 
 
 def test_other_events_of_training_need_another_version():
@@ -73,8 +74,8 @@ def test_other_events_of_training_need_another_version():
         for field in dataclasses.fields(kind)
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
-        6,
-        "b90127894628acba",
+        7,
+        "45a97f61685dd295",
     )
 
 
