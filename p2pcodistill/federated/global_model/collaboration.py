@@ -672,7 +672,7 @@ class GlobalModel(Collaboration):
         self._coordinator.collect()
         return keeper
 
-    def note_held_out_loss(self, loss: float) -> None:
+    def note_held_out_loss(self, loss: float | None) -> None:
         """Write a checkpoint with this loss."""
         if (keeper := self._keeper(for_loss=self.result is None)) is not None:
             keeper.save(

@@ -193,7 +193,7 @@ def _refuse_probabilities(outputs: Outputs, own: Tensor, theirs: Tensor, *, is_c
 def _is_sigmoid_of(probabilities: Tensor, logits: Tensor) -> bool:
     """Dropout may keep the two from being equal."""
     near, far = ((probabilities - each).float().abs().mean() for each in (logits.sigmoid(), logits))
-    return bool(near < 0.2 * far and probabilities.min() >= 0 and probabilities.max() <= 1)
+    return bool(near < 0.2 * far and probabilities.min() > 0 and probabilities.max() <= 1)
 
 
 def are_probabilities(logits: Tensor) -> bool:
