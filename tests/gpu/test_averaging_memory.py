@@ -4,6 +4,7 @@ does not make the training thread wait for copies."""
 from __future__ import annotations
 
 import itertools
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,8 +13,14 @@ from torch import nn
 
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.group import capacity
+from p2pcodistill.core.teachers import device_memory
+from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.board import MemoryBoard
 
 
@@ -71,6 +78,7 @@ def test_an_exchange_copies_less_than_a_tenth_of_the_model_while_the_training_th
     inputs = torch.zeros(1, 256).to("cuda")
     for step in range(1, 33):
         if step == 2:  # the first update takes samples of the start
+            assert gpu.num_blocking_bytes > 0
             gpu.num_blocking_bytes = 0
         site.loss(model(inputs), inputs)
         for each, change in zip((model, *others), (0.01, 0.02, 0.02), strict=True):
@@ -82,4 +90,23 @@ def test_an_exchange_copies_less_than_a_tenth_of_the_model_while_the_training_th
         site.step()
     taken = [event for event in events if isinstance(event, WeightsAveraged)]
     assert len(taken) >= 7 and {each.chosen_by for each in taken} == judges
-    assert 0 < gpu.num_blocking_bytes / 8 < 0.1 * sum(weight.nbytes for weight in model.parameters())
+    assert gpu.num_blocking_bytes / 8 < 0.1 * sum(weight.nbytes for weight in model.parameters())
+
+
+def test_join_counts_a_copy_on_the_device_and_three_on_the_host_for_each_rank(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    part, asked = ModelPart.of(nn.Linear(1000, 1000, bias=False)), list[float]()
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
+    monkeypatch.setattr(capacity, "require_memory", lambda num_bytes, _: asked.append(num_bytes))
+    monkeypatch.setattr(device_memory, "spare_bytes", lambda _: 10_000_000)
+
+    def check(share: float | str) -> None:
+        config = CodistillationConfig(averaging_share=share)
+        spec = SimpleNamespace(teachers=[{"b": 1.0, "c": 1.0}], frames=FramesConfig(), codistillation=config)
+        capacity.Capacity(part.read(), spec).require_memory(part, Ranks())
+
+    check(0.0)
+    with pytest.raises(ConfigError, match=r"0\.012 GB.*fewer neighbours"):
+        check("auto")
+    assert asked[1] - asked[0] == 8 * 3 * 4_000_000

@@ -2,7 +2,6 @@
 
 import tomllib
 
-import pytest
 from safetensors.torch import load_file
 
 NUM_STEPS = 30
@@ -14,7 +13,6 @@ TASK = {
 }
 
 
-@pytest.mark.smoke("averaging")
 async def test_adapters_travel_alone_and_both_sites_end_with_a_model(sites, monkeypatch):
     monkeypatch.setenv("STEP_PAUSE_S", "0.2")  # or training might end before the first checkpoint is there
     made = sites.make("berlin", "tokyo")

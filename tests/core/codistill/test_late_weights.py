@@ -120,7 +120,9 @@ def test_sites_that_load_weights_after_join_average_them(loads: str) -> None:
             update(model)
         sites.append((model, codistiller))
     before = torch.dist(*(flat(model) for model, _ in sites))
-    for _, codistiller in 40 * sites:
+    for model, codistiller in 40 * sites:
+        for weight in model.parameters():  # only what is trained moves
+            weight.data += 1e-4
         codistiller.step()
     assert torch.dist(*(flat(model) for model, _ in sites)) < 0.5 * before
 

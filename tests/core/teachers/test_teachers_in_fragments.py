@@ -34,6 +34,7 @@ from p2pcodistill.core.series.teachers import (
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import FrameFetched, FramePublished, FrameRelayed, Refused
 from p2pcodistill.core.telemetry.training_events import (
+    ProgressTold,
     SnapshotSkipped,
     StartTaken,
     TeacherRefused,
@@ -336,6 +337,12 @@ def test_fragments_share_the_budget_of_a_delta_frame() -> None:
 def test_weights_are_averaged_with_those_of_a_teacher_in_fragments(share: float | str) -> None:
     run = Run(table={"averaging_share": share, "weight": 0.0}).go(4.0, "ab")
     assert [event.teacher_step for event in run.of(WeightsAveraged, "a")][:2] == [4, 8]
+
+
+def test_a_teacher_in_fragments_tells_its_progress() -> None:
+    run = Run(table={"wait_s": 60.0}).go(4.0, "ab")
+    assert run.nodes["a"].store.chain("b")[-1].part is Part.RECORD
+    assert [round(120 * event.progress) for event in run.of(ProgressTold, "a")][:3] == [1, 4, 8]
 
 
 @pytest.mark.parametrize("shape", [(WIDTH + 1,), (WIDTH, 5), (WIDTH, 3), (4,)])

@@ -1,0 +1,55 @@
+"""Real sites with `--average --wait`, which differ in length, seed, class weights and ranks."""
+
+import json
+
+import pytest
+
+TRAIN = """
+import gc, json, os, torch, p2pcodistill
+site, rank = p2pcodistill.site(), int(os.environ.get("RANK", 0))
+torch.manual_seed(site.number)
+model = trained = torch.nn.Linear(8, 1)
+model.criterion = torch.nn.BCEWithLogitsLoss(pos_weight=torch.tensor([1.0 + site.number]))
+if int(os.environ.get("WORLD_SIZE", 1)) > 1:
+    torch.distributed.init_process_group("gloo")
+    trained = torch.nn.parallel.DistributedDataParallel(model)
+def loss_of(model, rows):
+    return torch.nn.functional.binary_cross_entropy_with_logits(model(rows), (rows.sum(1, True) > 0).float())
+held_out, num_steps = torch.randn(200, 8), [150, 60][site.number]
+codistiller = p2pcodistill.join(trained, validate=lambda model: loss_of(model, held_out), num_steps=num_steps)
+torch.manual_seed(10 + rank)
+for _ in range(num_steps):
+    model.zero_grad()
+    loss_of(trained, torch.randn(16, 8)).backward()
+    with torch.no_grad():
+        for weight in model.parameters():
+            weight -= 0.1 * weight.grad
+    codistiller.step()
+codistiller.finish()
+kept = {"weight": model.weight.tolist(), "pos_weight": model.criterion.pos_weight.item()}
+(site.folder / f"rank-{rank}.json").write_text(json.dumps(kept))
+codistiller.close()
+if torch.distributed.is_initialized():
+    del codistiller, trained
+    gc.collect()
+    torch.distributed.destroy_process_group()
+"""
+
+
+@pytest.mark.smoke("averaging")
+async def test_a_short_site_waits_for_a_long_one_that_starts_late(sites, monkeypatch):
+    monkeypatch.chdir(sites.folder)
+    (sites.folder / "train.py").write_text(TRAIN)
+    berlin, lagos = sites.make("berlin", "lagos", group={"script": "train.py"})
+    flags = "--average", "--wait", "600", "--set", "codistillation.min_exchanges=30"
+    await lagos.start(*flags, "--set", "group.num_ranks=2")
+    await lagos.until("teachers-awaited")
+    await berlin.start(*flags)
+    assert (await berlin.wait(), await lagos.wait()) == (0, 0), berlin.log() + lagos.log()
+    assert min(each["step"] for site in (berlin, lagos) for each in site.all("weights-adopted")) <= 12
+    for site in (berlin, lagos):
+        assert sum(each["chosen_by"] == "rule" for each in site.all("weights-averaged")) >= 17
+        assert not any(each["given_up"] for each in site.all("wait-ended"))
+        assert site.all("final-mean-tried")[0]["teachers"]
+    first, second = (json.loads((lagos.run_folder / f"rank-{rank}.json").read_text()) for rank in (0, 1))
+    assert first == second and first["pos_weight"] == 2.0
