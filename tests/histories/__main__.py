@@ -2,6 +2,7 @@
 
 PYTHONPATH=tests python -m histories 0 2000       a failure prints its seed, and the fewest faults that cause it
 PYTHONPATH=tests python -m histories 17 18 --tell     also what the sites say
+PYTHONPATH=tests python -m histories 0 1000 --averaging     sites with `--average --wait`, in place of a global model
 """
 
 from __future__ import annotations
@@ -13,21 +14,38 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Callable
+from typing import Any, NamedTuple, TypeVar
 
 import torch
-from histories.checking import broken, concessions
-from histories.drawing import History, draw
-from histories.playing import Play
+from histories import checking, drawing, playing
+from histories.averaging import checking as averaging_checking
+from histories.averaging import drawing as averaging_drawing
+from histories.averaging import playing as averaging_playing
+
+History = TypeVar("History", drawing.History, averaging_drawing.History)
 
 
-def outcome(history: History, *, tells: bool = False) -> tuple[dict[str, str], set[str]]:
-    """The checks that fail, and what else is worth counting."""
-    try:
-        play = Play(history, tells=tells)
-    except Exception:
-        return {"raises": traceback.format_exc(-3)}, set()
-    has_given_way = any("discards" in text for _, text in play.record.said)
-    return broken(play), {*play.followed, *concessions(play), *["gave way"] * has_given_way}
+class Way(NamedTuple):
+    """The histories of one way in which sites work together."""
+
+    draw: Callable[[int], Any]
+    play: Callable[..., Any]
+    broken: Callable[[Any], dict[str, str]]
+    notes: Callable[[Any], set[str]]
+
+    def outcome(self, history: Any, *, tells: bool = False) -> tuple[dict[str, str], set[str]]:
+        """The checks that fail, and what else is worth counting."""
+        try:
+            play = self.play(history, tells=tells)
+        except Exception:
+            return {"raises": traceback.format_exc(-3)}, set()
+        return self.broken(play), self.notes(play)
+
+
+GLOBAL_MODEL = Way(drawing.draw, playing.Play, checking.broken, checking.notes)
+AVERAGING = Way(
+    averaging_drawing.draw, averaging_playing.Play, averaging_checking.broken, averaging_checking.notes
+)
 
 
 def shrunk(history: History, fails: Callable[[History], bool]) -> History:
@@ -45,19 +63,23 @@ def main() -> int:
     parser.add_argument("end", type=int)
     parser.add_argument("--tell", action="store_true")
     parser.add_argument("--no-shrink", action="store_true")
+    parser.add_argument("--averaging", action="store_true")
     options = parser.parse_args()
+    way = AVERAGING if options.averaging else GLOBAL_MODEL
     torch.set_num_threads(1)
     gc.freeze()
     gc.set_threshold(50_000)
     seeds = range(options.first, options.end)
     totals: Counter[str] = Counter()
     for seed in seeds:
-        history = draw(seed)
-        found, notes = outcome(history, tells=options.tell)
+        history = way.draw(seed)
+        found, notes = way.outcome(history, tells=options.tell)
         totals.update([*notes, *["broken"] * bool(found)])
         if found:
             if not options.no_shrink:
-                history = shrunk(history, lambda fewer, found=found: bool(found.keys() & outcome(fewer)[0]))
+                history = shrunk(
+                    history, lambda fewer, found=found: bool(found.keys() & way.outcome(fewer)[0])
+                )
             print(f"seed {seed}: {found}\n    {history}", flush=True)
     num_broken = totals.pop("broken", 0)
     print(

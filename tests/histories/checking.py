@@ -43,6 +43,12 @@ def concessions(play: Play) -> set[str]:
     return {each.kind for each in _conceded(play)}
 
 
+def notes(play: Play) -> set[str]:
+    """What is worth counting."""
+    has_given_way = any("discards" in text for _, text in play.record.said)
+    return {*play.followed, *concessions(play), *["gave way"] * has_given_way}
+
+
 def _is_founded(play: Play, concession: _Concession) -> bool:
     """A concession only passes where the manual says that it can happen."""
     history = play.history

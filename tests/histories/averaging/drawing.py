@@ -1,0 +1,122 @@
+"""Draws a history of the README's path from a seed: unequal sites that average and wait, faults, and a second training."""
+
+from __future__ import annotations
+
+import random
+from typing import NamedTuple
+
+from histories.drawing import CUTS, Fault
+
+ROUND_S = 2.0
+_GRAPHS = {
+    2: ["pair"],
+    3: ["ring", "ring", "tree:2,1", "one-peer-exponential"],
+    4: ["ring", "ring", "ring", "full", "tree:3,1", "one-peer-exponential", "random-matching:1,4"],
+    5: ["ring", "ring", "one-peer-exponential"],
+}
+
+
+class Site(NamedTuple):
+    """Its script saves a training checkpoint every `save_steps`, or never, as in the README. The others begin again."""
+
+    num_steps: int
+    step_s: float
+    save_steps: int = 0
+
+
+class Again(NamedTuple):
+    """The `site` gets the same command once more, `delay` rounds after the run has finished."""
+
+    site: str
+    delay: float
+    has_new_folder: bool = False
+    is_early: bool = False
+    """Whether it is enough that the site itself has finished."""
+
+
+class History(NamedTuple):
+    """Times are in rounds. A late start is a `kill` at 0."""
+
+    sites: tuple[Site, ...]
+    faults: tuple[Fault, ...] = ()
+    graph: str = "ring"
+    wait_s: float = 10.0
+    interval_steps: int | None = None
+    """None if the sites' files do not set it."""
+    old: str = ""
+    """The member that tells no progress and never waits, as in 0.6.0."""
+    has_own_seeds: bool = False
+    latency_ms: int = 30
+    linger_s: float = 1000.0
+    """How long the node of a finished site stays up."""
+    again: tuple[Again, ...] = ()
+
+    @property
+    def names(self) -> str:
+        return "abcde"[: len(self.sites)]
+
+    def site(self, name: str) -> Site:
+        return self.sites[self.names.index(name)]
+
+
+def draw(seed: int) -> History:
+    rng = random.Random(seed)
+    names = "abcde"[: rng.choices([2, 3, 4, 5], [3, 6, 8, 1])[0]]
+    shortest = rng.choice([3, 4, 6])
+    lengths, speeds = (_ratios(rng, len(names)) for _ in range(2))
+    sites = tuple(
+        Site(round(shortest * length), round(0.1 * speed, 2), rng.choice([0, 0, 2, 5]))
+        for length, speed in zip(lengths, speeds, strict=True)
+    )
+    num_rounds = max(site.num_steps * site.step_s for site in sites) / ROUND_S + 1
+    wait_s = rng.choice([10.0, 15.0])
+    faults: list[Fault] = []
+    for _ in range(rng.choice([0, 1, 1, 2, 2, 3, 4])):
+        faults += _episode(rng, names, num_rounds, wait_s / ROUND_S, faults)
+    old = rng.choice(names) if rng.random() < 0.2 else ""
+    again = [
+        Again(name, round(rng.uniform(0, 6), 1), rng.random() < 0.4, rng.random() < 0.2)
+        for name in names
+        if name != old and rng.random() < 0.7
+    ]
+    return History(
+        sites,
+        tuple(sorted(faults, key=lambda fault: fault.at)),
+        graph=rng.choice(_GRAPHS[len(names)]),
+        wait_s=wait_s,
+        interval_steps=rng.choice([None, None, 2, 5]),
+        old=old,
+        has_own_seeds=rng.random() < 0.3,
+        latency_ms=rng.choice([30, 30, 200, 600]),
+        linger_s=rng.choice([6.0, 1000.0]),
+        again=tuple(again) if rng.random() < 0.2 else (),
+    )
+
+
+def _ratios(rng: random.Random, number: int) -> list[float]:
+    """From 1 to 10. Often, both ends are among them."""
+    largest = rng.choice([1, 3, 10, 10])
+    return rng.sample([1, largest, *(largest ** rng.random() for _ in range(number - 2))], number)
+
+
+def _episode(
+    rng: random.Random, names: str, num_rounds: float, wait_rounds: float, earlier: list[Fault]
+) -> list[Fault]:
+    """Some last about as long as a wait, or begin as one runs out, which is when the sites change their minds."""
+    weights = {"late": 5, "kill": 5, "requeue": 2, "all": 1, "cut": 4, "link": 2, "hole": 1, "flap": 1}
+    weights["leave"] = 3 * all(each.kind != "leave" for each in earlier)
+    (kind,) = rng.choices([*weights], [*weights.values()])
+    at = rng.uniform(0, 1.2 * num_rounds)
+    if earlier and rng.random() < 0.5:
+        other = rng.choice(earlier)
+        at = other.at + rng.choice([other.length, wait_rounds]) + rng.uniform(-1, 1)
+    at = round(max(0, at), 1)
+    length = round(wait_rounds * rng.uniform(*rng.choice([(0.02, 0.7), (0.8, 1.2), (1.2, 3)])), 1)
+    one, another = rng.sample(names, 2)
+    if kind == "all":
+        return [Fault("kill", name, at, round(rng.uniform(0.1, length), 1)) for name in names]
+    if kind == "late":
+        return [Fault("kill", one, 0, length)]
+    side = "".join(sorted(rng.sample(names, rng.randint(1, len(names) // 2))))
+    sites = one + another if kind == "link" else side if kind in CUTS else one
+    return [Fault(kind, sites, at, 0 if kind == "leave" else length)]

@@ -1,0 +1,289 @@
+"""Plays the README's script with `--average --wait` in virtual time. A site that is told to take a new `--run` does so.
+
+The model has a mark for each training, which only that training's updates raise. So a model shows whose weights are in it.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import itertools
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from histories.averaging.drawing import ROUND_S, Again, History
+from histories.injecting import Injector, without_needless_work
+
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.errors import SecondTrainingError, UserError
+from p2pcodistill.simulation.copies import Copies
+from p2pcodistill.simulation.link_shape import LinkShape
+from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
+
+POLL_S = 0.5
+"""How often a site that is held looks for what it waits for."""
+OLD_FINAL_WAIT_S = 10.0
+_INPUTS, _TARGETS = torch.eye(3), torch.arange(3)
+_TAKING = ("weights-averaged", "weights-adopted")
+_WAITING = ("teachers-awaited", "wait-ended", "peer-connected")
+_TOLD = (*_TAKING, *_WAITING, "final-mean-tried", "worker-warned")
+
+
+class Hold(NamedTuple):
+    """A time in which a script could not go on, from `begin_s` to `end_s`."""
+
+    begin_s: float
+    end_s: float
+
+
+@dataclass
+class Launch:
+    """What a script has seen of its site, and the `events` that the site has reported meanwhile, each with its time."""
+
+    site: str
+    training: int
+    begin_s: float
+    updates: list[tuple[float, int]] = field(default_factory=list)
+    """The time of each, and the steps that the site had then."""
+    holds: list[Hold] = field(default_factory=list)
+    is_held: bool = False
+    events: list[tuple[float, Any]] = field(default_factory=list)
+    counted: list[tuple[str, int, int]] = field(default_factory=list)
+    """The checkpoints that have moved its weights, also before it resumed: teacher, incarnation and step."""
+    num_untold_moves: int = 0
+    first_mark: float = 0.0
+    """The most that its weights have ever had of the first training."""
+    finish_s: list[float] = field(default_factory=list)
+    """When it has called `finish`, if it has."""
+    end_s: float | None = None
+
+
+class _Model(torch.nn.Module):
+    def __init__(self, seed: int) -> None:
+        super().__init__()
+        start = np.random.default_rng(seed).normal(size=(3, 3)).astype(np.float32)
+        self.weight = torch.nn.Parameter(torch.from_numpy(start))
+        self.marks = torch.nn.Parameter(torch.zeros(2))
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        return inputs @ self.weight
+
+
+class _Script:
+    """It makes noisy steps towards an optimum of its own, so a mean is sometimes better and sometimes worse."""
+
+    def __init__(self, play: Play, launch: Launch, join: Any) -> None:
+        self._play, self._launch = play, launch
+        number = play.history.names.index(launch.site)
+        self._plan = play.history.site(launch.site)
+        self._rng = np.random.default_rng(number)
+        self._optimum = (2 * np.eye(3) + 0.2 * self._rng.normal(size=(3, 3))).astype(np.float32)
+        self._model = _Model(number * play.history.has_own_seeds)
+        self._weight, self._marks = (each.detach().numpy() for each in self._model.parameters())
+        is_old = launch.site == play.history.old
+        self._site = join(
+            self._model, validate=self._validate, weight=1, num_steps=None if is_old else self._plan.num_steps
+        )
+        self._is_watched = False
+        self._site.poll = functools.partial(self._watch, self._site.poll)
+        self._site.close = functools.partial(self._close, self._site.close)
+        if launch.site in play.saved:
+            weights, state, launch.counted = copy.deepcopy(play.saved[launch.site])
+            self._model.load_state_dict(weights)
+            self._site.load_state_dict(state)
+
+    def _validate(self, model: _Model) -> torch.Tensor:
+        return 0.1 + F.mse_loss(model(_INPUTS), torch.from_numpy(self._optimum))
+
+    def _close(self, close: Callable[[], None]) -> None:
+        close()
+        if not self._site.stop_requested:
+            self._play.end(self._launch)
+
+    def update(self) -> bool:
+        site, launch = self._site, self._launch
+        if site.num_steps < self._plan.num_steps and not site.stop_requested:
+            site.loss(self._model(_INPUTS), _INPUTS, _TARGETS)
+            self._weight += 0.2 * (self._optimum - self._weight) + 0.1 * self._rng.normal(size=(3, 3))
+            self._marks[launch.training] += 1
+            launch.updates.append((self._play.clock.now_s, site.num_steps + 1))
+            self._watch(site.step)
+            if (every := self._plan.save_steps) and (site.num_steps % every == 0 or site.stop_requested):
+                state = self._model.state_dict(), site.state_dict(), launch.counted
+                self._play.saved[launch.site] = copy.deepcopy(state)
+            return not site.stop_requested
+        if not site.stop_requested:
+            launch.finish_s.append(self._play.clock.now_s)
+            self._watch(site.finish)
+        return False
+
+    def _watch(self, call: Callable[[], None]) -> None:
+        """Note what a `call` of the codistiller does to the script, whatever the site says of it."""
+        if self._is_watched:
+            return call()
+        launch, now_s = self._launch, self._play.clock.now_s
+        before, num_events = self._weight.copy(), len(launch.events)
+        self._is_watched = True
+        try:
+            call()
+        finally:
+            self._is_watched = False
+            launch.first_mark = max(launch.first_mark, abs(float(self._marks[0])))
+        told = {event.name for _, event in launch.events[num_events:]}
+        if not (told & {*_TAKING, "final-mean-tried"} or np.array_equal(before, self._weight)):
+            launch.num_untold_moves += 1
+        if launch.is_held:
+            launch.holds[-1] = launch.holds[-1]._replace(end_s=now_s)
+        elif self._site.is_held:
+            launch.holds.append(Hold(now_s, now_s))
+        launch.is_held = self._site.is_held
+        return None
+
+
+class Play:
+    """Creating it plays the `history`. If it `tells`, it prints what happens."""
+
+    def __init__(self, history: History, *, tells: bool = False) -> None:
+        self.history = history
+        self._tells = tells
+        names = history.names
+        self.topology = build_topology(history.graph, names)
+        self.launches: list[Launch] = []
+        self.saved: dict[str, Any] = {}
+        self.errors: list[tuple[str, int, UserError]] = []
+        """Each with its site and training."""
+        self.off_s: list[float] = []
+        """When the nodes of finished sites have gone off."""
+        self.again_s: list[float] = []
+        """When sites have got the command again."""
+        self.leavers = {fault.sites for fault in history.faults if fault.kind == "leave"}
+        self.unfinished = {*names} - self.leavers
+        self._trainings = dict.fromkeys(names, 0)
+        self._again = [each for each in history.again if each.site not in self.leavers]
+        self._latest: dict[str, Launch] = {}
+        self._due_s = ROUND_S * max((fault.at + fault.length for fault in history.faults), default=0)
+        keys: dict[str, Any] = {"averaging_share": "auto"}
+        if history.interval_steps is not None:
+            keys["exchange_interval_steps"] = history.interval_steps
+        self._copies = Copies(
+            self.topology,
+            self._launch,
+            codistillation=CodistillationConfig(**keys, wait_s=history.wait_s),
+            step_time_s=self._step_s,
+            settings=VirtualSettings(traffic_interval_s=None),
+            shapes=dict.fromkeys(
+                itertools.combinations(names, 2), (LinkShape(latency_ms=history.latency_ms),) * 2
+            ),
+            on_event=self._hear,
+            forget=lambda name: self.saved.pop(name, None),
+            on_failure=self._fail,
+        )
+        if history.old:
+            keys = {"exchange_interval_steps": 5, "final_average_wait_s": OLD_FINAL_WAIT_S} | keys
+            self._copies._ranks[history.old]._codistillation = CodistillationConfig(**keys)
+        self.clock = self._copies.network.clock
+        self._nodes = self._copies.network.sites
+        with without_needless_work():
+            self._play()
+
+    def _play(self) -> None:
+        faults = Injector(self._copies.network, ROUND_S, lambda text: self._say("", text), self._restart)
+        for fault in self.history.faults:
+            faults.plan(fault)
+        faults.start_all()
+        patience_s = len(self._nodes) * self.history.wait_s + OLD_FINAL_WAIT_S
+        while self.unfinished or self._is_command_due:
+            updated_s = (launch.updates[-1][0] for launch in self._latest.values() if launch.updates)
+            if self.clock.now_s > max([self._due_s, *updated_s]) + patience_s:
+                return
+            self.clock.run(self.clock.now_s + ROUND_S)
+
+    # --- what the sites do and say -------------------------------------------------------------------------------------
+
+    def _launch(self, name: str, join: Any) -> _Script:
+        self._latest[name] = launch = Launch(name, self._trainings[name], self.clock.now_s)
+        self.launches.append(launch)
+        self._say(name, f"begins training {launch.training}")
+        return _Script(self, launch, join)
+
+    def _step_s(self, name: str) -> float:
+        return POLL_S if self._latest[name].is_held else self.history.site(name).step_s
+
+    def _hear(self, time_s: float, name: str, event: Any) -> None:
+        if event.name not in _TOLD:
+            return
+        launch = self._latest[name]
+        launch.events.append((time_s, event))
+        self._say(name, event)
+        if event.name in _TAKING and not launch.finish_s:  # the final model is chosen, not added to
+            launch.counted.append((event.teacher, event.incarnation, event.teacher_step))
+
+    def end(self, launch: Launch) -> None:
+        """The script has finished."""
+        self._say(launch.site, "ends")
+        launch.end_s = self.clock.now_s
+        self.unfinished.discard(launch.site)
+        self.clock.call_later(self.history.linger_s, self._go_off, launch)
+        self._plan_commands(launch.site)
+
+    def _fail(self, name: str, error: UserError) -> None:
+        self._say(name, error)
+        self.errors.append((name, self._trainings[name], error))
+        if (
+            isinstance(error, SecondTrainingError)
+            and self._trainings[name]
+            and self._nodes[name]._role.run == "run"
+        ):
+            self.clock.call_later(ROUND_S, self._take_new_run, name)
+
+    def _say(self, name: str, what: object) -> None:
+        if self._tells:
+            print(f"{self.clock.now_s:6.1f} s {name:1} {what}")
+
+    # --- what their users do -------------------------------------------------------------------------------------------
+
+    def _restart(self, name: str) -> None:
+        if name in self.unfinished | self.leavers:
+            self._nodes[name].start()
+
+    def _go_off(self, launch: Launch) -> None:
+        if self._latest[launch.site] is launch:
+            self._nodes[launch.site].leave()
+            self.off_s.append(self.clock.now_s)
+
+    @property
+    def _is_command_due(self) -> bool:
+        return any(
+            self._trainings[each.site] == 0 for each in self.history.again if each.site not in self.leavers
+        )
+
+    def _plan_commands(self, finished: str) -> None:
+        is_over = all(self._trainings[name] for name in self.unfinished)
+        for again in [each for each in self._again if is_over or (each.is_early and each.site == finished)]:
+            self._again.remove(again)
+            self._due_s = max(self._due_s, self.clock.now_s + again.delay * ROUND_S)
+            self.clock.call_later(again.delay * ROUND_S, self._type_again, again)
+
+    def _type_again(self, again: Again) -> None:
+        node = self._nodes[again.site]
+        node.kill()
+        if again.has_new_folder:
+            node.forget()
+        self.saved.pop(again.site, None)
+        self._trainings[again.site] = 1
+        self.unfinished.add(again.site)
+        self.again_s.append(self.clock.now_s)
+        node.start()
+
+    def _take_new_run(self, name: str) -> None:
+        node = self._nodes[name]
+        node.kill()
+        node.forget()
+        node._role = replace(node._role, run="run-2")
+        self._due_s = max(self._due_s, self.clock.now_s)
+        node.start()

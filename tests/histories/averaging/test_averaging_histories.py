@@ -1,0 +1,111 @@
+"""Some random histories of the README's path, and that each check can fail. `make soak` plays 1,000."""
+
+import math
+from typing import Any
+
+import pytest
+from histories.averaging.checking import broken, notes
+from histories.averaging.drawing import Again, History, Site, draw
+from histories.averaging.playing import Play
+from histories.drawing import Fault
+
+from p2pcodistill.core.codistill import waiting
+from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
+from p2pcodistill.core.codistill.waiting import Waiting
+from p2pcodistill.core.strategies.averaging import trials
+from p2pcodistill.core.strategies.averaging.moves import Origin
+from p2pcodistill.core.strategies.averaging.origins import Origins
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.errors import SecondTrainingError
+
+PAIR = History((Site(10, 0.1), Site(10, 1.0)), graph="pair")
+LEAVER = PAIR._replace(faults=(Fault("leave", "b", 2.2),))
+SECOND = PAIR._replace(again=(Again("a", 1.0), Again("b", 2.0, has_new_folder=True)))
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_random_history(seed: int) -> None:
+    assert broken(Play(draw(seed))) == {}
+
+
+@pytest.mark.parametrize(
+    ("history", "reached"),
+    [
+        (PAIR, {"waited: start", "waited: pace", "waited: end", "weights-averaged"}),
+        (PAIR._replace(old="a"), {"weights-averaged"}),
+        (LEAVER, {"gave up"}),
+        (SECOND, {"second training", "refused"}),
+    ],
+)
+def test_the_histories_for_seeded_faults_hold_without_them(history: History, reached: set[str]) -> None:
+    play = Play(history)
+
+    assert broken(play) == {} and reached <= notes(play)
+
+
+@pytest.mark.parametrize(("factor", "check"), [(1.5, "limit"), (math.inf, "ends")])
+def test_a_wait_that_outlasts_its_limit_is_found(
+    factor: float, check: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create = Waiting.__init__
+
+    def too_patient(self: Waiting, *arguments: Any) -> None:
+        create(self, *arguments)
+        self._wait_s *= factor
+
+    monkeypatch.setattr(Waiting, "__init__", too_patient)
+    assert check in broken(Play(LEAVER))
+
+
+def test_a_second_wait_for_a_site_that_is_gone_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    training = Waiting.training
+
+    def forgetful(self: Waiting) -> list[str]:
+        if self._clock.published == 1:
+            self._absent.clear()
+        return training(self)
+
+    monkeypatch.setattr(Waiting, "training", forgetful)
+    assert "limit" in broken(Play(LEAVER))
+
+
+def test_a_deadlock_is_found_although_the_limit_ends_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waiting, "MAX_LEAD_EXCHANGES", -1)
+
+    assert "deadlock" in broken(Play(PAIR))
+
+
+def test_a_site_that_runs_ahead_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Waiting, "behind", lambda *_: [])
+
+    assert [*broken(Play(PAIR))] == ["pace"]
+
+
+def test_a_checkpoint_that_counts_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Origins, "settle", lambda *_: None)
+    monkeypatch.setattr(Origins, "find", lambda *_, **__: Origin())
+
+    assert "once" in broken(Play(LEAVER))
+
+
+@pytest.mark.parametrize(("module", "event"), [(waiting, "TeachersAwaited"), (trials, "WeightsAveraged")])
+def test_what_a_site_does_not_report_is_found(
+    module: object, event: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, event, lambda *_, **__: WorkerWarned("something else"))
+
+    assert [*broken(Play(LEAVER))] == ["untold"]
+
+
+def test_weights_that_cross_into_a_second_training_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TeacherRounds, "_refuse_second_training", lambda _self: None)
+
+    assert "crossed" in broken(Play(SECOND))
+
+
+def test_a_first_training_that_is_refused_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(_self: TeacherRounds) -> None:
+        raise SecondTrainingError("it has finished", "run-2")
+
+    monkeypatch.setattr(TeacherRounds, "_refuse_second_training", refuse)
+    assert "fails" in broken(Play(PAIR))
