@@ -1,4 +1,7 @@
-"""Sites with heads of 10 and 8 classes gain from a common body: the example, in virtual time and with late frames."""
+"""Sites with heads of 10 and 8 classes gain from a common body: the example, in virtual time and with late frames.
+
+Run as a script, this file prints the figures of the manual. It takes the example's `--renumbered`.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 from federated.global_model.hospitals import late_links
+from torch import Tensor
 from torch.nn import functional
 
 from p2pcodistill.core.config.codistillation import CodistillationConfig
@@ -21,6 +25,7 @@ EXAMPLE = (Path(__file__).parents[3] / "examples" / "own_heads.py").read_text()
 SETUP, LOOP = EXAMPLE.replace("import p2pcodistill\n", "").split("for _ in codistiller.updates():\n")
 WAYS: dict[str, dict[str, Any]] = {
     "alone": {"codistillation": CodistillationConfig(burn_in_steps=10**6)},
+    "codistilled": {},
     "averaged": {"codistillation": CodistillationConfig(averaging_share="auto")},
     "global": {"global_model": GlobalModelConfig()},
 }
@@ -45,12 +50,17 @@ class Student:
         return not is_done
 
     @torch.no_grad()
-    def test_loss(self) -> float:
+    def measure(self) -> Tensor:
+        """The loss that training minimises, and the accuracy, on the test images."""
         model, images, classes, test = (self.names[key] for key in ("model", "images", "classes", "test"))
-        return float(functional.cross_entropy(model.eval()(images[test]), classes[test]))
+        logits_NK, labels_N = model.eval()(images[test]), classes[test]
+        loss = functional.cross_entropy(logits_NK, labels_N, label_smoothing=0.1)
+        return torch.stack([loss, (logits_NK.argmax(1) == labels_N).float().mean()])
 
 
-def losses_of(way: str, seed: int = 0) -> list[float]:
+@functools.cache
+def measure(way: str, seed: int = 0) -> Tensor:
+    """A row for each site."""
     students: dict[str, Student] = {}
     Copies(
         build_topology("pair", "ab"),
@@ -59,14 +69,17 @@ def losses_of(way: str, seed: int = 0) -> list[float]:
         shapes=late_links("ab", 0.5),
         **WAYS[way],
     ).run()
-    return [students[name].test_loss() for name in "ab"]
-
-
-@functools.cache
-def alone() -> list[float]:
-    return losses_of("alone")
+    return torch.stack([students[name].measure() for name in "ab"])
 
 
 @pytest.mark.parametrize("way", ["averaged", "global"])
-def test_both_sites_end_better_than_alone(way: str) -> None:
-    assert all(together < own for together, own in zip(losses_of(way), alone(), strict=True))
+def test_both_sites_end_with_a_lower_loss_than_alone(way: str) -> None:
+    assert (measure(way)[:, 0] < measure("alone")[:, 0]).all()
+
+
+if __name__ == "__main__":
+    print("way, seed: the loss and the accuracy with 10 classes, and with 8")
+    for way in WAYS:
+        rows = {str(seed): measure(way, seed).flatten() for seed in range(3)}
+        for seed, row in (rows | {"mean": sum(rows.values()) / len(rows)}).items():
+            print(f"{way}, {seed}:", *(f"{figure:.3f}" for figure in row), flush=True)
