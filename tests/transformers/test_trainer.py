@@ -727,6 +727,8 @@ def test_the_best_model_is_published_last(site: Site, tmp_path: Path) -> None:
     assert (first.step, last.step) == (1, 4)
     for name, tensor in last.tensors.items():
         assert name == START or torch.equal(tensor, first.tensors[name])
+    best, *others, kept = (event for event in exchange.events if isinstance(event, Evaluated))
+    assert (kept.step, kept.val_loss) == (3, best.val_loss) and others[-1].val_loss != best.val_loss
 
 
 def test_what_cannot_work_is_said_in_one_line(site: Site, tmp_path: Path) -> None:
