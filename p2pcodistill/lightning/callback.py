@@ -138,11 +138,9 @@ class Codistillation(Callback):  # type: ignore[misc]
             self._budget.follow()
 
     def _begin(self, trainer: Trainer, codistiller: Codistiller) -> None:
-        self._step, num_steps = trainer.global_step, None
+        self._step = trainer.global_step
         if codistiller.has_global_model:
-            known = _site_of(trainer)
-            describe_site(codistiller, known, self._options)
-            num_steps = known["num_steps"]
+            describe_site(codistiller, _site_of(trainer), self._options)
             module = trainer.lightning_module
             self._bracket = Bracket(
                 trainer, lambda: self._finish_validating(trainer, module), lambda: self._save(trainer, module)
@@ -151,7 +149,7 @@ class Codistillation(Callback):  # type: ignore[misc]
             # A checkpoint that was made without codistillation only tells the step.
             codistiller.load_state_dict(self._saved or self.state_dict() | {"num_steps": self._step})
             self._saved = {}  # several times as large as the model, on every rank
-        self._updates = Updates(codistiller, min(self._step, codistiller.num_steps), num_steps)
+        self._updates = Updates(codistiller, min(self._step, codistiller.num_steps), _num_steps_of(trainer))
 
     def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, *_: Any) -> None:
         if trainer.global_step == self._step or self._updates is None:
@@ -319,7 +317,7 @@ def _require_all_ranks(trainer: Trainer) -> None:
 
 def _site_of(trainer: Trainer) -> dict[str, Any]:
     """What the trainer knows of the keywords of `join` for the global model."""
-    num_steps = trainer.estimated_stepping_batches  # which loads the training data
+    num_steps = _num_steps_of(trainer)  # which loads the training data
     weight: float | None = None
     if trainer.train_dataloader is not None:
         examples = [
@@ -330,12 +328,13 @@ def _site_of(trainer: Trainer) -> dict[str, Any]:
         ]
         if all(isinstance(part, Sized) for part in examples):
             weight = sum(len(part) for part in examples if isinstance(part, Sized))
+    return {"optimizer": trainer.optimizers, "weight": weight, "num_steps": num_steps}
+
+
+def _num_steps_of(trainer: Trainer) -> int | None:
+    num_steps = trainer.estimated_stepping_batches
     has_one = len(trainer.optimizers) == 1  # Lightning counts the steps of all
-    return {
-        "optimizer": trainer.optimizers,
-        "weight": weight,
-        "num_steps": int(num_steps) if has_one and 0 < num_steps < math.inf else None,
-    }
+    return int(num_steps) if has_one and 0 < num_steps < math.inf else None
 
 
 def _is_last_step(trainer: Trainer) -> bool:

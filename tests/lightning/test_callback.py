@@ -162,7 +162,7 @@ def test_sites_that_average_try_the_mean_of_their_last_weights(
     assert tried.loss == pytest.approx(found, rel=1e-5) and found < tried.own_loss / 2
 
 
-def test_the_validation_chooses_the_share_of_averaging(
+def test_the_trainer_tells_its_length_and_its_validation_judges_a_doubtful_mean(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     torch.manual_seed(0)
@@ -181,6 +181,7 @@ def test_the_validation_chooses_the_share_of_averaging(
     )
     (averaged,) = (event for event in events if event.name == "weights-averaged")
     assert averaged.chosen_by == "validation" and averaged.loss < averaged.student_loss / 2
+    assert not any("num_steps=" in event.why for event in events if event.name == "worker-warned")
 
 
 def test_the_tuner_tries_its_steps_before_the_site_joins(

@@ -24,7 +24,6 @@ from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
 from p2pcodistill.core.codistill.waiting import Waiting
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
-from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.series.teachers import TeacherFragments, TeacherLayout
 from p2pcodistill.core.strategies.base import Context, Strategy
 from p2pcodistill.core.strategies.optimizers import Optimizers
@@ -197,13 +196,12 @@ class WithTeachers(Collaboration):
 
     @torch.no_grad()
     def note_move(self, amounts: Mapping[str, Tensor]) -> None:
-        """See `Link`. A schedule-free optimizer would pull the weights back towards its sequence `z`."""
+        """See `Link`."""
         if self._publisher is not None:
             self._publisher.shift(amounts)
-        for optimizer in self._optimizers().each:
-            for name, weight in self._bank.student.parameters().items() if hasattr(optimizer, "eval") else ():
-                if name in amounts and (z := optimizer.state.get(weight, {}).get("z")) is not None:
-                    to_local(z).add_(amounts[name].to(to_local(z)))
+        for name, copy in self._optimizers().copies_of(self._bank.student).items():
+            if name in amounts:
+                copy.add_(amounts[name].to(copy))
 
     @property
     def earliest_resumed_step(self) -> int:

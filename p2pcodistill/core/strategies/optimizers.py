@@ -8,6 +8,8 @@ from typing import Any, TypeAlias
 from torch import Tensor
 from torch.optim import Optimizer
 
+from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError
 
 GivenOptimizers: TypeAlias = Optimizer | Sequence[Optimizer] | Mapping[str, Optimizer]
@@ -44,6 +46,16 @@ class Optimizers:
     def state(self) -> dict[Tensor, dict[str, Any]]:
         """As for one optimizer."""
         return {weight: state for optimizer in self.each for weight, state in optimizer.state.items()}
+
+    def copies_of(self, part: ModelPart) -> dict[str, Tensor]:
+        """By name, this rank's part of the second weights `z`, towards which a schedule-free optimizer pulls."""
+        states = [optimizer.state for optimizer in self.each if hasattr(optimizer, "eval")]
+        return {
+            name: to_local(state[weight]["z"])
+            for state in states
+            for name, weight in part.parameters().items()
+            if "z" in state.get(weight, ())
+        }
 
 
 def _contained(optimizer: Any) -> list[Any]:

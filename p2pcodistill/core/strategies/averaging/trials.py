@@ -318,10 +318,9 @@ class MeanTrials:
         name, version, move = proposal.teacher, proposal.version, proposal.move
         self.refused.discard(name)
         self.suspected.discard(name)
-        may_end_soon = chosen_by == "gate" or (chosen_by == "rule" and self._clock.is_assumed(step))
         self.trained.names(step)
         with in_training_mode(self._student.module):
-            if may_end_soon and self.recent is None and proposal.action not in _ADOPTIONS:
+            if chosen_by != "validation" and self.recent is None and proposal.action not in _ADOPTIONS:
                 self._bank.copy_student(like=name)
                 self.recent = RecentMean(name, version, step)
             state = floats_of(self._student)
