@@ -218,10 +218,11 @@ def _join_alternatives(model: type[BaseModel], errors: Sequence[Any], table: Map
     """For a key that takes several kinds of value, pydantic has an error for each kind, whose name ends the location."""
     joined: list[Any] = []
     for error in errors:
-        location, given = error["loc"][:-1], table
+        location = error["loc"][:-1]
+        given: Any = table
         with contextlib.suppress(LookupError, TypeError, ValueError):
             for key in _keys_of(model, location)[0]:
-                given = given[int(key) if isinstance(given, list) else key]  # type: ignore[index]
+                given = given[int(key) if isinstance(given, list) else key]
         is_kind = error["type"] != "missing" and repr(given) == repr(error.get("input"))
         if is_kind and joined and joined[-1]["loc"] == location:
             joined[-1]["msg"] += ", or " + error["msg"].removeprefix("Input should be ")
