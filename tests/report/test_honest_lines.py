@@ -165,6 +165,7 @@ def test_a_site_says_for_how_long_it_had_lost_its_neighbours(events: list[Event]
 
 def test_the_screen_says_so_while_it_lasts() -> None:
     assert "401 steps without any" in screen_of(*MET, at(100), *LOST, at(500))
+    assert "without any" not in screen_of(TeachersAwaited(1, RING, "start", 600.0))
     assert "without any" not in screen_of(*MET, at(100), *LOST, at(500), PeerConnected("lagos"))
 
 
@@ -234,17 +235,21 @@ def test_waits_at_every_exchange_do_not_flood_the_log() -> None:
     stream = io.StringIO()
     view = PlainView("title", stream, lambda: 0.0)
     paced = [TeachersAwaited(50, RING, "pace", 600.0), WaitEnded(50, 2.0, [])] * 30
-    start = [TeachersAwaited(1, RING, "start", 600.0), WaitEnded(1, 600.2, ["tokyo"])]
+    start = [
+        *(TeachersAwaited(1, names, "start", 600.0) for names in (RING, ["tokyo"])),
+        WaitEnded(1, 600.2, ["tokyo"]),
+    ]
     for event in (*LAUNCH, *start, *paced):
         view.update("run", "berlin", to_record(event))
     told = stream.getvalue()
-    assert "to start, or until 600 s" in told and told.count("goes on without tokyo") == 1
+    assert told.count("to start, or until 600 s") == told.count("goes on without tokyo") == 1
     assert "catch up" not in told
 
 
 def test_a_neighbour_is_shown_by_its_progress_and_never_past_its_last_step() -> None:
     told = [*AVERAGED, ProgressTold(50, "lagos", 0.25)]
     assert "lagos, which is at 25% of its run" in screen_of(*told) and "step 50 (25%" in status_of(*told)
+    assert state_of(*told).learning.lag_steps(300) == {"lagos": 50, "tokyo": 250}
     assert "1001" not in status_of(TeacherSwapped(900, "lagos", 1, 1001), ProgressTold(900, "lagos", 1.0))
 
 

@@ -224,7 +224,7 @@ class Overview:
                 return ""
             return (
                 "No site has told how the model compares with training alone. With `trains_baseline = true`, a site "
-                "measures that after the run, unless it runs a script."
+                "measures that after the run."
             )
         by_verdict: dict[str, list[str]] = {}
         for member in self.members:

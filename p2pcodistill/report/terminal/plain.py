@@ -143,10 +143,13 @@ class PlainView:
         shown = self._sites.setdefault((group, site), _PlainSite())
         state_before = shown.progress.state, shown.progress.state_in_words
         unpublished_before = shown.progress.unpublished
+        was_waiting = shown.progress.wait is not None
         event = shown.progress.update(record)
         now_s = self._clock()
         if unpublished_before is None and shown.progress.unpublished is not None:
             self._print(f"{group} {site}: {troubles.failed_publishing(shown.progress)}")
+        if isinstance(event, TeachersAwaited) and not was_waiting and event.phase != "pace":  # which recurs
+            self._print(f"{group} {site}: {awaited_in_words(event)}")
         if isinstance(event, TaskDescribed):
             self._print_facts(f"{group} {site}", event.facts)
         if isinstance(event, RegressionFitted) and len(self._sites) == 1:  # simulated sites would repeat it
@@ -302,8 +305,6 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"does not average its weights with {named(event.teacher)} for now: {event.why}"
         case WeightsAdopted():
             return adoption_in_words(event)
-        case TeachersAwaited() if event.phase != "pace":  # which recurs at every exchange
-            return awaited_in_words(event)
         case WaitEnded():
             return given_up_in_words(event)
         case FinalMeanAwaited():

@@ -20,7 +20,7 @@ from p2pcodistill.report.figure_words import ABSENT, byte_count, number, speed, 
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
 from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.terminal import troubles
-from p2pcodistill.report.terminal.averaging import partner_in_words
+from p2pcodistill.report.terminal.averaging import awaited_in_words, partner_in_words
 from p2pcodistill.report.terminal.progress import (
     advice_in_words,
     arriving_in_words,
@@ -379,6 +379,8 @@ def _warning_lines(groups: Groups) -> list[Text]:
     by_kind: dict[str, list[str]] = {kind: [] for kind in troubles.KINDS}
     for who, progress in _named(groups):
         for kind, words, lead in troubles.troubles_of(progress):
+            if kind == "waiting" and _keeps_pace(progress):
+                continue
             if progress.state not in ENDED or kind in ("publishing", "model", "stop"):
                 by_kind[kind].append(f"! {who}{lead} {words}")
     lines = [line for of_kind in by_kind.values() for line in of_kind]
@@ -423,13 +425,23 @@ def _synthetic_lines(groups: Groups) -> list[Text]:
     ]
 
 
+def _keeps_pace(progress: SiteState) -> bool:
+    """Such a wait recurs at every exchange, and is no cause for a warning."""
+    return progress.wait is not None and progress.wait.phase == "pace"
+
+
 def _averaging_lines(groups: Groups) -> list[Text]:
-    """With whom each site averages."""
+    """With whom each site averages, and for whom it waits to keep pace."""
     lines = [
         f"~ {who} {told}"
         for who, progress in _named(groups)
         for name, teacher in sorted(progress.learning.teachers.items())
         if progress.state not in ENDED and (told := partner_in_words(name, teacher))
+    ]
+    lines += [
+        f"~ {who} {awaited_in_words(progress.wait)}"
+        for who, progress in _named(groups)
+        if progress.wait is not None and _keeps_pace(progress)
     ]
     return [Text(printable(line)) for line in lines]
 

@@ -267,7 +267,7 @@ class SiteStatus:
         what = "does not teach" if name in self.state.resting_teachers else "its predictions are not used"
         resting = f"; {what} for now: {why}" if why else ""
         if teacher.weight and not why:
-            resting = f"; teaches with a weight of {teacher.weight:.2f}"
+            resting = f"; teaches with a weight of {teacher.weight:.{2 if teacher.weight >= 0.01 else 3}f}"
         held = "step"
         if (model := self.state.global_model) is not None:
             if model.finished is not None and name in model.finished.steps:

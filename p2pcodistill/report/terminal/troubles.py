@@ -45,7 +45,12 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
         yield Trouble("publishing", words)
     for teacher, why in state.resting_teachers.items():
         yield Trouble("teacher", f"does not learn from {teacher}: {why}")
-    if state.state == "training" and state.is_cut_off and state.num_lone_steps and not state.has_global_model:
+    if (
+        state.state == "training"
+        and state.is_cut_off
+        and state.num_lone_steps > 1
+        and not state.has_global_model
+    ):
         yield Trouble(
             "alone",
             f"can reach no neighbour, and has made {state.num_lone_steps} steps without any{full_graph_advice(state)}",

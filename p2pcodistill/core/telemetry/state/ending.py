@@ -60,10 +60,15 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
         elif teacher.weights:
             num_usable = learning.num_usable_steps(teacher)
             since = f" from step {learning.step - num_usable} on" if num_usable < learning.step else ""
+            what = "its predictions " if teacher.has_given_weights else ""
             told.append(
                 f"{name} taught {named(site)} in {learning.num_taught_steps(teacher)} of "
                 f"{num_usable} steps{since}, with a mean weight of {teacher.mean_weight(learning.step):.2f}"
-                + (f", and no longer helped at step {teacher.dropped_step}" if teacher.dropped_step else "")
+                + (
+                    f", and {what}no longer helped at step {teacher.dropped_step}"
+                    if teacher.dropped_step
+                    else ""
+                )
             )
     names = state.teachers
     if names and all(

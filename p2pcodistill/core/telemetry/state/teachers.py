@@ -330,9 +330,15 @@ class TeacherTracker:
         }
 
     def lag_steps(self, student_step: int) -> dict[str, int]:
-        """Per teacher in use: `student_step` minus the teacher's step; negative for a student that is behind."""
+        """Per teacher in use: `student_step` minus the teacher's step; negative for a student that is behind. If the
+        teacher tells its progress, its step is the student's at that progress, since their runs may differ in length."""
         return {
-            name: student_step - teacher.in_use[1]
+            name: student_step
+            - (
+                teacher.in_use[1]
+                if teacher.progress is None or not self._num_steps
+                else round(teacher.progress * self._num_steps)
+            )
             for name, teacher in self.teachers.items()
             if teacher.in_use is not None
         }
