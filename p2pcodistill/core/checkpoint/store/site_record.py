@@ -116,7 +116,9 @@ def _read(
         # Older releases did not save these.
         keys = dict(record.get("public_identities", {}))
         former_keys = dict(record.get("former_public_identities", {}))
-        finished_with = None if record.get("finished_with") is None else tuple(record["finished_with"])
+        finished_with = (
+            None if record.get("finished_with") is None else tuple(map(str, record["finished_with"]))
+        )
         if (
             record["format_version"] != _FORMAT_VERSION
             or type(incarnation) is not int
