@@ -31,7 +31,8 @@ class Again(NamedTuple):
     delay: float
     has_new_folder: bool = False
     is_early: bool = False
-    """Whether it is enough that the site itself has finished."""
+    """Whether it is enough that the site itself has finished. With a new folder, it would be a replacement in a run that is
+    under way."""
 
 
 class History(NamedTuple):
@@ -75,7 +76,9 @@ def draw(seed: int) -> History:
         faults += _episode(rng, names, num_rounds, wait_s / ROUND_S, faults)
     old = rng.choice(names) if rng.random() < 0.2 else ""
     again = [
-        Again(name, round(rng.uniform(0, 6), 1), rng.random() < 0.4, rng.random() < 0.2)
+        Again(
+            name, round(rng.uniform(0, 6), 1), is_new := rng.random() < 0.4, rng.random() < 0.2 and not is_new
+        )
         for name in names
         if name != old and rng.random() < 0.7
     ]

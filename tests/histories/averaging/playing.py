@@ -63,15 +63,11 @@ class Launch:
     end_s: float | None = None
 
 
-class _Model(torch.nn.Module):
-    def __init__(self, seed: int) -> None:
-        super().__init__()
-        start = np.random.default_rng(seed).normal(size=(3, 3)).astype(np.float32)
-        self.weight = torch.nn.Parameter(torch.from_numpy(start))
-        self.marks = torch.nn.Parameter(torch.zeros(2))
-
-    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        return inputs @ self.weight
+def _make_model(seed: int) -> torch.nn.Linear:
+    model = torch.nn.Linear(3, 3, bias=False)
+    model.weight.detach().numpy()[:] = np.random.default_rng(seed).normal(size=(3, 3))
+    model.marks = torch.nn.Parameter(torch.zeros(2))
+    return model
 
 
 class _Script:
@@ -83,7 +79,7 @@ class _Script:
         self._plan = play.history.site(launch.site)
         self._rng = np.random.default_rng(number)
         self._optimum = (2 * np.eye(3) + 0.2 * self._rng.normal(size=(3, 3))).astype(np.float32)
-        self._model = _Model(number * play.history.has_own_seeds)
+        self._model = _make_model(number * play.history.has_own_seeds)
         self._weight, self._marks = (each.detach().numpy() for each in self._model.parameters())
         is_old = launch.site == play.history.old
         self._site = join(
@@ -97,7 +93,7 @@ class _Script:
             self._model.load_state_dict(weights)
             self._site.load_state_dict(state)
 
-    def _validate(self, model: _Model) -> torch.Tensor:
+    def _validate(self, model: torch.nn.Module) -> torch.Tensor:
         return 0.1 + F.mse_loss(model(_INPUTS), torch.from_numpy(self._optimum))
 
     def _close(self, close: Callable[[], None]) -> None:
@@ -248,7 +244,7 @@ class Play:
     # --- what their users do -------------------------------------------------------------------------------------------
 
     def _restart(self, name: str) -> None:
-        if name in self.unfinished | self.leavers:
+        if name not in self._latest or self._latest[name].end_s is None:
             self._nodes[name].start()
 
     def _go_off(self, launch: Launch) -> None:
