@@ -25,6 +25,7 @@ class Bulletin(NamedTuple):
     """How long ago the version in use was announced, and the candidate."""
     held_out_loss: float | None
     is_slow: bool
+    is_sign_of_life_due: bool = False
 
     def encode(self) -> bytes:
         offers = [

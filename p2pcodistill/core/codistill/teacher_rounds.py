@@ -138,6 +138,7 @@ class TeacherRounds:
             {name: self._ages_of(name) for name in names},
             self.held_out_loss,
             is_slow,
+            self._run_clock.is_sign_of_life_due,
         )
         votes = [self._candidates.vote(name) for name in names]
         self._agreement.propose(votes, self._gate.take_tally(), self._bulletin.encode())
@@ -150,6 +151,7 @@ class TeacherRounds:
             return
         bulletin = self._bulletin if self.is_rank_zero else Bulletin.decode(decision.bulletin)
         self.is_impatient = bulletin.is_slow
+        self._run_clock.owes_exchange |= bulletin.is_sign_of_life_due
         self._loaded.clear()
         for verdict in self._gate.judge(decision.tally):
             self._exchange.report(self._bank.event_of(verdict, step))
@@ -224,9 +226,9 @@ class TeacherRounds:
         if offer.teacher in self._gate.gated:
             self._bank.forget_state(offer.teacher)
         self._exchange.report(TeacherSwapped(step, offer.teacher, offer.incarnation, offer.step))
-        self._run_clock.told.pop(offer.teacher, None)
-        if (position := Position.read_from(reference.tensors.get(METADATA))) is not None:
-            self._run_clock.told[offer.teacher] = position
+        position = Position.read_from(reference.tensors.get(METADATA))
+        self._run_clock.note_loaded(offer.teacher, offer.step, position)
+        if position is not None:
             self._exchange.report(ProgressTold(step, offer.teacher, min(1.0, position.progress)))
         for strategy in self._strategies:
             strategy.after_load(offer.teacher, step)

@@ -4,16 +4,16 @@ and for their last weights.
 Sites cannot wait for each other in a circle. Each tells its progress at least once an interval, and only waits for one
 that has told more than an interval less than its own. So the site that has told the least never waits.
 
-A site that waits must not look gone to those that wait for it. So after half of its limit, it makes one step and publishes.
+A site must not look gone to those that wait for it. So it publishes at the latest after half of its limit, and makes one
+step for that if it is waiting itself.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Literal, TypeAlias
+from collections.abc import Iterable
+from dataclasses import dataclass
 
 from p2pcodistill.core.checkpoint.initial_weights import tells_last
-from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.run_clock import RunClock
@@ -22,10 +22,16 @@ from p2pcodistill.core.telemetry.training_events import TeachersAwaited, WaitEnd
 MAX_LEAD_EXCHANGES = 1.25
 """A site trains on for a quarter of an interval while a neighbour's checkpoint is due. More would hide slower transfers, but
 late means teach less."""
+_MAX_LEAD_WITH_SIGNS = 2.01
 
-Phase: TypeAlias = Literal["start", "pace", "end"]
-_Sign: TypeAlias = tuple[Version | None, Version | None]
-"""The versions of a teacher that are announced and loaded. It has made progress if either changes."""
+
+@dataclass(slots=True)
+class _Silence:
+    """The site has `waited_s` for a teacher to get beyond `furthest`, perhaps in several waits."""
+
+    furthest: float | None
+    waited_s: float = 0.0
+    has_announced: bool = False
 
 
 class Waiting:
@@ -33,13 +39,13 @@ class Waiting:
 
     def __init__(self, context: Context, run_clock: RunClock, rounds: TeacherRounds) -> None:
         self._bank, self._ranks, self._limits = context.teachers, context.ranks, context.limits
-        self._wait_s, self._report = context.config.wait_s, context.report
-        self._now_s: Callable[[], float] = context.clock
+        self._wait_s, self._report, self._now_s = context.config.wait_s, context.report, context.clock
         self._clock, self._rounds = run_clock, rounds
-        self._absent: dict[str, Version | None] = {}  # not waited for until another version is loaded
-        self._awaited: dict[str, tuple[_Sign, float]] = {}  # with the time since the last progress
+        self._absent: dict[str, float | None] = {}  # not waited for until they get further than this
+        self._silences: dict[str, _Silence] = {}
+        self._awaited: list[str] = []
+        self._polled_s = 0.0
         self._began_s: float | None = None
-        self._stepped_s = 0.0  # when the site last made a step within this wait
         self._given_up: list[str] = []
         self._is_end = False
 
@@ -50,7 +56,7 @@ class Waiting:
     def behind(self, step: int) -> list[str]:
         """The teachers that the next update has to wait for. One that is far behind has to catch up by itself."""
         clock, versions = self._clock, self._bank.versions
-        if not self._wait_s or clock.published is None or clock.owes_exchange:
+        if not self._wait_s or clock.published is None:
             return []
         return [
             name
@@ -68,39 +74,56 @@ class Waiting:
             name
             for name, teacher in self._bank.teachers.items()
             if name not in gone
-            and (name not in self._absent or self._absent[name] != teacher.version)
+            and (name not in self._absent or self._absent[name] != self._clock.furthest.get(name))
             and not (told.is_last if (told := self._clock.told.get(name)) else tells_last(teacher.start))
         ]
 
     def poll(self, step: int, names: Iterable[str], *, is_end: bool = False) -> bool:
         """After a round of agreement: whether to go on waiting for any of these teachers."""
-        now_s, versions, before = self._now_s(), self._bank.versions, self._awaited
-        self._awaited = {}
-        for name in names:
-            sign = self._rounds.newest.get(name), versions.get(name)
-            self._awaited[name] = (
-                before[name] if name in before and before[name][0] == sign else (sign, now_s)
-            )
-        finished = self._rounds.finished & self._awaited.keys()
-        silent = {name for name, (_, since_s) in self._awaited.items() if now_s - since_s >= self._wait_s}
-        is_overdue = self._began_s is not None and now_s - self._stepped_s >= self._wait_s / 2
-        finished, silent, is_overdue = self._ranks.broadcast_object(
-            [sorted(finished), sorted(silent - finished), is_overdue]
-        )
+        now_s, before = self._now_s(), self._awaited
+        for name in before:
+            self._silences[name].waited_s += now_s - self._polled_s
+        self._awaited, self._polled_s = [*names], now_s
+        finished = self._rounds.finished.intersection(self._awaited)
+        silent = {name for name in self._awaited if self._silence_of(name).waited_s >= self._wait_s}
+        finished, silent = self._ranks.broadcast_object([sorted(finished), sorted(silent - finished)])
         for name in (*finished, *silent):
-            self._absent[name] = versions.get(name)
-            del self._awaited[name]
+            self._absent[name] = self._clock.furthest.get(name)
+            self._awaited.remove(name)
         self._given_up += silent
-        if self._awaited and self._began_s is None:
-            self._began_s = self._stepped_s = now_s
-        if self._awaited and (self._awaited.keys(), is_end) != (before.keys(), self._is_end):
-            phase: Phase = "end" if is_end else "start" if self._awaited.keys() - versions else "pace"
-            self._report(TeachersAwaited(step, [*self._awaited], phase, self._wait_s))
-        if not self._awaited and self._began_s is not None:
+        if self._awaited:
+            self._began_s = now_s if self._began_s is None else self._began_s
+            if (self._awaited, is_end) != (before, self._is_end):
+                phase = (
+                    "end" if is_end else "start" if {*self._awaited} - self._bank.versions.keys() else "pace"
+                )
+                self._report(TeachersAwaited(step, [*self._awaited], phase, self._wait_s))
+        elif self._began_s is not None:
             self._report(WaitEnded(step, now_s - self._began_s, self._given_up))
             self._began_s, self._given_up = None, []
         self._is_end = is_end
-        if self._awaited and is_overdue and not is_end:
-            self._stepped_s, self._clock.owes_exchange = now_s, True
-            return False
-        return bool(self._awaited)
+        if self._awaited and all(map(self._is_under_way, self._awaited)):
+            self._clock.postpone_sign_of_life()  # it would only add to a link that is too slow
+        return bool(self._awaited) and (is_end or not (self._clock.owes_exchange and self._may_step(step)))
+
+    def _may_step(self, step: int) -> bool:
+        """Signs of life must not carry a site with few steps through its run."""
+        clock, versions = self._clock, self._bank.versions
+        return all(
+            clock.lead(name, versions[name].step if name in versions else 0, step + 1)
+            <= _MAX_LEAD_WITH_SIGNS * clock.interval_with(name, step)
+            for name in self._awaited
+        )
+
+    def _silence_of(self, name: str) -> _Silence:
+        """A peer that keeps restarting makes no progress, so only the first announcement of a silence counts."""
+        furthest = self._clock.furthest.get(name)
+        if name not in self._silences or self._silences[name].furthest != furthest:
+            self._silences[name] = _Silence(furthest)
+        silence = self._silences[name]
+        if self._is_under_way(name) and not silence.has_announced:
+            silence.waited_s, silence.has_announced = 0.0, True
+        return silence
+
+    def _is_under_way(self, name: str) -> bool:
+        return self._rounds.newest.get(name) not in (None, self._bank.teachers[name].version)

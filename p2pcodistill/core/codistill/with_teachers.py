@@ -108,7 +108,7 @@ class WithTeachers(Collaboration):
         self._optimizers = (
             watch_optimizers(self._named_optimizers) if mixes_weights else lambda: Optimizers([])
         )
-        self._run_clock = clock = RunClock(config, self._progress.length)
+        self._run_clock = clock = RunClock(config, self._progress.length, context.clock)
         self.rounds = TeacherRounds(
             self._exchange, context.ranks, bank, gate, self._ages, context.limits, clock, strategies
         )
@@ -290,7 +290,10 @@ class WithTeachers(Collaboration):
         self._bank.copy_to_student(name)
         self.has_start = True
         self.start.adopt(self._bank.teachers[name].start)
-        first_step = min(version.step, last_step)
+        told, length = self._run_clock.told.get(name), self._progress.length(step)
+        first_step = min(
+            round(min(told.progress, 1.0) * length) if told and length else version.step, last_step
+        )
         self.rounds.restart(first_step)
         for strategy in self._strategies:
             strategy.restart(first_step, teacher=name)

@@ -1,7 +1,8 @@
 """The clock by which unequal sites are compared: a site's progress is its steps divided by the length of its run.
 
 A site that waits for its neighbours also exchanges by this clock, and tells its progress in each checkpoint. A neighbour
-that tells none is taken to make as many steps as this site. Everything here is the same on every rank.
+that tells none is taken to make as many steps as this site. Unless they say otherwise, all figures are the same on every
+rank.
 """
 
 from __future__ import annotations
@@ -22,10 +23,19 @@ _ROUNDING = 1e-9
 
 
 class RunClock:
-    """`length_of(step)` returns the number of steps of the site's run, as far as it is known after `step` updates."""
+    """`length_of(step)` returns the number of steps of the site's run, as far as it is known after `step` updates.
+    `now_s` is this rank's time."""
 
-    def __init__(self, config: CodistillationConfig, length_of: Callable[[int], float | None]) -> None:
-        self._config, self._length_of = config, length_of
+    def __init__(
+        self,
+        config: CodistillationConfig,
+        length_of: Callable[[int], float | None],
+        now_s: Callable[[], float],
+    ) -> None:
+        self._config, self._length_of, self._now_s = config, length_of, now_s
+        self._published_s = now_s()
+        self.furthest: dict[str, float] = {}
+        """The highest progress that each teacher has told, or else its highest step."""
         self.told: dict[str, Position] = {}
         """What the loaded checkpoint of each teacher tells, if anything."""
         self.published: float | None = None
@@ -73,16 +83,42 @@ class RunClock:
             return True
         if not self._goes_by_progress:
             return exchange_is_due(self._config, step)
-        now, last = (each / self.interval(step) + _ROUNDING for each in (self.progress(step), self.published))
-        return math.floor(now) > math.floor(last)
+        return _exchange_at(self.progress(step), self.interval(step)) > self.last_exchange(step)
+
+    def last_exchange(self, step: int) -> int:
+        """The number of the site's last exchange, counted from 0 at the start of the run."""
+        return _exchange_at(self.published or 0.0, self.interval(step))
 
     def note_exchange(self, step: int) -> None:
         """Call this whenever an exchange is due."""
         self.published, self.owes_exchange = self.progress(step), False
+        self._published_s = self._now_s()
+
+    @property
+    def is_sign_of_life_due(self) -> bool:
+        """By this rank's time: whether the site should publish, so that those who wait for it do not give it up."""
+        return self.published is not None and 0 < self._config.wait_s / 2 <= self._now_s() - self._published_s
+
+    def postpone_sign_of_life(self) -> None:
+        """The time so far does not count for that."""
+        self._published_s = self._now_s()
+
+    def note_loaded(self, teacher: str, their_step: int, told: Position | None) -> None:
+        """A checkpoint of `teacher` has been loaded, which has `told` this."""
+        self.told.pop(teacher, None)
+        if told is not None:
+            self.told[teacher] = told
+        reached = their_step if told is None else told.progress
+        self.furthest[teacher] = max(reached, self.furthest.get(teacher, reached))
 
     def position(self, step: int, *, is_last: bool) -> Position | None:
         """What the checkpoint of `step` tells. Only a site whose file lets it wait has agreed to tell that."""
         return Position(self.progress(step), self.interval(step), is_last) if self._config.wait_s else None
+
+    def exchange_of(self, teacher: str) -> int | None:
+        """The number of the exchange that the loaded checkpoint of `teacher` belongs to, if it tells that."""
+        told = self.told.get(teacher)
+        return None if told is None else _exchange_at(told.progress, told.interval)
 
     def lead(self, teacher: str, their_step: int, step: int) -> float:
         """How far the site is ahead of the loaded checkpoint of `teacher`, as a fraction of the run."""
@@ -98,3 +134,7 @@ class RunClock:
         """The `lead` beyond which the two sites are far apart. What the site gains during burn-in does not count."""
         burn_in = self._config.burn_in_steps / self.length(step)
         return burn_in + max(FAR, FAR_EXCHANGES * self.interval_with(teacher, step))
+
+
+def _exchange_at(progress: float, interval: float) -> int:
+    return math.floor(min(progress / interval, 1e18) + _ROUNDING)

@@ -64,6 +64,18 @@ def detached(model: Network) -> torch.optim.Optimizer:
     return everything(model)
 
 
+def scheduled_at_zero(model: Network) -> torch.optim.Optimizer:
+    optimizer = torch.optim.SGD([{"params": part.parameters()} for part in (model.head, model.backbone)], 0.1)
+    torch.optim.lr_scheduler.LambdaLR(optimizer, [lambda _: 1.0, lambda _: 0.0])
+    return optimizer
+
+
+def with_zeroed_gradients(model: Network) -> torch.optim.Optimizer:
+    for weight in model.backbone.parameters():
+        weight.register_hook(torch.zeros_like)
+    return everything(model)
+
+
 def by_hand(model: Network) -> None:
     return None
 
@@ -124,7 +136,10 @@ def train(num_steps: int, *sites: Site) -> None:
 
 
 @pytest.mark.parametrize("share", ["auto", 0.5])
-@pytest.mark.parametrize("freeze", [without_gradient, left_out, at_rate_zero, detached, by_hand])
+@pytest.mark.parametrize(
+    "freeze",
+    [without_gradient, left_out, at_rate_zero, detached, scheduled_at_zero, with_zeroed_gradients, by_hand],
+)
 def test_means_leave_frozen_weights_and_constants_alone(freeze: Any, share: float | str) -> None:
     board = MemoryBoard()
     site, other = Site(board, "a", Network(0, 19.0), freeze, share), Site(board, "b", Network(0, 1.0))
@@ -193,6 +208,28 @@ def test_a_buffer_that_training_changes_is_averaged_unless_it_is_the_criterions(
     assert site.model.running < 1.2 and float(site.model.criterion.pos_weight) == pytest.approx(
         2.03, abs=1e-4
     )
+
+
+@pytest.mark.parametrize("epoch_steps", [2, 5, 7])
+def test_a_constant_that_the_script_sets_for_each_epoch_stays(epoch_steps: int) -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", Network(0, 19.0)), Site(board, "b", Network(0, 1.0))
+    for epoch in range(30 // epoch_steps):
+        site.model.running.fill_(20.0 + epoch)
+        train(epoch_steps, site, other)
+        assert site.model.running == 20.0 + epoch
+    assert site.has(WeightsAveraged)
+
+
+def test_a_buffer_that_has_diverged_is_judged() -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", Network(0, 1.0)), Site(board, "b", Network(0, 1.0))
+    other.model.offset.fill_(1e15)
+    for _ in range(30):
+        site.model.offset += 1e-3
+        train(1, site)
+        other.codistiller.step()
+    assert site.codistiller.teacher_versions and site.model.offset.max() < 1
 
 
 def test_a_schedule_free_optimizer_does_not_pull_an_adoption_back() -> None:

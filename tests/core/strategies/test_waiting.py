@@ -138,6 +138,22 @@ def test_the_limit_only_counts_while_a_neighbour_makes_no_progress() -> None:
     assert sum(each.waited_s for each in run.told("a", WaitEnded)) > 10 * WAIT_S and not run.given_up("a")
 
 
+def test_a_neighbour_whose_interval_outlasts_the_limit_is_kept_and_its_signs_of_life_bring_no_means() -> None:
+    run = Run({"a": 150, "b": 10}, {"a": 0.5, "b": 0.5}, min_exchanges=10)
+    assert len(run.published("a")) > 20 and not run.given_up("b")
+    assert 5 <= len([each for each in run.told("b", WeightsAveraged) if each.chosen_by == "rule"]) <= 8
+
+
+def test_a_peer_that_keeps_restarting_is_given_up_once() -> None:
+    faults = [
+        {"kind": kind, "sites": ("b",), "at_s": at_s + delay_s}
+        for at_s in range(2, 18, 2)
+        for kind, delay_s in (("kill", 0.0), ("restart", 1.0))
+    ]
+    run = Run({"a": 120, "b": 120}, {"a": 0.1, "b": 0.25}, faults=faults)
+    assert run.given_up("a")[:1] == ["b"] and run.told("a", WaitEnded)[1].waited_s < 2 * WAIT_S
+
+
 def test_a_neighbour_that_is_gone_costs_one_wait_and_is_the_only_one_given_up() -> None:
     faults = [{"kind": "kill", "sites": ("c",), "at_step": 15}]
     run = Run(dict.fromkeys("abcd", 60), {"a": 0.1, "b": 0.3, "c": 0.1, "d": 0.1}, faults=faults)

@@ -45,7 +45,8 @@ class FinalMean:
         self._config, self._report, self._judge = context.config, context.report, context.judge
         self._deadline_s = context.clock() + context.config.final_average_wait_s
         self._has_reported = False
-        self._names = trials.trained.names(num_steps)
+        trials.trained.look()
+        self._names = trials.trained.names()
         self._statistics = running_statistics(self._student).intersection(self._names)
 
     def poll(self, evaluate: Callable[[], float]) -> bool | None:

@@ -40,8 +40,10 @@ class Averaging(Strategy):
             self._trials.validation.statistics.note_batch(batch, step)
 
     def after_update(self, step: int) -> None:
-        if self._trials is not None and not self._has_updated:
-            self._trials.after_first_update(step)
+        if self._trials is not None:
+            self._trials.trained.after_update(step)
+            if not self._has_updated:
+                self._trials.after_first_update(step)
         self._has_updated = True
 
     def before_publish(self, step: int) -> bool:

@@ -1,13 +1,13 @@
 """Which tensors a site's own training changes. Averaging leaves all others as they are.
 
 A frozen backbone, the class weights of a criterion, or the mean by which inputs are normalised belong to the site. There
-are many ways to freeze a tensor, so this looks at what happens to it. A layer that is unfrozen later joins in.
+are many ways to freeze a tensor, so this looks at what happens to its values. A layer that is unfrozen later joins in.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
@@ -15,98 +15,138 @@ from torch import Tensor
 from torch.nn.modules.loss import _Loss
 
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.strategies.averaging.moves import floats_of, on_host_at_once
+from p2pcodistill.core.strategies.averaging.moves import floats_of, on_host_at_once, running_statistics
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.bank import buffers_of
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.part import ModelPart
 
+FIRST_STEPS = 10
+"""For so long, a trained parameter may not have moved yet, as in a warm-up or behind a layer of zeros."""
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class TrainedTensors:
-    """Watches `part`, which these `optimizers` update. All ranks make the same calls, and get the same answers.
+    """Watches `part`. All ranks make the same calls, and get the same answers.
 
-    A tensor is trained if it has changed since the last look. So is a parameter that has ever had a gradient or changed,
-    for as long as an optimizer updates it: its gradient or its learning rate may be zero for a while.
+    A parameter is trained if it has changed between the last two calls of `look`, and so are running statistics. Other
+    buffers have to change in two updates in a row, since a script may set its constants anew for each epoch.
     """
 
-    def __init__(self, part: ModelPart, ranks: Ranks, optimizers: Callable[[], Optimizers]) -> None:
-        self._part, self._ranks, self._optimizers = part, ranks, optimizers
-        self._of_criteria = buffers_of(part.module, _Loss)  # a script may compute them anew for each epoch
-        self._active: set[str] = set()
+    def __init__(self, part: ModelPart, ranks: Ranks) -> None:
+        self._part, self._ranks = part, ranks
+        self._buffers = part.read().buffers - running_statistics(part)
+        self._of_criteria = buffers_of(part.module, _Loss)
+        self._with_gradient: set[str] = set()  # in the first update
         self._hooks = [
             weight.register_post_accumulate_grad_hook(functools.partial(self._note_gradient, name))  # type: ignore[no-untyped-call]
             for name, weight in part.parameters().items()
             if weight.requires_grad
         ]
-        self._has_gradients = False
-        self._checksums: dict[str, int] | None = None
-        self._step: int | None = None
-        self._names: list[str] = []
+        self._first_step: int | None = None
+        self._checksums: dict[str, int] = {}
+        self._changed: set[str] = set()  # since the last look
+        self._of_buffers: list[Tensor] = []  # their checksums after consecutive updates, still on the device
+        self._watched_buffers: list[str] = []
+        self._trained = {name for name, weight in part.parameters().items() if weight.requires_grad}
+        self._is_saved = False
 
     def _note_gradient(self, name: str, _weight: Tensor) -> None:
-        self._active.add(name)
-        self._has_gradients = True
+        self._with_gradient.add(name)
 
-    def after_first_update(self, step: int) -> None:
-        """What a script has loaded or set before its first update is no training."""
-        while self._hooks:
-            self._hooks.pop().remove()
-        self._checksums = self._step = None
-        self.names(step)
+    def after_update(self, step: int) -> None:
+        """Call this after every update. What a script has loaded or set before its first one is no training."""
+        if self._first_step is None:
+            self._first_step = step
+            while self._hooks:
+                self._hooks.pop().remove()
+            if self._ranks.min_max(bool(self._with_gradient))[1] and not self._is_saved:
+                self._trained = set()
+            state = self._state()
+            self._watched_buffers = sorted(state.keys() & self._buffers - self._of_criteria)
+            self._checksums = _checksums({name: state[name] for name in state if name not in self._buffers})
+        if self._watched_buffers and len(self._of_buffers) < 3:
+            state = self._state()
+            sums = [_checksum(state[name]) for name in self._watched_buffers]
+            self._of_buffers.append(torch.stack([each.to(sums[0].device) for each in sums]))
 
-    def names(self, step: int) -> list[str]:
-        """The trained tensors after `step` updates."""
-        if step != self._step:
-            with in_training_mode(self._part.module):
-                state = floats_of(self._part)
-                updated, before = self._updated(), self._checksums
-                self._checksums = _checksums(
-                    {name: each for name, each in state.items() if before is None or name not in updated}
-                )
-            changed = {name for name, now in self._checksums.items() if (before or {}).get(name, now) != now}
-            self._active |= changed
-            found = (updated | changed) - self._of_criteria
-            counts = torch.tensor([name in found for name in state], dtype=torch.int64, device="cpu")
-            self._ranks.all_reduce(counts)
-            self._names = [name for name, count in zip(state, counts.tolist(), strict=True) if count]
-            self._step = step
-        return self._names
-
-    def note_move(self, state: Mapping[str, Tensor]) -> None:
-        """Averaging has just changed the trained tensors of `state`, which is no training."""
-        if self._checksums:
-            self._checksums |= _checksums(
-                {name: state[name] for name in self._names if name in self._checksums}
-            )
-
-    def _updated(self) -> set[str]:
-        """The parameters that count as trained without a look at their values."""
-        weights = {name: id(each) for name, each in self._part.parameters().items() if each.requires_grad}
-        groups = self._optimizers().param_groups
-        if {*weights.values()}.isdisjoint(id(each) for group in groups for each in group["params"]):
-            if self._has_gradients and self._checksums is not None:
-                return set()  # the script updates its weights by hand
+    def look(self) -> None:
+        """Decide anew. If nothing has changed, as at a learning rate of zero, the last result stands."""
+        state = self._state()
+        self.note_training(state, self._checksums)
+        found = self._on_any_rank(self._changed, state)
+        weights = self._part.parameters()
+        if not found.isdisjoint(weights):
+            self._trained = found | (self._trained & self._buffers)
+            self._with_gradient |= {name for name in found & weights.keys() if weights[name].requires_grad}
         else:
-            moving = [group for group in groups if group.get("initial_lr") or group.get("lr")] or groups
-            held = {id(each) for group in moving for each in group["params"]}
-            weights = {name: key for name, key in weights.items() if key in held}
-        is_known = self._has_gradients or (self._hooks and self._active)
-        return weights.keys() & self._active if is_known else {*weights}
+            self._trained |= found
+        self._changed = set()
+        if len(self._of_buffers) == 3:
+            first, second, third = self._of_buffers
+            flags = ((first != second) & (second != third)).tolist()
+            changing = {name for name, flag in zip(self._watched_buffers, flags, strict=True) if flag}
+            self._trained = (self._trained - self._buffers) | self._on_any_rank(changing, state)
+            self._of_buffers = []
+
+    def names(self) -> list[str]:
+        """The trained tensors. Until the second update, none is known."""
+        if self._trained <= self._buffers | running_statistics(self._part):
+            self.look()
+        frozen = {name for name, weight in self._part.parameters().items() if not weight.requires_grad}
+        trained = self._trained - self._on_any_rank(frozen & self._with_gradient, frozen)
+        return [name for name in floats_of(self._part) if name in trained]
+
+    def names_to_adopt(self, step: int, optimizers: Optimizers) -> list[str]:
+        """Those of `names` and, in the `FIRST_STEPS` of a launch, the parameters that are about to move."""
+        names, weights = {*self.names()}, self._part.parameters()
+        if self._first_step is not None and step < self._first_step + FIRST_STEPS:
+            groups = [
+                group for group in optimizers.param_groups if group.get("lr")
+            ] or optimizers.param_groups
+            held = {id(weight) for group in groups for weight in group["params"]}
+            updated = {name for name, weight in weights.items() if id(weight) in held} or {*weights}
+            names |= self._on_any_rank(updated & self._with_gradient, weights)
+        return [name for name in floats_of(self._part) if name in names]
+
+    def note_training(self, state: Mapping[str, Tensor], names: Collection[str]) -> None:
+        """Whatever has happened to these tensors of `state` so far was training. Call it before averaging changes them."""
+        before = self._checksums
+        self.note_move(state, names)
+        self._changed |= {name for name in before if before[name] != self._checksums[name]}
+
+    def note_move(self, state: Mapping[str, Tensor], names: Collection[str]) -> None:
+        """Averaging has just changed these tensors of `state`, which is no training."""
+        moved = {name: state[name] for name in names if name in self._checksums and name in state}
+        self._checksums = self._checksums | _checksums(moved)
+
+    def _state(self) -> dict[str, Tensor]:
+        with in_training_mode(self._part.module):
+            return floats_of(self._part)
+
+    def _on_any_rank(self, found: Collection[str], among: Collection[str]) -> set[str]:
+        names = sorted(among)
+        counts = torch.tensor([name in found for name in names], dtype=torch.int64, device="cpu")
+        if names:
+            self._ranks.all_reduce(counts)
+        return {name for name, count in zip(names, counts.tolist(), strict=True) if count}
 
     def state_dict(self) -> dict[str, Any]:
         """For a launch that only has to finish."""
-        return {"trained": sorted(self._active)}
+        return {"trained": sorted(self._trained)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from `state`, whose weights the script loads."""
-        self._active |= {*state.get("trained", ())}
-        self._checksums = self._step = None
+        if "trained" in state:
+            self._trained, self._is_saved = {*state["trained"]}, True
+        self._first_step, self._checksums, self._changed, self._of_buffers = None, {}, set(), []
+
+
+def _checksum(tensor: Tensor) -> Tensor:
+    """The sum of the bits, which is exact and needs no memory."""
+    bits = tensor.view(_INTEGERS[tensor.itemsize])
+    return bits.sum(dtype=bits.dtype).long()
 
 
 def _checksums(tensors: Mapping[str, Tensor]) -> dict[str, int]:
-    """Sums of the bits, which are exact and need no memory."""
-    bits = (each.view(_INTEGERS[each.itemsize]) for each in tensors.values())
-    sums = on_host_at_once([each.sum(dtype=each.dtype).long() for each in bits])
-    return dict(zip(tensors, sums.tolist(), strict=True))
+    return dict(zip(tensors, on_host_at_once([*map(_checksum, tensors.values())]).tolist(), strict=True))

@@ -82,11 +82,12 @@ class MeanTrials:
         self._shares = shares_of(context.schedule, context.config.averaging_share)
         self._buffers, self._statistics = student.read().buffers, running_statistics(student)
         self.origins = Origins(self._bank.teachers)
-        self.trained = TrainedTensors(student, context.ranks, context.link.optimizers)
+        self.trained = TrainedTensors(student, context.ranks)
         self.validation = MoveValidation(context)
         self._trial: _Proposal | None = None
         self._first_loss: float | None = None  # of the weights that the student came with
-        self._early: dict[str, float | None] = {}  # the student's last exchange when these came early
+        self._early: dict[str, int] = {}  # the student's last exchange when these came early
+        self._exchanges: dict[str, int | None] = {}  # that of each teacher's last checkpoint
         self._tried_steps = dict.fromkeys(self._bank.teachers, -1)
         self._unlike: dict[str, int] = {}  # since which step each has had another start
         self._told: set[str] = set()  # of whom it has been said that they only teach
@@ -99,14 +100,14 @@ class MeanTrials:
 
     def after_first_update(self, step: int) -> None:
         """Until then, a script may still be loading its weights and its validation."""
-        self.trained.after_first_update(step)
         if self.is_auto and self._clock.progress(step) <= YOUNG_UNTIL:
             self._first_loss = self.validation.own_loss()
 
     def remember(self, step: int) -> None:
         """Call this when the student publishes, after `step` updates."""
         if self._unlike.keys() != self._bank.teachers.keys():
-            names = [name for name in self.trained.names(step) if name not in self._buffers]
+            self.trained.look()
+            names = [name for name in self.trained.names() if name not in self._buffers]
             with in_training_mode(self._student.module):
                 state = floats_of(self._student)
                 own = {name: state[name] for name in names}
@@ -124,10 +125,13 @@ class MeanTrials:
             version = versions[name]
             is_new = self.origins.is_new(name, version)
             is_due = not self._is_early(name, version, step) if is_new else self._counts_again(name, step)
-            if is_due and self._trial is None and name not in self._limits.expired:
-                with torch.no_grad():
-                    self._consider(name, version, step, is_new=is_new)
-                self.origins.settle(name, version)
+            if not is_due or self._trial is not None or name in self._limits.expired:
+                continue
+            if self.is_like(name) and not {*self.trained.names()} - self._buffers:
+                continue  # the next update will show what is trained
+            with torch.no_grad():
+                self._consider(name, version, step, is_new=is_new)
+            self.origins.settle(name, version)
 
     def stop(self) -> None:
         """Forget the gate's present trial."""
@@ -151,9 +155,9 @@ class MeanTrials:
         clock = self._clock
         if clock.published is None or not self._config.wait_s or name not in clock.told:
             return False
-        ahead = (clock.told[name].progress - clock.published) / clock.interval(step)
-        if 0.5 < ahead < 1.5 and self.is_like(name):
-            return self._early.setdefault(name, clock.published) == clock.published
+        last = clock.last_exchange(step)
+        if 0.5 < clock.told[name].progress / clock.interval(step) - last < 1.5 and self.is_like(name):
+            return self._early.setdefault(name, last) == last
         return False
 
     def _counts_again(self, name: str, step: int) -> bool:
@@ -174,6 +178,9 @@ class MeanTrials:
         is_like, clock = self.is_like(name), self._clock
         if is_like:
             self._unlike.pop(name, None)
+            last, self._exchanges[name] = self._exchanges.get(name), clock.exchange_of(name)
+            if is_new and last is not None and last == self._exchanges[name]:
+                return  # it is only a sign of life
         elif why := self._why_never(name):
             self._unlike.setdefault(name, step)
             self._tell_once(name, version, step, why)
@@ -185,7 +192,10 @@ class MeanTrials:
             origin = self.origins.find(name, version, step, clock.interval_steps(step), like_step=like_step)
         if origin is None:
             return
-        names = [each for each in self.trained.names(step) if not is_like or each not in self._statistics]
+        if is_like:
+            names = [each for each in self.trained.names() if each not in self._statistics]
+        else:
+            names = self.trained.names_to_adopt(step, self._link.optimizers())
         told = self._bank.teachers[name].start
         assert told is not None, "it has told its start"
         with self._bank.opened(name) as state:
@@ -231,13 +241,16 @@ class MeanTrials:
             self._report(WeightsKept(step, name, *version, why))
 
     def _may_have_diverged(self, theirs: Mapping[str, Tensor], version: Version, step: int) -> bool:
-        """Whether these weights are further from the student's than zero is, or than training in their steps explains."""
-        names = [name for name in theirs if name not in self._buffers]
+        """Whether these tensors are further from the student's than zero is, or than training in their steps explains."""
+        weights = [name for name in theirs if name not in self._buffers]
         with in_training_mode(self._student.module):
-            distance, size = distance_and_size(floats_of(self._student), theirs, names, self._ranks)
-            travelled = self._link.start.distance_to(self._student.read(), names)
-        is_near = distance < min(size, MAX_DISTANCE_RATIO * max(1.0, version.step / step) * travelled)
-        return self._ranks.min_max(not is_near and distance != 0)[1] > 0
+            own = floats_of(self._student)
+            distance, size = distance_and_size(own, theirs, weights, self._ranks)
+            travelled = self._link.start.distance_to(self._student.read(), weights)
+            limits = [(distance, min(size, MAX_DISTANCE_RATIO * max(1.0, version.step / step) * travelled))]
+            if buffers := [name for name in theirs if name in self._buffers]:
+                limits.append(distance_and_size(own, theirs, buffers, self._ranks))
+        return self._ranks.min_max(not all(found < limit or found == 0 for found, limit in limits))[1] > 0
 
     # --- who judges it ---------------------------------------------------------------------------------------------------
 
@@ -318,15 +331,15 @@ class MeanTrials:
         name, version, move = proposal.teacher, proposal.version, proposal.move
         self.refused.discard(name)
         self.suspected.discard(name)
-        self.trained.names(step)
         with in_training_mode(self._student.module):
             if chosen_by != "validation" and self.recent is None and proposal.action not in _ADOPTIONS:
                 self._bank.copy_student(like=name)
                 self.recent = RecentMean(name, version, step)
             state = floats_of(self._student)
             self._link.note_move(move.amounts(state))
+            self.trained.note_training(state, move.theirs)
             move.add_to(state)
-            self.trained.note_move(state)
+            self.trained.note_move(state, move.theirs)
         if proposal.action in _ADOPTIONS:
             self._begin_anew(proposal, loss if chosen_by == "validation" else None)
             self._report(WeightsAdopted(step, name, *version, loss, own_loss))
