@@ -135,10 +135,6 @@ if __name__ == "__main__":
         natural_sites.draw(results)
         print(f"wrote {natural_sites.PICTURE}", file=sys.stderr)
     means = photos.means_of(summary.stored("photos"))
-    for picture, draw in (
-        (photos.WAYS_PICTURE, photos.draw_ways),
-        (photos.GRAPHS_PICTURE, photos.draw_graphs),
-    ):
-        if digest_in(picture) != photos.digest(means):
-            draw(means)
-            print(f"wrote {picture}", file=sys.stderr)
+    if digest_in(photos.GRAPHS_PICTURE) != photos.digest(means):
+        photos.draw_graphs(means)
+        print(f"wrote {photos.GRAPHS_PICTURE}", file=sys.stderr)

@@ -90,11 +90,12 @@ def table(results: Results) -> list[list[str]]:
 
 
 def draw(results: Results) -> None:
-    """Write a picture with a panel for each job. A dot is the mean of an arm, on a line that spans its seeds."""
+    """Write a picture of the jobs that have all arms. A dot is the mean of an arm, on a line that spans its seeds."""
     from matplotlib.figure import Figure
 
     shown = [arm for arm in _ARMS if arm != "flower" and not arm.endswith("-nodes")]
-    figure = Figure(figsize=(2.0 + 2.5 * len(results), 5.6), dpi=110, layout="constrained")
+    results, whole = {job: arms for job, arms in results.items() if len(arms) >= len(shown)}, results
+    figure = Figure(figsize=(2.4 + 2.6 * len(results), 5.6), dpi=110, layout="constrained")
     panels = figure.subplots(2, len(results), sharey=True, squeeze=False)
     for row, field in zip(panels, ("own", "new"), strict=True):
         for axes, (job, arms) in zip(row, results.items(), strict=True):
@@ -111,10 +112,12 @@ def draw(results: Results) -> None:
             axes.tick_params(axis="y", length=0)
             axes.spines[["top", "right", "left"]].set_visible(False)
             if field == "own":
-                axes.set_title(_JOBS[job].replace(", ", "\n"), fontsize=10)
+                count = min(map(len, arms.values()))
+                title = _JOBS[job].replace(", ", f", {count} seed{'s' * (count > 1)}\n")
+                axes.set_title(title, fontsize=10)
         row[0].set_ylabel("on a site's own data" if field == "own" else "on new sites", fontweight="bold")
     panels[0, 0].set_yticks(range(len(shown)), [_ARMS[arm].replace("`", "") for arm in shown])
     panels[0, 0].invert_yaxis()
     figure.supxlabel("mean and range of the seeds; lower is better, and blue is p2pcodistill", fontsize=10)
     figure.suptitle("Test error at unequal natural sites", fontweight="bold", fontsize=11)
-    figure.savefig(PICTURE, metadata={"Description": digest(results)})
+    figure.savefig(PICTURE, metadata={"Description": digest(whole)})

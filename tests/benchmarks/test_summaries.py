@@ -49,9 +49,9 @@ def test_the_picture_of_natural_sites_shows_their_summary() -> None:
     assert digest_in(natural_sites.PICTURE) == natural_sites.digest(results), "run `make docs`"
 
 
-def test_the_pictures_of_photos_show_their_summary() -> None:
+def test_the_picture_of_photos_shows_their_summary() -> None:
     digest = photos.digest(photos.means_of(summary.stored("photos")))
-    assert digest_in(photos.WAYS_PICTURE) == digest_in(photos.GRAPHS_PICTURE) == digest, "run `make docs`"
+    assert digest_in(photos.GRAPHS_PICTURE) == digest, "run `make docs`"
 
 
 def test_every_benchmark_has_a_summary_and_a_row() -> None:
