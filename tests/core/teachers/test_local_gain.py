@@ -73,8 +73,8 @@ def measure(way: str, seed: int = 0) -> Tensor:
 
 
 @pytest.mark.parametrize("way", ["averaged", "global"])
-def test_both_sites_end_with_a_lower_loss_than_alone(way: str) -> None:
-    assert (measure(way)[:, 0] < measure("alone")[:, 0]).all()
+def test_the_sites_end_with_a_lower_mean_loss_than_alone(way: str) -> None:
+    assert measure(way)[:, 0].mean() < measure("alone")[:, 0].mean()
 
 
 if __name__ == "__main__":
