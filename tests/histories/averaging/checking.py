@@ -40,12 +40,14 @@ def notes(play: Play) -> set[str]:
     found = {event.name for event in events} & {"weights-averaged", "weights-adopted"}
     found |= {f"waited: {event.phase}" for event in events if event.name == "teachers-awaited"}
     found |= {"gave up" for event in events if event.name == "wait-ended" and event.given_up}
+    found |= {"inherited as a latecomer" for each in play.launches if each.training and each.first_mark}
     found |= {"second training" for launch in play.launches if launch.training}
     return found | {"refused" for _ in play.errors} | {"member of 0.6.0" for _ in play.history.old}
 
 
 def _weights(play: Play, launch: Launch) -> _Failures:
-    if launch.training and launch.first_mark > 0:
+    # The manual states this limit: a site of which a peer knows nothing learns from it, as a latecomer does.
+    if launch.training and launch.first_mark > 0 and launch.site not in play.strangers:
         yield "crossed", f"holds {launch.first_mark:.2g} updates of the first training"
     if launch.num_untold_moves:
         yield "untold", f"has had its weights changed {launch.num_untold_moves} times without an event"

@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import functools
 import itertools
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
@@ -30,8 +31,8 @@ POLL_S = 0.5
 OLD_FINAL_WAIT_S = 10.0
 _INPUTS, _TARGETS = torch.eye(3), torch.arange(3)
 _TAKING = ("weights-averaged", "weights-adopted")
-_WAITING = ("teachers-awaited", "wait-ended", "peer-connected")
-_TOLD = (*_TAKING, *_WAITING, "final-mean-tried", "worker-warned")
+_LINKING = ("peer-connected", "peer-disconnected")
+_TOLD = (*_TAKING, *_LINKING, "teachers-awaited", "wait-ended", "final-mean-tried", "worker-warned")
 
 
 class Hold(NamedTuple):
@@ -157,6 +158,8 @@ class Play:
         """When the nodes of finished sites have gone off."""
         self.again_s: list[float] = []
         """When sites have got the command again."""
+        self.strangers: set[str] = set()
+        """The sites with a new folder of which a teacher knows nothing, so that they pass for latecomers."""
         self.leavers = {fault.sites for fault in history.faults if fault.kind == "leave"}
         self.unfinished = {*names} - self.leavers
         self._trainings = dict.fromkeys(names, 0)
@@ -270,16 +273,34 @@ class Play:
         node.kill()
         if again.has_new_folder:
             node.forget()
+            if not all(self._knows(teacher, again.site) for teacher in node.teachers):
+                self.strangers.add(again.site)
         self.saved.pop(again.site, None)
         self._trainings[again.site] = 1
         self.unfinished.add(again.site)
         self.again_s.append(self.clock.now_s)
         node.start()
 
+    def _knows(self, teacher: str, name: str) -> bool:
+        """Whether the `teacher` has nothing to pass on, holds this site's checkpoints, or was linked to it at its end."""
+        store, end_s = self._nodes[teacher].store, self._latest[name].end_s
+        if not self._nodes[teacher].is_up or store.frames(name) or not store.frames(teacher):
+            return True
+        links = [
+            (at_s, event.name == "peer-connected")
+            for at_s, event in self._latest[teacher].events
+            if event.name in _LINKING and event.peer == name
+        ]
+        return any(
+            is_open and until_s > end_s
+            for (_, is_open), (until_s, _) in itertools.pairwise([*links, (math.inf, False)])
+        )
+
     def _take_new_run(self, name: str) -> None:
         node = self._nodes[name]
         node.kill()
         node.forget()
+        self.strangers.discard(name)
         node._role = replace(node._role, run="run-2")
         self._due_s = max(self._due_s, self.clock.now_s)
         node.start()

@@ -15,6 +15,7 @@ from p2pcodistill.core.codistill.waiting import Waiting
 from p2pcodistill.core.strategies.averaging import trials
 from p2pcodistill.core.strategies.averaging.moves import Origin
 from p2pcodistill.core.strategies.averaging.origins import Origins
+from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import SecondTrainingError
 
@@ -23,7 +24,14 @@ LEAVER = PAIR._replace(faults=(Fault("leave", "b", 2.2),))
 SECOND = PAIR._replace(again=(Again("a", 1.0), Again("b", 2.0, has_new_folder=True)))
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize(
+    "seed",
+    [
+        *range(12),
+        pytest.param(1065, id="interrupted-wait"),
+        pytest.param(1103, id="wait-that-goes-on-at-the-end"),
+    ],
+)
 def test_a_random_history(seed: int) -> None:
     assert broken(Play(draw(seed))) == {}
 
@@ -61,8 +69,9 @@ def test_a_second_wait_for_a_site_that_is_gone_is_found(monkeypatch: pytest.Monk
     training = Waiting.training
 
     def forgetful(self: Waiting) -> list[str]:
-        if self._clock.published == 1:
+        if self._absent and self._clock.published == 1 and not self._is_end:
             self._absent.clear()
+            self._silences.clear()
         return training(self)
 
     monkeypatch.setattr(Waiting, "training", forgetful)
@@ -84,6 +93,7 @@ def test_a_site_that_runs_ahead_is_found(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_a_checkpoint_that_counts_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Origins, "settle", lambda *_: None)
     monkeypatch.setattr(Origins, "find", lambda *_, **__: Origin())
+    monkeypatch.setattr(RunClock, "exchange_of", lambda *_: None)
 
     assert "once" in broken(Play(LEAVER))
 
@@ -101,6 +111,14 @@ def test_weights_that_cross_into_a_second_training_are_found(monkeypatch: pytest
     monkeypatch.setattr(TeacherRounds, "_refuse_second_training", lambda _self: None)
 
     assert "crossed" in broken(Play(SECOND))
+
+
+def test_only_a_site_that_no_peer_has_met_passes_for_a_latecomer() -> None:
+    apart = (Fault("kill", "b", 0, 12),)
+    play = Play(PAIR._replace(faults=apart, linger_s=6.0, again=(Again("a", 0.5, has_new_folder=True),)))
+
+    assert broken(play) == {} and "inherited as a latecomer" in notes(play)
+    assert not Play(SECOND).strangers
 
 
 def test_a_first_training_that_is_refused_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
