@@ -482,7 +482,9 @@ class CoreCodistiller:
         if self.context.fit is not None and not (is_last or self.stop_requested):
             self.context.fit.after_step(self._num_steps)
         if self.tells_progress:
-            self._log.count(self._num_steps, self.exchange_s)
+            self._log.count(
+                self._num_steps, self.exchange_s, is_last=is_last or self._num_steps == self._planned_steps
+            )
             if not (is_last or self.stop_requested):
                 self._extend_curve()
         self._stop_vote.before_script()

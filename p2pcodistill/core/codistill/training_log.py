@@ -69,14 +69,14 @@ class TrainingLog:
             maxlen=NUM_SPEED_INTERVALS
         )  # step, time, exchange
 
-    def count(self, step: int, exchange_s: float) -> None:
+    def count(self, step: int, exchange_s: float, *, is_last: bool) -> None:
         """After every update: now and then, report the step and the speed. The first update does not count for that, since
         it may compile the model, or wait for the other sites."""
         now_s = self._clock()
         if self._counts:
             (first_step, first_s, _), (_, last_s, last_exchange_s) = self._counts[0], self._counts[-1]
             interval_s = min(max(MIN_COUNT_INTERVAL_S, (now_s - self._started_s) / 100), MAX_COUNT_INTERVAL_S)
-            if now_s - last_s < interval_s:
+            if now_s - last_s <= 0 or (now_s - last_s < interval_s and not is_last):
                 return
             speed = (step - first_step) / (now_s - first_s)
             self._report(StepsCounted(step, speed, exchange_s - last_exchange_s, now_s - last_s))

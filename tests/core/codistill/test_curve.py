@@ -58,6 +58,7 @@ def test_four_lines_give_the_progress_the_time_left_and_a_curve() -> None:
     assert (state.step, state.num_steps, state.val_loss) == (200, 500, 1 / 200)
     assert state.time_left_s == pytest.approx(30.0)
     assert not script.train(300).has_result and not script.history.reached_end
+    assert script.history.state.step == 500
     script.codistiller.finish()
     assert script.history.evaluations == [(step, 1 / step) for step in range(10, 501, 10)]
     assert script.history.has_result
