@@ -112,7 +112,7 @@ def draw(results: Results) -> None:
             axes.tick_params(axis="y", length=0)
             axes.spines[["top", "right", "left"]].set_visible(False)
             if field == "own":
-                count = min(map(len, arms.values()))
+                count = min(len(arms.get(arm) or arms.get(f"{arm}-nodes", ())) for arm in shown)
                 title = _JOBS[job].replace(", ", f", {count} seed{'s' * (count > 1)}\n")
                 axes.set_title(title, fontsize=10)
         row[0].set_ylabel("on a site's own data" if field == "own" else "on new sites", fontweight="bold")
