@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from p2pcodistill.assembly import this_site
-from p2pcodistill.assembly.config import NodeConfig, Place, identity_file_of
+from p2pcodistill.assembly.config import CodistillationConfig, NodeConfig, Place, identity_file_of
 from p2pcodistill.assembly.mirror.folders import own_folder, saved_by
 from p2pcodistill.assembly.mirror.originals import Originals, entries, mirrored
 from p2pcodistill.assembly.plan import SitePlan
@@ -152,6 +152,9 @@ class ScriptBaseline:
             listen="tcp://127.0.0.1:0",
             identity=identity_file_of(config, self._base_folder),
             run_folder=self._folder,
+            codistillation=CodistillationConfig(
+                local=config.codistillation.local
+            ),  # starts are compared without these
             group=config.group.model_copy(
                 update={"script": script and mirrored(self._folder, script.resolve()), "max_restarts": 0}
             ),

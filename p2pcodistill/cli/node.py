@@ -191,7 +191,8 @@ def _node(options: argparse.Namespace) -> int:
         baseline = ScriptBaseline(config, base_folder)
         if baseline.is_all_that_is_left():
             print(
-                "The run has finished, so only its baseline is trained. A new training needs another --run."
+                "The run has finished, so only its baseline is trained. To extend the run, leave out --baseline; a new "
+                "training needs another --run."
             )
             return asyncio.run(baseline.conclude())
 

@@ -34,9 +34,9 @@ class CodistillationConfig(StrictModel):
     their last weights. One that makes no progress for this long is given up. Neighbours learn the site's number of steps.
     0: never wait while training."""
     min_exchanges: NonNegativeInt = 30
-    """With `wait_s`, neighbours exchange equally often, and at least so many times in a run. So do the members of a
-    global model whose numbers of steps differ by an interval or more. 0: always keep to `exchange_interval_steps`, which
-    is the default if the file sets that."""
+    """With `wait_s`, neighbours exchange equally often, and at least so many times in a run. This is also the least for
+    members of a global model whose numbers of steps differ by an interval or more. 0: always keep to
+    `exchange_interval_steps`, which is the default if the file sets that."""
     weight: NonNegativeFloat | Literal["fitted"] = "fitted"
     """Factor by which the distillation loss is multiplied; the paper uses 1. `fitted`: each teacher gets the weight that it
     earns on this site's validation data. With 0 and an `averaging_share`, sites only average."""

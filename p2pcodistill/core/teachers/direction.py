@@ -27,6 +27,8 @@ _NOISE = 1e3
 """So loud that a loss without an upper bound exceeds any score."""
 _MARGIN = 0.1
 """A share of the figure. A model that is closer to guessing tells nothing."""
+_MAX_STATISTICS = 1 << 22
+"""Buffers with more elements are masks or packed weights, which a forward pass does not change."""
 _LOSS_ENDINGS = ("_loss", "entropy", "entropy_with_logits", "kl_div")
 
 
@@ -77,10 +79,26 @@ def guessing(model: nn.Module, sign: int, note_loss: Callable[[Tensor], None]) -
 
     with contextlib.ExitStack() as hooks:
         for module in model.modules():
+            hooks.enter_context(_with_spare_buffers(module))
             if isinstance(module, _LAYERS):
                 hooks.enter_context(module.register_forward_hook(noise))
         with torch.compiler.set_stance("force_eager"), _Losses(note_loss):  # compiled code ignores new hooks
             yield
+
+
+@contextlib.contextmanager
+def _with_spare_buffers(module: nn.Module) -> Iterator[None]:
+    """Batch norm in training mode, and the observers of quantisation in any mode, would learn the noise."""
+    own = {
+        name: each
+        for name, each in module._buffers.items()
+        if each is not None and each.numel() <= _MAX_STATISTICS
+    }
+    module._buffers.update({name: each.clone() for name, each in own.items()})
+    try:
+        yield
+    finally:
+        module._buffers.update(own)
 
 
 class _Losses(TorchFunctionMode):

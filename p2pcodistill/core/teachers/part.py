@@ -74,6 +74,8 @@ class ModelPart:
         module = unwrap(model)
         reshard(module)
         local = find_local(module, patterns)
+        if local and published == "all":  # what the model's `state_dict` leaves out has never travelled
+            local |= dict(own_tensors(module)).keys() - own_state(module).keys()
         tensors = {name: tensor for name, tensor in own_tensors(module) if name not in local}
         weights = {name: tensor for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter)}
         is_whole = published == "all" or not any(map(_is_frozen_weight, weights.values()))

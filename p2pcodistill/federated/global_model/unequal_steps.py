@@ -1,7 +1,7 @@
 """Members that make unequal numbers of steps, as in training by epochs. Pure decisions on their metadata.
 
 With one interval in steps, a small member would contribute a few large pseudo-gradients, each many of the others' rounds
-late. So the members exchange at the same shares of their runs, as with a round of FedAvg after each epoch.
+late. So short runs exchange more often, at the same shares of their runs, as with a round of FedAvg after each epoch.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from p2pcodistill.federated.global_model.contribution import Metadata
 def common_interval(own: Metadata, others: Collection[Metadata], config: CodistillationConfig) -> int:
     """The steps between the exchanges of the member `own`, whose file does not set them.
 
-    If the members' runs differ by an interval or more, all exchange as often as the longest, and at least
-    `config.min_exchanges` times.
+    If the members' runs differ by an interval or more, each exchanges at least `config.min_exchanges` times. What a peer
+    tells cannot make a member send more than that.
     """
     interval_steps = config.exchange_interval_steps
     lengths = [each.num_steps for each in (own, *others) if each is own or each.step or not each.is_final]
     if not min(lengths) or max(lengths) - min(lengths) < interval_steps:
         return interval_steps
-    return -(-own.num_steps * interval_steps // max(*lengths, config.min_exchanges * interval_steps))
+    return min(interval_steps, -(-own.num_steps // max(1, config.min_exchanges)))
 
 
 def unplanned_warning(metadata_of: Mapping[str, Metadata]) -> str | None:

@@ -12,6 +12,7 @@ from core.codistill.scripted import linear, reference_of
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.strategies.checks.dry_run import _is_sigmoid_of
 from p2pcodistill.core.teachers.bank import Forward, TeacherBank
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
@@ -275,3 +276,9 @@ def test_probabilities_pass_neither_for_the_students_logits_nor_for_the_teachers
         loss(squash, torch.clone)
     with pytest.raises(ConfigError, match="model returns probabilities"):
         loss(torch.clone, squash)
+
+
+def test_logits_near_one_half_are_no_sigmoid_of_a_teachers_near_zero() -> None:
+    theirs = torch.tensor([0.001, -0.002, 0.0, 0.001])
+    assert _is_sigmoid_of(theirs.sigmoid(), theirs)
+    assert not _is_sigmoid_of(torch.tensor([0.45, 0.52, 0.56, 0.49]), theirs)

@@ -12,6 +12,9 @@ from torch import Tensor, nn
 
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.strategies.averaging.trained import TrainedTensors
+from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     FinalMeanTried,
@@ -244,3 +247,13 @@ def test_a_schedule_free_optimizer_does_not_pull_an_adoption_back() -> None:
     site.optimizer.eval()
     assert site.has(WeightsAdopted)
     torch.testing.assert_close(site.model.head.weight, ahead.model.head.weight, rtol=0, atol=5e-2)
+
+
+def test_two_biases_that_move_by_opposite_amounts_are_trained() -> None:
+    model = nn.Linear(1, 2)
+    model.bias.data = torch.tensor([1.5, 1.5])
+    trained = TrainedTensors(ModelPart.of(model), Ranks())
+    model(torch.ones(1)).sum().backward()
+    trained.after_update(1)
+    model.bias.data += torch.tensor([0.25, -0.25])
+    assert trained.names() == ["bias"]

@@ -12,6 +12,7 @@ from sklearn.metrics import roc_auc_score
 from torch.nn import functional
 
 from p2pcodistill.core.strategies.base import Strategy, unmeasured
+from p2pcodistill.core.teachers.direction import guessing
 from p2pcodistill.core.teachers.trend import falls
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TeachersWeighed, WorkerWarned
@@ -140,3 +141,11 @@ def test_the_verdict_goes_by_what_the_ranks_know_and_else_by_all_curves() -> Non
     assert is_score([falling, falling], [falling, run(0.5, is_loss=False)])
     assert is_score([rising, falling], [rising] * 3 + [falling])
     assert not is_score([rising, rising], [rising] * 2 + [falling] * 4)
+
+
+def test_batch_norm_does_not_learn_the_noise_of_a_guess() -> None:
+    net = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3))
+    variance = net[1].running_var
+    with torch.no_grad(), guessing(net, 1, lambda _: None):
+        net(torch.randn(8, 3))
+    assert net[1].running_var is variance and variance.tolist() == [1, 1, 1]

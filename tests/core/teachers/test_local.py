@@ -59,6 +59,12 @@ def assert_teaches_with(bank: TeacherBank, body: nn.Module, head: nn.Module, tol
     assert torch.allclose(bank.predict(INPUTS_BF, ["a"])["a"], expected, atol=tolerance)
 
 
+def test_what_a_state_dict_leaves_out_stays_at_home_beside_local_tensors() -> None:
+    model = nn.ModuleDict({"body": nn.Linear(4, 4), "users": nn.Embedding(5, 4), "head": nn.Linear(4, 2)})
+    model.register_state_dict_post_hook(lambda _module, state, *_: state.__delitem__("users.weight"))
+    assert [*ModelPart.of(model, "all", ["head.*"]).state()] == ["body.weight", "body.bias"]
+
+
 @pytest.mark.parametrize("published", ["all", "trained"])
 @pytest.mark.parametrize("frozen", ["", "body.0", "head"])
 def test_nothing_that_travels_depends_on_a_local_tensor(published: Any, frozen: str) -> None:

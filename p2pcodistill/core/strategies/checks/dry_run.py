@@ -191,9 +191,13 @@ def _refuse_probabilities(outputs: Outputs, own: Tensor, theirs: Tensor, *, is_c
 
 
 def _is_sigmoid_of(probabilities: Tensor, logits: Tensor) -> bool:
-    """Dropout may keep the two from being equal."""
+    """Dropout may keep the two from being equal. Logits near 0.5 beside others near 0 only match by chance, and
+    not row by row."""
     near, far = ((probabilities - each).float().abs().mean() for each in (logits.sigmoid(), logits))
-    return bool(near < 0.2 * far and probabilities.min() > 0 and probabilities.max() <= 1)
+    spread = logits.float().sigmoid().std(correction=0)
+    return bool(
+        near < 0.2 * far and near < 1e-3 + spread and probabilities.min() > 0 and probabilities.max() <= 1
+    )
 
 
 def are_probabilities(logits: Tensor) -> bool:
