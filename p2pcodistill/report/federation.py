@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import TextIO
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.consortium.cards.card import TOPIC_NAME, read_cards
 from p2pcodistill.consortium.cards.overview import Overview
-from p2pcodistill.core.runfolder import CONFIG_FILE, EVENTS_FILE, RunPaths
+from p2pcodistill.core.runfolder import BASELINE_FOLDER, CONFIG_FILE, EVENTS_FILE, RunPaths
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.errors import RunFolderError
@@ -28,7 +29,8 @@ def read_overview(folder: Path, state: SiteState) -> Overview:
         raise RunFolderError(f"cannot read the members and cards in {folder}: {error!r}") from None
     cards = read_cards({each.signer: each for each in statements if each.topic == TOPIC_NAME})
     relays = sorted((state.connected_peers | state.last_peers).difference(names))
-    return Overview.of(run, [*names, *relays], state, cards, time.time())
+    overview = Overview.of(run, [*names, *relays], state, cards, time.time())
+    return replace(overview, lacks_baseline=False) if (folder / BASELINE_FOLDER).is_dir() else overview
 
 
 def overview_lines(overview: Overview) -> Iterator[str]:

@@ -28,6 +28,7 @@ from p2pcodistill.core.telemetry.node_events import (
     GroupStarted,
     LinkMeasured,
     NodeStarted,
+    NodeStopped,
     TeacherRelayed,
     TrafficMeasured,
     VersionAnnounced,
@@ -377,13 +378,17 @@ def _mean_steps(curve: TeacherCurve) -> float | None:
 def _without_refused_launches(records: Iterable[Record]) -> Iterator[Record]:
     """A second training that was refused has begun at step 0, which must not void the history of the first."""
     held: list[Record] = []  # of a launch that has published nothing yet
+    last_reason, is_refused = None, False
     for record in records:
         name = record.get("event")
+        if name == NodeStopped.name:
+            record = record | {"reason": last_reason} if is_refused and last_reason else record
+            last_reason, is_refused = record.get("reason"), False
         if name in (GroupStarted.name, FramePublished.name) or len(held) > _MAX_REFUSED_RECORDS:
             yield from held
             held = []
         if held and SecondTrainingError.MARK in str(record.get("last_line") or record.get("why")):
-            held = []
+            held, is_refused = [], True
         elif held or name == GroupStarted.name:
             held.append(record)
         else:

@@ -11,7 +11,13 @@ from p2pcodistill.assembly.plan import RunDescription
 from p2pcodistill.consortium.cards.overview import idle_teachers
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.runfolder import CONFIG_FILE, EVENTS_FILE, PREDICTIONS_FILE
-from p2pcodistill.core.telemetry.state.ending import tell_endings, tell_first_pass, tell_lead, tell_teaching
+from p2pcodistill.core.telemetry.state.ending import (
+    tell_averaging,
+    tell_endings,
+    tell_first_pass,
+    tell_lead,
+    tell_teaching,
+)
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.convergence import convergence_of_arms
@@ -147,7 +153,7 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     endings = [
         told
         for site, history in run.results[0].sites.items()
-        for tell in (tell_teaching, tell_first_pass, tell_lead, tell_endings)
+        for tell in (tell_teaching, tell_averaging, tell_first_pass, tell_lead, tell_endings)
         for told in tell(site, history.state)
     ]
     warnings = [f"{overview.site} warns: {warning}" for warning in history.state.warnings]

@@ -12,6 +12,7 @@ from helpers.ports import free_ports
 from p2pcodistill.core.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.core.group.job.key import JobKey
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.terminal.status import SiteStatus
 from p2pcodistill.simulation.reporting import report_runs
 
 TRAIN = """
@@ -76,6 +77,8 @@ async def test_a_folder_that_0_6_0_has_finished_refuses_step_0_and_keeps_all(sit
     assert (sites.folder / "berlin.pt").read_bytes() == model
     after = SiteHistory.read(berlin.run_folder / "events.jsonl")
     assert (after.reached_end, after.evaluations) == (True, before.evaluations)
+    assert after.state.state == "finished"
+    assert "--run test-2" in SiteStatus.read(berlin.run_folder).state.failure
 
 
 async def test_a_job_is_refused_and_its_node_waits_for_another(sites):
@@ -127,5 +130,5 @@ async def test_a_baseline_gives_the_verdict_and_changes_no_file(sites, monkeypat
     report_runs([str(berlin.run_folder)], stream=(report := io.StringIO()))
     last_lines = "\n".join((sites.folder / "berlin.log").read_text().splitlines()[-5:])
     for text in (last_lines, report.getvalue(), (berlin.run_folder / "report.html").read_text()):
-        assert "site berlin ended better than alone" in text
+        assert "site berlin ended better than alone" in text and "No site has told" not in text
         assert ("only holds if" in text) == is_asked_later

@@ -23,7 +23,7 @@ class TimeBudget:
     def note_update(self, step: int) -> None:
         """Training time counts from the end of the first update, which may have compiled the model."""
         if self._start is None:
-            self._start = step, self._clock()
+            self._start = step, self._clock() - sum(self._spent_s.values())  # that is taken off again
 
     def next_step(self, step: int, purpose: str, share: float) -> int:
         """On every rank: the step from which `purpose` can spend as much as last time, and stay within its `share`."""

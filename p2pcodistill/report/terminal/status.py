@@ -180,6 +180,8 @@ class SiteStatus:
         if state.state == "killed":
             is_lost = state.counts_steps and not (state.has_checkpoints or state.has_finished)
             yield "", next_start_in_words(state) if is_lost else "run the same command again to go on"
+        if state.state == "failed" and state.failure:
+            yield "", state.failure
         if state.lacking_in_words:
             yield "warning", state.lacking_in_words
         of = "" if state.num_steps is None else f" of {state.num_steps}"

@@ -112,7 +112,12 @@ def averaging_in_words(name: str, teacher: TeacherState) -> str:
         words = f"averaged its weights with {name} in {count} of {count + teacher.num_unmoved} exchanges"
         words += f", with a mean share of {teacher.total_share / count:.2f}" if teacher.total_share else ""
         told.append(
-            words + (f"; it left out the last exchange, as {teacher.unmoved}" if teacher.unmoved else "")
+            words
+            + (
+                f"; the most recent one was among those left out, as {teacher.unmoved}"
+                if teacher.unmoved
+                else ""
+            )
         )
     elif teacher.unmoved:
         told.append(f"never averaged its weights with {name}, as {teacher.unmoved}")

@@ -209,6 +209,8 @@ class CoreState:
     """Why the site's last checkpoint could not be published; None if it was, or was only skipped."""
     last_crash: GroupExited | None = None
     """How the workers last ended before they were started again by themselves."""
+    failure: str = ""
+    """What the workers printed last, if the state is `failed` because of them."""
     awaited: JobAwaited | None = None
     """Where and why the node last waited for a job; it still does if the state is `no job`."""
     admission_awaited: str | None = None
@@ -341,6 +343,7 @@ class CoreState:
                 self.links.clear()
                 self._quarantines.clear()
                 self.last_crash = self.reloaded = None
+                self.failure = ""
             case ConfigReloaded():
                 self.reloaded = event
                 self.refusals.note_reloaded()
@@ -404,7 +407,7 @@ class CoreState:
                 if event.restart_in_s is not None:
                     self.state, self.last_crash = "restarting", event
                 elif event.exit_status != 0 and self.state != "stopping":
-                    self.state = "failed"
+                    self.state, self.failure = "failed", printable(event.last_line)
                 elif self.state != "stopping":
                     self.has_finished = True
                     if self.state in ("training", "evaluating", "averaging") and self.neighbours:
