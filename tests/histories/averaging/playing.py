@@ -249,6 +249,8 @@ class Play:
     def _restart(self, name: str) -> None:
         if name not in self._latest or self._latest[name].end_s is None:
             self._nodes[name].start()
+        else:
+            self.off_s.append(self.clock.now_s)
 
     def _go_off(self, launch: Launch) -> None:
         if self._latest[launch.site] is launch:
