@@ -27,11 +27,12 @@ _MAX_LEAD_WITH_SIGNS = 2.01
 
 @dataclass(slots=True)
 class _Silence:
-    """The site has `waited_s` for a teacher to get beyond `furthest`, perhaps in several waits."""
+    """The site has `waited_s`, perhaps in several waits, for a teacher to get beyond the `furthest` checkpoint that is
+    loaded, or the highest step that it has announced."""
 
-    furthest: float | None
+    furthest: float | None = None
+    announced_step: int = -1
     waited_s: float = 0.0
-    has_announced: bool = False
 
 
 class Waiting:
@@ -116,14 +117,16 @@ class Waiting:
         )
 
     def _silence_of(self, name: str) -> _Silence:
-        """A peer that keeps restarting makes no progress, so only the first announcement of a silence counts."""
-        furthest = self._clock.furthest.get(name)
-        if name not in self._silences or self._silences[name].furthest != furthest:
-            self._silences[name] = _Silence(furthest)
-        silence = self._silences[name]
-        if self._is_under_way(name) and not silence.has_announced:
-            silence.waited_s, silence.has_announced = 0.0, True
-        return silence
+        """A peer that keeps restarting has ever newer versions, but makes no progress."""
+        known, newest = self._silences.get(name, _Silence()), self._rounds.newest.get(name)
+        reached = (
+            self._clock.furthest.get(name),
+            max(known.announced_step, -1 if newest is None else newest.step),
+        )
+        self._silences[name] = (
+            known if reached == (known.furthest, known.announced_step) else _Silence(*reached)
+        )
+        return self._silences[name]
 
     def _is_under_way(self, name: str) -> bool:
         return self._rounds.newest.get(name) not in (None, self._bank.teachers[name].version)
