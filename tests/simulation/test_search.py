@@ -210,8 +210,8 @@ def test_an_arm_that_never_learns_ends_the_search(tmp_path: Path) -> None:
         ({"grid": [{"key": "training.learning_rate", "values": [-1.0]}]}, "training.learning_rate: .*-1.0"),
         ({"grid": [{"key": "training.seed", "values": [1]}]}, "training.seed is decided by the simulation"),
         (
-            {"grid": [{"key": "codistillation.wait", "values": [1.0]}]},
-            "codistillation.wait': did you mean 'weight'",
+            {"grid": [{"key": "codistillation.wieght", "values": [1.0]}]},
+            "codistillation.wieght': did you mean 'weight'",
         ),
         (
             {"grid": [{"key": "training.num_steps", "values": [9]}]},

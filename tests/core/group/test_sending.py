@@ -467,6 +467,9 @@ class Simulated:
     def loose_fragments(self) -> tuple[()]:
         return ()
 
+    def run_finished(self) -> None:
+        return None
+
     def ask_service(self, request):
         raise AssertionError("these ranks sum nothing")
 

@@ -350,21 +350,24 @@ def weights_are_averaged_part_by_part() -> None:
     assert any(isinstance(event, WeightsAveraged) for event in run.exchange.events)
 
 
-def the_validation_chooses_the_same_shares_however_the_model_is_spread() -> None:
+def the_validation_judges_the_same_means_however_the_model_is_spread() -> None:
     tokens = torch.arange(NUM_TOKENS)[dist.get_rank() :: 2]
 
     def validate(model: nn.Module) -> Tensor:
         return functional.cross_entropy(model(tokens), tokens.roll(1))
 
-    with mock.patch("p2pcodistill.core.strategies.averaging.shares.TIME_SHARE", float("inf")):
-        sharded, replicated = (
-            Run(prepare, averaging_share="auto", weight=1.0, validate=validate)
-            for prepare in (shard, nn.parallel.DistributedDataParallel)
-        )
-    sharded.assert_like(replicated)
-    assert {each.chosen_by for each in sharded.exchange.events if isinstance(each, WeightsAveraged)} == {
-        "validation"
-    }
+    for until, chosen_by in ((0.7, "rule"), (0.0, "validation")):
+        with (
+            mock.patch("p2pcodistill.core.strategies.averaging.validation.TIME_SHARE", float("inf")),
+            mock.patch("p2pcodistill.core.strategies.averaging.rule.FULL_MEANS_UNTIL", until),
+        ):
+            sharded, replicated = (
+                Run(prepare, averaging_share="auto", weight=1.0, validate=validate)
+                for prepare in (shard, nn.parallel.DistributedDataParallel)
+            )
+        sharded.assert_like(replicated)
+        found = [each.chosen_by for each in sharded.exchange.events if isinstance(each, WeightsAveraged)]
+        assert chosen_by in found, found
 
 
 def it_resumes_with_its_teacher() -> None:
@@ -516,7 +519,7 @@ CASES = {
         teachers_compute_in_the_students_mixed_precision,
         teachers_share_a_frozen_base,
         weights_are_averaged_part_by_part,
-        the_validation_chooses_the_same_shares_however_the_model_is_spread,
+        the_validation_judges_the_same_means_however_the_model_is_spread,
         it_resumes_with_its_teacher,
         one_rank_may_save_for_all,
         activation_checkpointing_changes_nothing,
