@@ -172,7 +172,8 @@ class GlobalModel(Collaboration):
         self._part = context.teachers.student
         num_classes = self._class_counts and len(self._class_counts)
         self._has_local_head = has_local_head(self._part.module, self._part.local, num_classes or None)
-        self.describe_site()
+        if self._has_local_head:
+            self.describe_site()  # without the counts of its classes
         self._constants = Constants(self._part, self._warn)
         assert context.exchange is not None, "a site on its own has no global model"
         self._link = cast("MemberExchange", context.exchange)

@@ -33,7 +33,7 @@ from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.core.teachers.head_logits import HeadLogits
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.sharding import has_shards
-from p2pcodistill.core.telemetry.training_events import WeightsAveraged
+from p2pcodistill.core.telemetry.training_events import WeightsAveraged, WeightsKept
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 
@@ -356,18 +356,19 @@ def the_validation_judges_the_same_means_however_the_model_is_spread() -> None:
     def validate(model: nn.Module) -> Tensor:
         return functional.cross_entropy(model(tokens), tokens.roll(1))
 
-    for until, chosen_by in ((0.7, "rule"), (0.0, "validation")):
+    # The neighbour's weights are noise, which the validation refuses unless they pass for sound.
+    for ratio, outcome in ((1e9, WeightsAveraged), (0.0, WeightsKept)):
         with (
             mock.patch("p2pcodistill.core.strategies.averaging.validation.TIME_SHARE", float("inf")),
-            mock.patch("p2pcodistill.core.strategies.averaging.rule.FULL_MEANS_UNTIL", until),
+            mock.patch("p2pcodistill.core.strategies.averaging.trials.MAX_DISTANCE_RATIO", ratio),
         ):
             sharded, replicated = (
                 Run(prepare, averaging_share="auto", weight=1.0, validate=validate)
                 for prepare in (shard, nn.parallel.DistributedDataParallel)
             )
         sharded.assert_like(replicated)
-        found = [each.chosen_by for each in sharded.exchange.events if isinstance(each, WeightsAveraged)]
-        assert chosen_by in found, found
+        for run in (sharded, replicated):
+            assert any(isinstance(each, outcome) for each in run.exchange.events), run.exchange.events
 
 
 def it_resumes_with_its_teacher() -> None:
