@@ -156,7 +156,7 @@ def test_sites_that_average_try_the_mean_of_their_last_weights(
     exchange: Any = board.exchange("berlin", ["tokyo"], on_event=events.append)
     torch.manual_seed(0)
     config = EACH_STEP.model_copy(update={"averaging_share": 0.5})
-    model = fit(exchange, tmp_path, monkeypatch, config=config, max_steps=1, val_check_interval=1)
+    model = fit(exchange, tmp_path, monkeypatch, config=config, max_steps=2, val_check_interval=1)
     (tried,) = (event for event in events if isinstance(event, FinalMeanTried))
     found = functional.cross_entropy(model(torch.eye(3)), torch.arange(3)).item()
     assert tried.loss == pytest.approx(found, rel=1e-5) and found < tried.own_loss / 2
