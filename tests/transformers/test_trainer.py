@@ -403,7 +403,7 @@ def test_sites_that_only_average_judge_means_by_the_loss_of_dpo(
         start.mark(ModelPart.of(other.model, "trained").take_snapshot(3))
     )
     site.config = KL.model_copy(update={"averaging_share": 0.5, "weight": 0.0})
-    trainer = make(" b", " c", max_steps=6)
+    trainer = make(" b", " c", max_steps=6, learning_rate=1e-20)  # only what is trained is averaged
     integration.codistil(trainer)
     trainer.train()
     if is_ruined:
@@ -443,7 +443,7 @@ def test_a_detector_averages_weights_and_judges_them_by_its_own_loss(
         start.mark(ModelPart.of(other.model, "trained").take_snapshot(6))
     )
     site.config = KL.model_copy(update={"averaging_share": 0.5, "weight": 0.0})
-    trainer = make(*own, max_steps=6)
+    trainer = make(*own, max_steps=6, learning_rate=1e-5)
     integration.codistil(trainer)
     trainer.train()
     assert (len(site.all(WeightsKept)), len(site.all(WeightsAveraged))) == ((1, 0) if is_ruined else (0, 1))
