@@ -51,7 +51,8 @@ class NodeConfig(CoreConfig):
     """When this day has ended (UTC), such as `2027-03-31`, the node stops and does not start again; none: no limit. In a run
     with a lead, a site can only set an earlier day than the run's."""
     trains_baseline: bool = False
-    """After the run, train the same task or script alone, to see whether this site has gained. This doubles its training time."""
+    """After the run, train the same task or script alone, to see whether this site has gained. This doubles its
+    training time."""
     cards: CardsConfig | None = None
     consortium: ConsortiumConfig | None = None
     task: TaskConfig = LanguageModelConfig()
