@@ -145,7 +145,7 @@ class TrainedTensors:
 def _checksum(tensor: Tensor) -> Tensor:
     """The sum of the bits, which is exact and needs no memory. The halves count differently, since the rows for two classes
     move by opposite amounts."""
-    bits = torch.atleast_1d(tensor).view(_INTEGERS[tensor.itemsize])
+    bits = (tensor if tensor.ndim else tensor[None]).view(_INTEGERS[tensor.itemsize])
     first, second = (half.sum(dtype=bits.dtype).long() for half in bits.tensor_split(2))
     return first + 3 * second
 
