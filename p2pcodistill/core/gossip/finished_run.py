@@ -34,16 +34,12 @@ class FinishedRun:
         self._has_finished = stored.has_finished
         self._has_published = bool(stored.own_frames)
         self._remembering: set[str] = set()  # teachers that know frames which this site has forgotten
-        # Whether each peer knew such frames when it was first met. A site that waits publishes before it meets any.
-        self._knew: dict[str, bool] = dict.fromkeys(role.teachers, False) if stored.own_frames else {}
         self._holds_back = stored.has_finished and bool(role.students) and role.neighbours_of is None
         self._held: dict[str, deque[Action]] = {}
 
     def greet(self, peer: str, hello: Hello) -> None:
         """`peer` became ready."""
-        knows = bool(hello.known_incarnation_of_you)
-        knew = self._knew.setdefault(peer, knows)
-        if knows and (knew or not self._has_published) and peer in self._role.teachers:
+        if hello.known_incarnation_of_you and not self._has_published and peer in self._role.teachers:
             self._remembering.add(peer)
 
     def close(self, peer: str) -> None:
@@ -54,7 +50,6 @@ class FinishedRun:
     def note_fetched(self, origin: str) -> None:
         """A frame of `origin` has arrived before it has finished: this site has rejoined a run that was under way."""
         self._remembering.discard(origin)
-        self._knew[origin] = False
 
     def hear(self, peer: str, statement: Finished) -> list[Action]:
         """`peer` says that a member has finished, which has been verified unless that is this site."""
