@@ -131,3 +131,13 @@ def test_a_long_run_keeps_the_shape_of_its_weights_in_bounded_memory() -> None:
     for step in range(5000):
         teacher.weigh(step, float(step < 1000))
     assert len(teacher.weights) <= 512 and abs(teacher.mean_weight(5000) - 0.2) < 0.02
+
+
+def test_a_teacher_has_not_taught_in_more_steps_than_the_run_has() -> None:
+    state = SiteState(neighbours=("tokyo",), teachers=("tokyo",))
+    state.learning.update(TeacherSwapped(53, "tokyo", 1, 50))
+    state.learning.update(TeachersWeighed(53, {"tokyo": 0.3}, "validation"))
+    state.learning.step = 401  # the number of a script's last checkpoint
+    state.learning.update(TeacherSwapped(400, "tokyo", 1, 401))
+    state.learning.step = 400
+    assert "in 347 of 347 steps" in tell_teaching("berlin", state)[0]

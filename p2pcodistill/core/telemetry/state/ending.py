@@ -59,10 +59,12 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
             )
         elif teacher.weights:
             num_usable = learning.num_usable_steps(teacher)
+            # A script's last checkpoint may be numbered one past its last step, and a restart repeats steps.
+            num_taught = min(learning.num_taught_steps(teacher), num_usable)
             since = f" from step {learning.step - num_usable} on" if num_usable < learning.step else ""
             what = "its predictions " if teacher.has_given_weights else ""
             told.append(
-                f"{name} taught {named(site)} in {learning.num_taught_steps(teacher)} of "
+                f"{name} taught {named(site)} in {num_taught} of "
                 f"{num_usable} steps{since}, with a mean weight of {teacher.mean_weight(learning.step):.2f}"
                 + (
                     f", and {what}no longer helped at step {teacher.dropped_step}"
