@@ -47,8 +47,11 @@ async def test_a_short_site_waits_for_a_long_one_that_starts_late(sites, monkeyp
     await berlin.start(*flags)
     assert (await berlin.wait(), await lagos.wait()) == (0, 0), berlin.log() + lagos.log()
     assert min(each["step"] for site in (berlin, lagos) for each in site.all("weights-adopted")) <= 12
-    for site in (berlin, lagos):
-        assert sum(each["chosen_by"] == "rule" for each in site.all("weights-averaged")) >= 17
+    for site, length, their_length in ((berlin, 150, 60), (lagos, 60, 150)):
+        means = [each for each in site.all("weights-averaged") if each["chosen_by"] == "rule"]
+        # Some 17 exchanges follow the common start. A neighbour's next checkpoint can overtake every second one.
+        assert len(means) >= 8
+        assert all(abs(each["step"] / length - each["teacher_step"] / their_length) < 0.1 for each in means)
         assert not any(each["given_up"] for each in site.all("wait-ended"))
         assert site.all("final-mean-tried")[0]["teachers"]
     first, second = (json.loads((lagos.run_folder / f"rank-{rank}.json").read_text()) for rank in (0, 1))
