@@ -355,17 +355,27 @@ def test_finish_keeps_the_best_of_three(best: float) -> None:
     torch.testing.assert_close(site.model[0].weight, wanted, rtol=0, atol=5e-4)
 
 
-def test_a_state_of_0_6_0_is_resumed_and_its_versions_do_not_count_again() -> None:
-    board = MemoryBoard()
-    site, other = Site(board, "a", "b"), Site(board, "b", "")
-    train(15, site, other)
-    resumed = Site(board, "a", "b", model=site.model)
-    saved = {
+STORED_STATES = {
+    "0.6.0": {
         "settled": {"b": [0, 10]},
         "moved": {"b": 12},
         "heard": {"b": []},
         "shares": {"b": [0, 0.5, True]},
-    }
+    },
+    "0.7.0": {
+        "settled": {"b": [0, 10]},
+        "heard": {"b": []},
+        "trained": ["0.bias", "0.weight", "2.bias", "2.weight"],
+    },
+}
+
+
+@pytest.mark.parametrize("saved", STORED_STATES.values(), ids=STORED_STATES)
+def test_a_stored_state_is_resumed_and_its_versions_do_not_count_again(saved: dict[str, Any]) -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", "b"), Site(board, "b", "")
+    train(15, site, other)
+    resumed = Site(board, "a", "b", model=site.model)
     resumed.codistiller.load_state_dict(
         pack(unpack(site.codistiller.state_dict()) | {"averaging": saved}, 0, [])
     )
