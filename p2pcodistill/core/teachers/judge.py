@@ -130,6 +130,7 @@ class Judge:
         self._function, self._evaluation = Direction(), Direction()  # of `validate`, and of `finish`
         self._first_step: int | None = None
         self._direction_step = _FIRST_CHECK_STEP
+        self._mixed_step = -1  # when mixtures were last asked for, other than on trial
         self._of_trainer: Direction | None = None  # of what a trainer logs and evaluates
         self._logged: list[float] = []
         self._logs_plain_loss: bool | None = None
@@ -203,6 +204,7 @@ class Judge:
         if may_agree and step >= self._direction_step and self._may_be_score:
             is_loss = self._function.is_loss
             is_due = self._function.step < 0 or (is_loss is False and "score" not in self._told)
+            is_due |= self._function.step < self._mixed_step
             if is_due or self.has_time(step, "direction", _CHECK_TIME_SHARES[is_loss]):
                 self.check_function(is_last=False)
                 wait_steps = max(_FIRST_CHECK_STEP, step - self._first_step)
@@ -267,6 +269,13 @@ class Judge:
     def _may_be_score(self) -> bool:
         return self._can_call and not (self._function.is_certain or self._only_shows)
 
+    def confirm_function(self) -> None:
+        """On every rank, before the function chooses weights: check it again if the steps have doubled since. Noise can
+        beat the F1 of a model that has learnt little, which then passes for a loss."""
+        last = self._function.step
+        if last < 0 or self._step >= last + max(last, _FIRST_CHECK_STEP):
+            self.check_function(is_last=False)
+
     def check_function(self, *, is_last: bool = True) -> None:
         """On every rank: find out whether the function gives a loss, and the same one twice. An early score may be
         chance, so the node is told when it is found again, or if this check `is_last`."""
@@ -293,6 +302,8 @@ class Judge:
         self._function.check(own, guessed, self._step)
         if self.has_score and (was_score or is_last):
             self._tell_score("validate" if self._is_scripts else "the validation", own, guessed)
+        elif was_score and self._function.is_loss and "score" in self._told:
+            self.warn("no score", f"the validation now gives {own:.3g}, and counts as a loss after all")
 
     def checked(self, evaluate: Callable[[], float]) -> Callable[[], float] | None:
         """On every rank: the `evaluate` that ends a training, or None if it gives a score."""
@@ -456,6 +467,7 @@ class Judge:
     ) -> tuple[MixtureLoss, str]:
         """Within `asking`: the loss of the student's mixtures with these teachers, and what `TeachersWeighed` calls its
         source. This and the result raise UnusableError, of which the node has then been warned."""
+        self._mixed_step = self._mixed_step if is_trial else self._step
         if self._has_mixed:
             return self._mixtures_by_function(num_classes, None, is_trial=False), "own validation"
         loss = self._call_plainly() if self.has_function else None

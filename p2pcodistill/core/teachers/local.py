@@ -39,19 +39,26 @@ def find_local(module: nn.Module, patterns: Sequence[str]) -> frozenset[str]:
     """The names of the tensors that these `patterns` match. A tied one is local under all its names, or it would travel
     under another. Raises ConfigError for a pattern that matches nothing."""
     tensors = dict(own_tensors(module)) if patterns else {}
-    matched: set[int] = set()
+    places = {name: _place(tensor) for name, tensor in tensors.items()}
+    matched: set[object] = set()
     for pattern in patterns:
-        found = {id(each) for name, each in tensors.items() if name == pattern or fnmatchcase(name, pattern)}
+        found = {place for name, place in places.items() if name == pattern or fnmatchcase(name, pattern)}
         if not found:
             raise ConfigError(
                 f"the local pattern {pattern!r} matches no tensor of the model: correct it, in local= or in "
                 f"codistillation.local. {_shown([*tensors], pattern)}"
             )
         matched |= found
-    local = {name for name, tensor in tensors.items() if id(tensor) in matched}
+    local = {name for name, place in places.items() if place in matched}
     if has_local_head(module, local):
         local.update(filter(_CLASSES_MARK.search, tensors))
     return frozenset(local)
+
+
+def _place(tensor: Tensor) -> object:
+    """Equal for tied tensors, also if loading with `assign=True` has made two objects of them."""
+    is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
+    return (tensor.device, tensor.data_ptr()) if is_plain and tensor.data_ptr() else id(tensor)
 
 
 def _shown(names: list[str], pattern: str) -> str:

@@ -91,6 +91,7 @@ class Site:
         model: Network,
         make: Callable[[Network], Any] = everything,
         share: float | str = "auto",
+        **keys: Any,
     ) -> None:
         self.model, self.optimizer, self.events = model, make(model), list[Event]()
         self.inputs = torch.randn(256, 8, generator=torch.Generator().manual_seed(ord(name)))
@@ -98,7 +99,7 @@ class Site:
         self.codistiller = Codistiller(
             model,
             CodistillationConfig(
-                averaging_share=share, burn_in_steps=0, exchange_interval_steps=5, weight=0.0
+                averaging_share=share, burn_in_steps=0, exchange_interval_steps=5, weight=0.0, **keys
             ),
             exchange=board.exchange(name, other, on_event=self.events.append),
             teachers=[{other: 1.0}],
@@ -199,6 +200,56 @@ def test_a_layer_joins_in_once_it_is_unfrozen_and_leaves_once_it_is_frozen() -> 
     train(9, site, other)
     assert any(isinstance(each, WeightsAveraged) for each in site.events[num_events:])
     assert torch.equal(site.model.backbone.weight, frozen)
+
+
+def test_a_body_stays_once_only_a_local_head_is_trained() -> None:
+    board = MemoryBoard()
+    site, other = (Site(board, name, Network(0, 1.0), local=["head.*"]) for name in "ab")
+    train(10, site, other)
+    site.optimizer = torch.optim.SGD(site.model.head.parameters(), 0.1)
+    train(10, site, other)
+    body = site.model.backbone.weight.clone()
+    train(15, site, other)
+    assert site.has(WeightsAveraged) and torch.equal(site.model.backbone.weight, body)
+
+
+def test_the_rounding_of_a_moving_average_that_is_loaded_at_the_end_is_no_training() -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", Network(0, 1.0), without_gradient), Site(board, "b", Network(0, 1.0))
+    train(NUM_STEPS, site, other)
+    for weight in site.model.parameters():
+        weight.data *= 1 + 1e-6
+    body = site.model.backbone.weight.clone()
+    other.codistiller.publish()
+    site.end(other)
+    assert [each.is_kept for each in site.events if isinstance(each, FinalMeanTried)] == [True]
+    assert torch.equal(site.model.backbone.weight, body)
+
+
+@pytest.mark.parametrize("freeze", [without_gradient, left_out])
+def test_a_layer_that_is_frozen_for_a_resumed_stage_stays(freeze: Any) -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", Network(0, 1.0)), Site(board, "b", Network(0, 1.0))
+    train(17, site, other)
+    train(5, other)
+    resumed = Site(board, "a", Network(0, 1.0), freeze)
+    resumed.model.load_state_dict(site.model.state_dict())
+    resumed.codistiller.load_state_dict(site.codistiller.state_dict())
+    train(10, resumed, other)
+    assert resumed.has(WeightsAveraged)
+    assert torch.equal(resumed.model.backbone.weight, site.model.backbone.weight)
+
+
+def test_an_adoption_waits_while_a_gradient_scaler_skips_the_optimizer() -> None:
+    board = MemoryBoard()
+    train(NUM_STEPS, Site(board, "b", Network(1, 1.0)))
+    site = Site(board, "a", Network(2, 1.0), left_out)
+    body = site.model.backbone.weight.clone()
+    for _ in range(4):
+        site.loss(site.model).backward()
+        site.codistiller.step()
+    train(5, site)
+    assert site.has(WeightsAdopted) and torch.equal(site.model.backbone.weight, body)
 
 
 def test_a_buffer_that_training_changes_is_averaged_unless_it_is_the_criterions() -> None:

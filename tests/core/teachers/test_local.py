@@ -136,6 +136,13 @@ def test_a_tied_tensor_is_local_under_all_its_names() -> None:
     assert teacher["head"].weight is teacher["tokens"].weight
 
 
+def test_a_tensor_that_shares_its_memory_with_a_local_one_is_local() -> None:
+    model = nn.ModuleDict({"tokens": nn.Embedding(9, 4), "body": nn.Linear(4, 4), "head": nn.Linear(4, 9)})
+    model["head"].weight = model["tokens"].weight
+    model.load_state_dict(model.state_dict(), assign=True)
+    assert ModelPart.of(model, "all", HEAD).read().tensors.keys() == {"body.weight", "body.bias"}
+
+
 def test_classes_are_still_compared_if_the_head_travels() -> None:
     ours, theirs = (
         ModelPart.of(Net(2), "all", ["body.0.*", "head.bias"]).meaning(classes=classes, vocabulary=None)

@@ -45,8 +45,7 @@ class FinalMean:
         self._config, self._report, self._judge = context.config, context.report, context.judge
         self._deadline_s = context.clock() + context.config.final_average_wait_s
         self._has_reported = False
-        trials.trained.look()
-        self._names = trials.trained.names()
+        self._names = trials.trained.last_names()
         self._statistics = running_statistics(self._student).intersection(self._names)
 
     def poll(self, evaluate: Callable[[], float]) -> bool | None:

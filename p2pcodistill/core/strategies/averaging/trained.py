@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.nn.modules.loss import _Loss
 
 from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.strategies.averaging.moves import floats_of, on_host_at_once, running_statistics
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.bank import buffers_of
@@ -49,7 +50,6 @@ class TrainedTensors:
         self._of_buffers: list[Tensor] = []  # their checksums after consecutive updates, still on the device
         self._watched_buffers: list[str] = []
         self._trained = {name for name, weight in part.parameters().items() if weight.requires_grad}
-        self._is_saved = False
 
     def _note_gradient(self, name: str, _weight: Tensor) -> None:
         self._with_gradient.add(name)
@@ -60,8 +60,8 @@ class TrainedTensors:
             self._first_step = step
             while self._hooks:
                 self._hooks.pop().remove()
-            if self._ranks.min_max(bool(self._with_gradient))[1] and not self._is_saved:
-                self._trained = set()
+            if self._ranks.min_max(bool(self._with_gradient))[1]:
+                self._trained &= self._buffers  # a resumed run may train other parameters
             state = self._state()
             self._watched_buffers = sorted(state.keys() & self._buffers - self._of_criteria)
             self._checksums = _checksums({name: state[name] for name in state if name not in self._buffers})
@@ -97,6 +97,13 @@ class TrainedTensors:
         trained = self._trained - self._on_any_rank(frozen & self._with_gradient, frozen)
         return [name for name in floats_of(self._part) if name in trained]
 
+    def last_names(self) -> list[str]:
+        """After the last update. A script may have loaded a moving average by now, which rounds even its frozen weights."""
+        known = {*self.names()}
+        self.look()
+        self._trained &= known
+        return self.names()
+
     def names_to_adopt(self, step: int, optimizers: Optimizers) -> list[str]:
         """Those of `names` and, in the `FIRST_STEPS` of a launch, the parameters that are about to move."""
         names, weights = {*self.names()}, self._part.parameters()
@@ -121,8 +128,15 @@ class TrainedTensors:
         self._checksums = self._checksums | _checksums(moved)
 
     def _state(self) -> dict[str, Tensor]:
+        """With the local parameters: if only these change, the others are no longer trained."""
         with in_training_mode(self._part.module):
-            return floats_of(self._part)
+            weights = self._part.parameters()
+            local = {name: to_local(weights[name]).data for name in self._part.local & weights.keys()}
+            return floats_of(self._part) | {
+                name: each
+                for name, each in local.items()
+                if type(each) is Tensor and each.is_floating_point()
+            }
 
     def _on_any_rank(self, found: Collection[str], among: Collection[str]) -> set[str]:
         names = sorted(among)
@@ -138,7 +152,7 @@ class TrainedTensors:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from `state`, whose weights the script loads."""
         if "trained" in state:
-            self._trained, self._is_saved = {*state["trained"]}, True
+            self._trained = {*state["trained"]}
         self._first_step, self._checksums, self._changed, self._of_buffers = None, {}, set(), []
 
 

@@ -127,8 +127,8 @@ class MeanTrials:
             is_due = not self._is_early(name, version, step) if is_new else self._counts_again(name, step)
             if not is_due or self._trial is not None or name in self._limits.expired:
                 continue
-            if self.is_like(name) and not {*self.trained.names()} - self._buffers:
-                continue  # the next update will show what is trained
+            if not self._knows_what_to_move(name):
+                continue  # a later update may show it
             with torch.no_grad():
                 self._consider(name, version, step, is_new=is_new)
             self.origins.settle(name, version)
@@ -148,6 +148,14 @@ class MeanTrials:
         return teacher.is_averaged
 
     # --- when a checkpoint counts ----------------------------------------------------------------------------------------
+
+    def _knows_what_to_move(self, name: str) -> bool:
+        """An adoption can also go by the optimizers, once one has made a step: a `GradScaler` skips the first."""
+        if {*self.trained.names()} - self._buffers:
+            return True
+        return (
+            not self.is_like(name) and self._ranks.min_max(bool(self._link.optimizers().param_groups))[1] > 0
+        )
 
     def _is_early(self, name: str, version: Version, step: int) -> bool:
         """A faster site that waits for this one sends its checkpoint first. That is kept for the student's next exchange,

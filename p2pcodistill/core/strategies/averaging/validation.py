@@ -24,14 +24,11 @@ class MoveValidation:
     def __init__(self, context: Context) -> None:
         self._judge, self._bank = context.judge, context.teachers
         self.statistics = FreshStatistics(context)
-        self._has_checked = False
 
     @property
     def is_available(self) -> bool:
-        """Whether the site has a validation. A start is adopted before the judge would see that it gives a score."""
-        if not self._has_checked:
-            self._has_checked = True
-            self._judge.check_function(is_last=False)
+        """Whether the site has a validation that gives a loss."""
+        self._judge.confirm_function()
         return self._judge.is_available
 
     def has_time(self, teacher: str, step: int) -> bool:
