@@ -359,12 +359,15 @@ def test_finish_keeps_the_best_of_three(best: float) -> None:
 def test_an_f1_that_noise_beats_at_first_is_checked_again_before_it_chooses(is_score: bool) -> None:
     def validate(model: nn.Module) -> float:
         loss = float(site.validate(model))
-        f1 = 0.2 if loss > 50 else 0.0 if site.num_steps < 30 else 1 / (1 + loss)
+        f1 = 0.2 if loss > 50 else 0.0 if site.num_steps < 40 else 1 / (1 + loss)
         return f1 if is_score else 1 - f1
 
     board = MemoryBoard()
-    site, other = Site(board, "a", "b", validate=validate, validation_steps=2), Site(board, "b", "a")
+    other = Site(board, "b", "a", model=network(1))
+    train(60, other)  # its start is adopted, for which the validation is asked early
+    site = Site(board, "a", "b", validate=validate, validation_steps=2)
     train(120, site, other)
+    assert site.codistiller.context.judge.has_score == is_score
     assert any(each.chosen_by == "validation" for each in site.told(WeightsAveraged)) != is_score
     warnings = [each.why for each in site.told(WorkerWarned)]
     assert ("higher is better" if is_score else "a loss after all") in warnings[-1]

@@ -488,8 +488,10 @@ def test_the_last_mean_has_the_statistics_that_suit_it_and_its_loss_is_logged(be
     own = models["a"].state_dict()
     for name, site in sites.items():
         models[name].state_dict()["1.bias"].fill_(2.0 * (name == "b"))
+        sum(weight.sum() for weight in models[name].parameters()).backward()
         site.step()
-        models[name].state_dict()["0.running_mean"].add_(1e-3)  # as training would
+        for key in ("0.running_mean", "1.bias"):
+            models[name].state_dict()[key].add_(1e-3)  # as training would
         site.step()
     for site in sites.values():
         site.publish()

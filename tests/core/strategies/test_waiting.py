@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import pytest
 import torch
-from core.codistill.scripted import ScriptedExchange, descend
+from core.codistill.scripted import ScriptedExchange
 from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
@@ -47,6 +47,7 @@ class Student:
         with torch.random.fork_rng():
             torch.manual_seed(seed)
             self.model = nn.Linear(8, 3)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.03)
         self.num_steps, self.held_out = num_steps, torch.randn(64, 8)
         self.codistiller = join(
             self.model, validate=self.validate, num_steps=num_steps if tells_length else None
@@ -62,7 +63,8 @@ class Student:
         inputs = torch.randn(16, 8)
         logits, labels = self.model(inputs), (inputs @ TRUTH).argmax(1)
         (functional.cross_entropy(logits, labels) + self.codistiller.loss(logits, inputs, labels)).backward()
-        descend(self.model, 0.03)
+        self.optimizer.step()
+        self.optimizer.zero_grad()
         self.codistiller.step()
         return True
 
