@@ -33,6 +33,9 @@ def fork_ranks(rank_main: Callable[[int, Path], None], num_ranks: int = 2) -> No
     for rank in range(num_ranks):
         if not os.fork():
             die_with_parent()
+            if torch := sys.modules.get("torch"):
+                # PyTorch renews its thread pool after a fork without a lock, so two new threads must not be first.
+                torch.set_num_threads(torch.get_num_threads())
             rank_main(rank, Path(sys.argv[1]))
             sys.exit(0)
     sys.exit(any(os.wait()[1] for _ in range(num_ranks)))

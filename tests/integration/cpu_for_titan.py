@@ -49,6 +49,7 @@ def prepare_0_4_0():
         torch.distributed.set_timeout = torch.distributed.distributed_c10d._set_pg_timeout
         policy = fsdp.MixedPrecisionPolicy
         fsdp.MixedPrecisionPolicy = lambda param_dtype_override_fn=None, **options: policy(**options)
+    if torch.__version__ < "2.14":
         shard = fsdp.fully_shard
         fsdp.fully_shard = lambda module, dp_mesh_dims=None, **options: shard(module, **options)
     divide = fsdp.FSDPModule.set_gradient_divide_factor

@@ -136,7 +136,7 @@ def test_nothing_to_train_is_an_error() -> None:
         ModelPart.of(base().requires_grad_(False), "trained")
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of torch.jit.script
+@pytest.mark.filterwarnings("ignore:`torch.jit.")  # it is deprecated
 @pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch makes no TorchScript")
 def test_torchscript_models_travel_but_are_refused_as_teachers() -> None:
     part = ModelPart.of(torch.jit.script(nn.Sequential(nn.Linear(2, 3))))
