@@ -240,6 +240,18 @@ def test_a_layer_that_is_frozen_for_a_resumed_stage_stays(freeze: Any) -> None:
     assert torch.equal(resumed.model.backbone.weight, site.model.backbone.weight)
 
 
+def test_a_resumed_run_with_one_update_left_takes_the_final_mean() -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", Network(0, 1.0)), Site(board, "b", Network(0, 1.0))
+    train(NUM_STEPS - 1, site, other)
+    resumed = Site(board, "a", site.model)
+    resumed.codistiller.load_state_dict(site.codistiller.state_dict())
+    train(1, resumed, other)
+    other.codistiller.publish()
+    resumed.end(other)
+    assert [each.is_kept for each in resumed.events if isinstance(each, FinalMeanTried)] == [True]
+
+
 def test_an_adoption_waits_while_a_gradient_scaler_skips_the_optimizer() -> None:
     board = MemoryBoard()
     train(NUM_STEPS, Site(board, "b", Network(1, 1.0)))

@@ -50,6 +50,7 @@ class TrainedTensors:
         self._of_buffers: list[Tensor] = []  # their checksums after consecutive updates, still on the device
         self._watched_buffers: list[str] = []
         self._trained = {name for name, weight in part.parameters().items() if weight.requires_grad}
+        self._saved: set[str] = set()
 
     def _note_gradient(self, name: str, _weight: Tensor) -> None:
         self._with_gradient.add(name)
@@ -100,6 +101,9 @@ class TrainedTensors:
     def last_names(self) -> list[str]:
         """After the last update. A script may have loaded a moving average by now, which rounds even its frozen weights."""
         known = {*self.names()}
+        if self._trained.isdisjoint(self._part.parameters()):  # a resumed run may have made a single update
+            self._trained |= self._saved & self._with_gradient
+            known |= self._trained
         self.look()
         self._trained &= known
         return self.names()
@@ -152,7 +156,7 @@ class TrainedTensors:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from `state`, whose weights the script loads."""
         if "trained" in state:
-            self._trained = {*state["trained"]}
+            self._trained, self._saved = {*state["trained"]}, {*state["trained"]}
         self._first_step, self._checksums, self._changed, self._of_buffers = None, {}, set(), []
 
 
