@@ -26,7 +26,7 @@ from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 TABLES: dict[str, dict[str, Any]] = {
     "codistilled": {"codistillation": {}},
     "averaged": {"codistillation": {"averaging_share": "auto", "wait_s": 600.0}},
-    "global": {"codistillation": {}, "global_model": {"own_model_share": 0.0}},
+    "global": {"codistillation": {"min_exchanges": 30}, "global_model": {"own_model_share": 0.0}},
 }
 """What the sites' files say in each of our ways. All else is the default."""
 _TUNING_FACTORS = [cosine(0.7 + 0.06 * epoch) for epoch in range(5)]

@@ -101,7 +101,8 @@ def add_node(commands: Commands) -> None:
         "--wait",
         metavar="SECONDS",
         type=seconds,
-        help="keep pace with the other sites, and give one up once it has made no progress for this long",
+        help="keep pace with the other sites, and give one up once it has made no progress for this long; a short run "
+        "may then exchange more often (codistillation.min_exchanges)",
     )
     node.add_argument(
         "--baseline",
@@ -341,6 +342,7 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
     from p2pcodistill.assembly.config import parse_peer
     from p2pcodistill.assembly.config.tasks import entry_in
     from p2pcodistill.consortium.membership import with_run_file
+    from p2pcodistill.core.config.codistillation import CHOSEN_PACE, USUAL_MIN_EXCHANGES
     from p2pcodistill.core.config.strict import load_toml, override
     from p2pcodistill.core.topology.build import map_files
 
@@ -379,4 +381,8 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
     if options.wait is not None:
         way = "global_model" if "global_model" in table else "codistillation"
         table = override(table, [f"{way}.wait_s={options.wait}"])
+        # Earlier releases had `global_model.wait_s`, so that key is no consent to more exchanges. The flag is.
+        keys = table.get("codistillation", {})
+        if options.wait and isinstance(keys, dict) and CHOSEN_PACE.isdisjoint(keys):
+            table = override(table, [f"codistillation.min_exchanges={USUAL_MIN_EXCHANGES}"])
     return table, base_folder, source

@@ -41,6 +41,22 @@ def test_wait_sets_the_key_of_the_sites_way() -> None:
         config_of("--set", "codistillation.wait_s=9", "--set", "global_model={}")
 
 
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ("", 0),
+        ("--set global_model.wait_s=90", 0),
+        ("--wait 0", 0),
+        ("--wait 90", 30),
+        ("--set codistillation.min_exchanges=12", 12),
+        ("--wait 90 --set codistillation.min_exchanges=0", 0),
+        ("--wait 90 --set codistillation.exchange_interval_steps=50", 0),
+    ],
+)
+def test_only_the_new_flag_or_key_is_a_members_consent_to_more_exchanges(flags: str, expected: int) -> None:
+    assert config_of("--set", "global_model={}", *flags.split()).codistillation.min_exchanges == expected
+
+
 @pytest.mark.parametrize("text", ["10m", "nan", "inf", "train.toml"])
 def test_wait_takes_seconds(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises((SystemExit, ConfigError)) as refusal:

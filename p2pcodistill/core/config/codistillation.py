@@ -15,6 +15,10 @@ from p2pcodistill.core.config.strict import (
 )
 from p2pcodistill.errors import ConfigError
 
+USUAL_MIN_EXCHANGES = 30
+"""What a site agrees to with `codistillation.wait_s` or `--wait`, unless it sets a key of `CHOSEN_PACE`."""
+CHOSEN_PACE = frozenset({"exchange_interval_steps", "min_exchanges"})
+
 
 class CodistillationConfig(StrictModel):
     """When and how the student learns from its teachers (Anil et al. 2018, Algorithm 1)."""
@@ -33,10 +37,10 @@ class CodistillationConfig(StrictModel):
     """Keep pace with the neighbours: wait for them at the start, when this site is an exchange ahead in progress, and for
     their last weights. One that makes no progress for this long is given up. Neighbours learn the site's number of steps.
     0: never wait while training."""
-    min_exchanges: NonNegativeInt = 30
-    """With `wait_s`, neighbours exchange equally often, and at least so many times in a run. This is also the least for
-    members of a global model whose numbers of steps differ by an interval or more. 0: always keep to
-    `exchange_interval_steps`, which is the default if the file sets that."""
+    min_exchanges: NonNegativeInt = 0
+    """Consent to shorten the interval, so that a run has at least this many exchanges. It applies with `wait_s`, and to
+    members of a global model whose numbers of steps differ by an interval or more. With `wait_s` in this table or with
+    `--wait`, the default is 30, unless the file sets `exchange_interval_steps`. 0: always keep to the interval."""
     weight: NonNegativeFloat | Literal["fitted"] = "fitted"
     """Factor by which the distillation loss is multiplied; the paper uses 1. `fitted`: each teacher gets the weight that it
     earns on this site's validation data. With 0 and an `averaging_share`, sites only average."""
@@ -91,15 +95,10 @@ class CodistillationConfig(StrictModel):
         is_auto = isinstance(table, dict) and table.get("averaging_share") == "auto"
         return {"burn_in_steps": 0} | table if is_auto else table
 
-    @model_validator(mode="before")
-    @classmethod
-    def _keep_given_interval(cls, table: Any) -> Any:
-        """The ranks get all keys, and could not tell which of them the file has set."""
-        is_given = isinstance(table, dict) and "exchange_interval_steps" in table
-        return {"min_exchanges": 0} | table if is_given else table
-
     @model_validator(mode="after")
     def _check(self) -> Self:
+        if self.wait_s and CHOSEN_PACE.isdisjoint(self.model_fields_set):
+            self.__dict__["min_exchanges"] = USUAL_MIN_EXCHANGES
         if self.averaging_share and self.teacher_precision != "float32":
             raise ConfigError(
                 "averaging_share needs teachers as exact as the student's own weights: leave out teacher_precision"

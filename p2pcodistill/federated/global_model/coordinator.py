@@ -19,7 +19,11 @@ from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.mismatches import Mismatches
 from p2pcodistill.federated.global_model.shares import label_shift
 from p2pcodistill.federated.global_model.states import Trigger
-from p2pcodistill.federated.global_model.unequal_steps import common_interval, unplanned_warning
+from p2pcodistill.federated.global_model.unequal_steps import (
+    common_interval,
+    rare_exchanges_warning,
+    unplanned_warning,
+)
 from p2pcodistill.federated.global_model.work import Interval
 
 MAX_LISTENING_S = 2.0
@@ -233,13 +237,20 @@ class Coordinator:
         """An outer optimizer's rate suits the file's interval, and its shares go by the tokens in one."""
         member = self.member
         config = self._context.config
-        if not config.min_exchanges or member.config.has_outer_optimizer:
-            return config.exchange_interval_steps
-        return common_interval(member.own.metadata, member.others.values(), config)
+        min_exchanges = 0 if member.config.has_outer_optimizer else config.min_exchanges
+        return common_interval(
+            member.own.metadata, member.others.values(), config.exchange_interval_steps, min_exchanges
+        )
 
     def warn_of_unequal_steps(self) -> None:
         """Once, when the members' metadata first show them."""
-        if not self._has_warned_of_steps and (warning := unplanned_warning(self.member.vetting.metadata_of)):
+        if self._has_warned_of_steps:
+            return
+        member = self.member
+        warning = unplanned_warning(member.vetting.metadata_of)
+        if not (warning or self._context.config.min_exchanges or member.config.has_outer_optimizer):
+            warning = rare_exchanges_warning(member.own.metadata, member.others.values())
+        if warning:
             self._has_warned_of_steps = True
             self._context.report(WorkerWarned(warning))
 

@@ -1,28 +1,48 @@
 """Members that make unequal numbers of steps, as in training by epochs. Pure decisions on their metadata.
 
 With one interval in steps, a small member would contribute a few large pseudo-gradients, each many of the others' rounds
-late. So short runs exchange more often, at the same shares of their runs, as with a round of FedAvg after each epoch.
+late. So members that agree to it exchange more often, at the same shares of their runs, as FedAvg does after each epoch.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.config.codistillation import USUAL_MIN_EXCHANGES
 from p2pcodistill.federated.global_model.contribution import Metadata
 
 
-def common_interval(own: Metadata, others: Collection[Metadata], config: CodistillationConfig) -> int:
-    """The steps between the exchanges of the member `own`, whose file does not set them.
+def common_interval(
+    own: Metadata, others: Collection[Metadata], interval_steps: int, min_exchanges: int
+) -> int:
+    """The steps between the exchanges of the member `own`, whose file has this `interval_steps`.
 
-    If the members' runs differ by an interval or more, each exchanges at least `config.min_exchanges` times. What a peer
-    tells cannot make a member send more than that.
+    If the members' runs differ by an interval or more, it exchanges at least `min_exchanges` times. What a peer tells
+    cannot make it send more than that.
     """
-    interval_steps = config.exchange_interval_steps
-    lengths = [each.num_steps for each in (own, *others) if each is own or each.step or not each.is_final]
-    if not min(lengths) or max(lengths) - min(lengths) < interval_steps:
+    lengths = [each.num_steps for each in (own, *_training(others))]
+    if not (min_exchanges and min(lengths)) or max(lengths) - min(lengths) < interval_steps:
         return interval_steps
-    return min(interval_steps, -(-own.num_steps // max(1, config.min_exchanges)))
+    return min(interval_steps, -(-own.num_steps // min_exchanges))
+
+
+def _training(members: Collection[Metadata]) -> list[Metadata]:
+    """Without those that only come for the end."""
+    return [each for each in members if each.step or not each.is_final]
+
+
+def rare_exchanges_warning(own: Metadata, others: Collection[Metadata]) -> str | None:
+    """For a member that has not agreed to a shorter interval: the warning that is due if it would get one, and the members
+    do not exchange equally often as it is."""
+    counts = [each.num_steps / each.interval_steps for each in (own, *_training(others))]
+    shorter = common_interval(own, others, own.interval_steps, USUAL_MIN_EXCHANGES)
+    if shorter == own.interval_steps or max(counts) - min(counts) < 1:
+        return None
+    return (
+        f"the members make unequal numbers of steps, so the global model is usually better with "
+        f"codistillation.min_exchanges = {USUAL_MIN_EXCHANGES} at all sites, which --wait sets unless the file has an "
+        f"interval. This site would then send an update every {shorter} steps, instead of every {own.interval_steps}"
+    )
 
 
 def unplanned_warning(metadata_of: Mapping[str, Metadata]) -> str | None:

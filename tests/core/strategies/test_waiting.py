@@ -223,7 +223,9 @@ def test_a_peer_can_only_tell_a_position_that_a_run_could_have(
         assert found is None or (0 <= found.progress < math.inf and 1 <= 1 / found.interval < math.inf)
 
 
-@pytest.mark.parametrize(("keys", "expected"), [({}, 30), ({"exchange_interval_steps": 50}, 0)])
+@pytest.mark.parametrize(
+    ("keys", "expected"), [({}, 0), ({"wait_s": 9}, 30), ({"wait_s": 9, "exchange_interval_steps": 50}, 0)]
+)
 def test_the_ranks_learn_whether_the_file_has_set_the_interval(keys: dict[str, int], expected: int) -> None:
     told = CodistillationConfig(**keys).model_dump_json()
     assert CodistillationConfig.model_validate_json(told).min_exchanges == expected

@@ -1,4 +1,4 @@
-"""Members that make unequal numbers of steps exchange equally often, or are warned if they do not tell them."""
+"""Members that make unequal numbers of steps exchange equally often if they agree to it, and are otherwise warned."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -13,7 +13,7 @@ from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import ContributionLeftOut, MembersGivenUp
-from p2pcodistill.federated.global_model.unequal_steps import common_interval
+from p2pcodistill.federated.global_model.unequal_steps import common_interval, rare_exchanges_warning
 from p2pcodistill.simulation.copies import Copies
 
 
@@ -40,8 +40,8 @@ def train(num_steps: Mapping[str, int], *, untold: str = "", **codistillation: A
     return run
 
 
-def warnings_of(run: Run, site: str) -> list[str]:
-    return [str(event) for event in run.of(WorkerWarned, site) if "num_steps" in str(event)]
+def warnings_of(run: Run, site: str, key: str = "num_steps") -> list[str]:
+    return [str(event) for event in run.of(WorkerWarned, site) if key in str(event)]
 
 
 @pytest.mark.parametrize(
@@ -58,28 +58,43 @@ def test_the_interval_follows_the_lengths_of_all_runs(
     num_steps: tuple[int, ...], intervals: list[int]
 ) -> None:
     members = [Metadata(num_steps=count) for count in num_steps]
-    assert [common_interval(own, members, CodistillationConfig()) for own in members] == intervals
+    assert [common_interval(own, members, 50, 30) for own in members] == intervals
+    assert {common_interval(own, members, 50, 0) for own in members} == {50}
 
 
 def test_a_member_that_only_comes_for_the_end_changes_no_interval() -> None:
     others = [Metadata(num_steps=780), Metadata(is_final=True)]
-    assert common_interval(Metadata(num_steps=120), others, CodistillationConfig()) == 4
+    assert common_interval(Metadata(num_steps=120), others, 50, 30) == 4
 
 
 def test_unequal_members_exchange_equally_often_and_end_with_one_model() -> None:
-    run = train({"a": 150, "b": 60, "c": 30})
+    run = train({"a": 150, "b": 60, "c": 30}, min_exchanges=30)
     # Besides 30 exchanges, each publishes a greeting, and confirms the model once or twice.
     assert {len(run.of(FramePublished, name)) for name in "abc"} <= {32, 33}
     assert [
         event for *_, event in run.events if isinstance(event, ContributionLeftOut | MembersGivenUp)
     ] == []
-    assert run.differ() == warnings_of(run, "a") == []
+    assert run.differ() == warnings_of(run, "a") == warnings_of(run, "a", "min_exchanges") == []
     assert accuracy(run.students["a"].model) > 0.9
 
 
-def test_a_file_that_sets_the_interval_sends_no_more_than_that() -> None:
-    run = train({"a": 150, "b": 50}, exchange_interval_steps=50)
+def test_without_consent_members_keep_their_interval_and_hear_once_of_the_key() -> None:
+    run = train({"a": 150, "b": 50})
     assert [len(run.of(FramePublished, name)) for name in "ab"] == [5, 3]
+    for name, interval_steps in (("a", 5), ("b", 2)):
+        (warning,) = warnings_of(run, name, "codistillation.min_exchanges = 30")
+        assert "--wait" in warning
+        assert f"an update every {interval_steps} steps" in warning
+
+
+@pytest.mark.parametrize(
+    ("own", "other"),
+    [((300, 50), (310, 50)), ((3000, 50), (100, 50)), ((100, 10), (500, 50)), ((100, 50), (0, 50))],
+    ids=["equal runs", "enough exchanges", "equally many exchanges", "an untold length"],
+)
+def test_the_key_is_not_advised_where_it_is_not_needed(own: tuple[int, int], other: tuple[int, int]) -> None:
+    first, second = (Metadata(num_steps=count, interval_steps=steps) for count, steps in (own, other))
+    assert rare_exchanges_warning(first, [second]) is None
 
 
 @pytest.mark.parametrize(("untold", "named"), [("ab", "at a, b"), ("b", "at b")])
