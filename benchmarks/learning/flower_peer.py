@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,22 @@ def serve(folder: Path, address: str) -> None:
     flwr.server.start_server(
         server_address=address, config=flwr.server.ServerConfig(num_rounds + 1), strategy=strategy
     )
+
+
+def take_part(address: str, arrays: list[Any], num_rows: int, train_round: Callable[[], None]) -> None:
+    """Be a client whose `arrays` share the memory of its model. Each round overwrites them, and sends them back trained."""
+
+    class Client(flwr.client.NumPyClient):
+        def get_parameters(self, config: Any) -> list[Any]:
+            return arrays
+
+        def fit(self, parameters: list[Any], config: Any) -> tuple[list[Any], int, dict[str, Any]]:
+            for own, mean in zip(arrays, parameters, strict=True):
+                own[...] = mean
+            train_round()
+            return arrays, num_rows, {}
+
+    flwr.client.start_client(server_address=address, client=Client().to_client(), insecure=True)
 
 
 def train(site: str, folder: Path, address: str) -> None:

@@ -48,26 +48,19 @@ def worker() -> None:
 
 def flower_client(result: Path, address: str) -> None:
     """Train for one epoch in each round. The last round only brings the final model."""
-    import flwr
+    from benchmarks.learning.flower_peer import take_part
 
     job, hand, learner = _begin(result)
     arrays, factors = [tensor.numpy() for tensor in travelling(learner.model)], job.factors
 
-    class Client(flwr.client.NumPyClient):
-        def get_parameters(self, config: Any) -> list[Any]:
-            return arrays
+    def train() -> None:
+        if factors:
+            learner.train([factors.pop(0)])
+        else:
+            num_bytes = job.num_epochs * sum(array.nbytes for array in arrays)
+            result.write_text(json.dumps(errors_of(learner, hand) | {"bytes": num_bytes}))
 
-        def fit(self, parameters: list[Any], config: Any) -> tuple[list[Any], int, dict[str, Any]]:
-            for own, mean in zip(arrays, parameters, strict=True):
-                own[...] = mean
-            if factors:
-                learner.train([factors.pop(0)])
-            else:
-                num_bytes = job.num_epochs * sum(array.nbytes for array in arrays)
-                result.write_text(json.dumps(errors_of(learner, hand) | {"bytes": num_bytes}))
-            return arrays, learner.num_rows, {}
-
-    flwr.client.start_client(server_address=address, client=Client().to_client(), insecure=True)
+    take_part(address, arrays, learner.num_rows, train)
 
 
 if __name__ == "__main__":

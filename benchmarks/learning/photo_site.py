@@ -72,27 +72,20 @@ def worker() -> None:
 
 def flower_client(result: Path, address: str) -> None:
     """Train for one interval in each round, and keep the optimizer's state. The last round only brings the final model."""
-    import flwr
+    from benchmarks.learning.flower_peer import take_part
 
     site = PhotoSite(result)
     arrays = [each.numpy() for each in site.model.state_dict().values() if each.is_floating_point()]
     num_steps, interval_steps = site.settings["num_steps"], site.settings["interval_steps"]
 
-    class Client(flwr.client.NumPyClient):
-        def get_parameters(self, config: Any) -> list[Any]:
-            return arrays
+    def train() -> None:
+        if site.codistiller.num_steps == num_steps:
+            site.test(bytes=num_steps // interval_steps * sum(each.nbytes for each in arrays))
+        else:
+            for _ in range(interval_steps):
+                site.update()
 
-        def fit(self, parameters: list[Any], config: Any) -> tuple[list[Any], int, dict[str, Any]]:
-            for own, mean in zip(arrays, parameters, strict=True):
-                own[...] = mean
-            if site.codistiller.num_steps == num_steps:
-                site.test(bytes=num_steps // interval_steps * sum(each.nbytes for each in arrays))
-            else:
-                for _ in range(interval_steps):
-                    site.update()
-            return arrays, len(site.labels), {}
-
-    flwr.client.start_client(server_address=address, client=Client().to_client(), insecure=True)
+    take_part(address, arrays, len(site.labels), train)
 
 
 if __name__ == "__main__":
