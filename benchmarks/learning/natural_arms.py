@@ -18,6 +18,7 @@ from benchmarks.sites.site_pair import write_node_files
 from examples.speakers import Learner, cosine
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.errors import UserError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.link_shape import LinkShape
@@ -127,5 +128,7 @@ def in_processes(job: Job, hands: Sequence[Hand], seed: int, arm: str) -> Sites:
             run_flower(folder, natural_site.__name__, results)
         else:
             nodes = [["p2pcodistill", "node", str(result.with_suffix(".toml"))] for result in results]
-            run_modules(nodes, folder, {"PYTHONPATH": str(ROOT)})
+            # A site that ends within burn-in has learnt from nobody. Its node calls that a mistake, but it is a result.
+            tolerated = UserError.exit_status if arm == "codistilled" else 0
+            run_modules(nodes, folder, {"PYTHONPATH": str(ROOT)}, tolerated=tolerated)
         return [json.loads(result.read_text()) | traffic_of(result.with_suffix("")) for result in results]

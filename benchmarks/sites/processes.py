@@ -32,8 +32,11 @@ def flower_surroundings(folder: Path) -> tuple[str, dict[str, str]]:
     return address, environment
 
 
-def run_modules(modules: Sequence[Sequence[str]], folder: Path, environment: Mapping[str, str]) -> float:
-    """Run these modules side by side. Returns their processor seconds; raises RuntimeError if one fails."""
+def run_modules(
+    modules: Sequence[Sequence[str]], folder: Path, environment: Mapping[str, str], *, tolerated: int = 0
+) -> float:
+    """Run these modules side by side. Returns their processor seconds; raises RuntimeError if one fails, with another
+    status than the `tolerated` one."""
     before, log = resource.getrusage(resource.RUSAGE_CHILDREN), folder / "output.log"
     variables = os.environ | {"OMP_NUM_THREADS": "1", **environment}
     with log.open("wb") as output:
@@ -50,8 +53,8 @@ def run_modules(modules: Sequence[Sequence[str]], folder: Path, environment: Map
         ]
     deadline_s = time.monotonic() + _TIMEOUT_S
     try:
-        while None in (statuses := [process.poll() for process in processes]) or any(statuses):
-            if any(statuses) or time.monotonic() > deadline_s:
+        while statuses := {process.poll() for process in processes} - {0, tolerated}:
+            if statuses != {None} or time.monotonic() > deadline_s:
                 raise RuntimeError(f"a process failed or hung:\n{log.read_text()[-3000:]}")
             time.sleep(0.5)
     finally:
