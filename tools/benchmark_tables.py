@@ -65,14 +65,26 @@ def with_benchmarks(text: str, summaries: Summaries) -> str:
             return blocks.table(*pretraining.table(pretraining.arms_of(summaries["versus_torchft"])))
         if name == "natural-sites":
             runs = summaries["natural_sites"]
-            lines = blocks.table(*natural_sites.table(natural_sites.results_of(runs)))
-            return [*lines, "", f"Benchmark and version: {_origin('natural_sites', runs)}"]
+            return _with_origin(
+                natural_sites.table(natural_sites.results_of(runs)), _origin("natural_sites", runs)
+            )
         if name == "model-sizes":
-            return blocks.table(*model_sizes.table(summaries["model_sizes"], partial(_origin, "model_sizes")))
+            return _table(*model_sizes.table(summaries["model_sizes"], partial(_origin, "model_sizes")))
         rows = [row(cells, summaries) for cells in TABLES[name]["rows"]]
-        return blocks.table([*TABLES[name]["columns"], "benchmark, version"], *rows)
+        return _table([*TABLES[name]["columns"], "benchmark, version"], *rows)
 
     return blocks.with_blocks(text, "benchmarks", block)
+
+
+def _table(heading: Sequence[str], *rows: Sequence[str]) -> list[str]:
+    """The last cells say where the rows come from. If they are all the same, a line below says it once."""
+    if len(rows) > 1 and len({cells[-1] for cells in rows}) == 1:
+        return _with_origin([cells[:-1] for cells in (heading, *rows)], rows[0][-1])
+    return blocks.table(heading, *rows)
+
+
+def _with_origin(rows: Sequence[Sequence[str]], origin: str) -> list[str]:
+    return [*blocks.table(*rows), "", f"Benchmark: {origin}"]
 
 
 def row(cells: Sequence[str], summaries: Summaries) -> list[str]:

@@ -14,6 +14,7 @@ import numpy as np
 from benchmarks.summary import Run, by_case_and_seed
 
 PICTURE = Path(__file__).parent.parent / "docs/images/natural-sites.png"
+_NUM_SEEDS = 3
 _GREY, _BLUE = "#6b7580", "#0b6bcb"
 _JOBS = {
     "speakers": "speakers, % wrong",
@@ -69,21 +70,18 @@ def _worst(seeds: Seeds, alone: Seeds) -> str:
 
 def table(results: Results) -> list[list[str]]:
     """The heading, and a row for each arm of each job."""
-    rows = [
-        ["job", "arm", "own data", "new sites", "worst site against alone", "upload", "CPU time", "seeds"]
-    ]
+    rows = [["job", "arm", "own data", "new sites", "worst site against alone", "upload, MB", "CPU, s"]]
     for job, arms in results.items():
         for place, (arm, seeds) in enumerate(arms.items()):
             sent = [fmean(line["bytes"]) for line in seeds.values() if "bytes" in line]
             rows.append(
                 [
                     "" if place else _JOBS[job],
-                    _ARMS[arm],
+                    _ARMS[arm] + f" ({len(seeds)} of {_NUM_SEEDS} seeds)" * (len(seeds) < _NUM_SEEDS),
                     *(_with_range(_errors(seeds, field)) for field in ("own", "new")),
                     _worst(seeds, arms.get("alone", {})),
-                    f"{fmean(sent) / 1e6:.2f} MB" if sent else "",
-                    f"{fmean(line['cpu_s'] for line in seeds.values()):.0f} s",
-                    str(len(seeds)),
+                    f"{fmean(sent) / 1e6:.2f}" if sent else "",
+                    f"{fmean(line['cpu_s'] for line in seeds.values()):.0f}",
                 ]
             )
     return rows

@@ -80,15 +80,11 @@ def table(arms: Arms) -> Iterator[list[str]]:
         if num_seeds > 1:
             loss += f" ± {line['spread']:.3f}"
         frames = f"{line['published_bytes'] / 1e6:.2f} MB" if "published_bytes" in line else ""
-        yield [_ARMS[arm][0], loss, str(num_seeds), *_sent(arm, line), frames, rate, _tried(arm, line)]
+        yield [_ARMS[arm][0], loss, str(num_seeds), *_sent(arm, line), frames, rate, _tried(line)]
 
 
-def _tried(arm: str, line: Mapping[str, Any]) -> str:
-    if "trials" in line:
-        return str(len(line["trials"]))
-    if arm == "sparse-muon":
-        return "none; the rate is that of data-parallel Muon"
-    return "none; the rate is that of `orthogonal`"
+def _tried(line: Mapping[str, Any]) -> str:
+    return str(len(line["trials"])) if "trials" in line else "none"
 
 
 def _sent(arm: str, line: Mapping[str, Any]) -> list[str]:

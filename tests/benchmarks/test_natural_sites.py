@@ -203,6 +203,6 @@ def test_the_table_has_only_what_was_measured_and_compares_each_site_with_itself
         "natural_sites air-fedavg seed 1": line(0.25, 0.35, bytes=[1e6, 2e6]),
     }
     assert page.table(page.results_of([Run("", "", "", figures)]))[1:] == [
-        ["air quality, 100 x squared error", "alone", "35.0 ± 5.0", "60.0 ± 0.0", "", "", "3 s", "2"],
-        ["", "FedAvg", "30.0", "60.0", "+5.0", "1.50 MB", "3 s", "1"],
+        ["air quality, 100 x squared error", "alone (2 of 3 seeds)", "35.0 ± 5.0", "60.0 ± 0.0", "", "", "3"],
+        ["", "FedAvg (1 of 3 seeds)", "30.0", "60.0", "+5.0", "1.50", "3"],
     ]
