@@ -137,6 +137,7 @@ def test_beside_an_earlier_release_only_a_small_side_gives_way(
         pytest.param(50620, id="long-time-alone-after-a-lost-folder"),
         pytest.param(50220, id="cut-that-passes-for-a-slow-link"),
         pytest.param(51208, id="loser-that-takes-the-model-and-wins-the-next-fork"),
+        pytest.param(920410, id="sum-that-is-given-up-beside-a-sparse-loser"),
         pytest.param(71220, id="sparse-step-that-only-a-training-checkpoint-counts"),
         pytest.param(70290, id="winners-with-steps-that-a-backup-lacks"),
         pytest.param(41903, id="stalled-link-before-the-end"),

@@ -279,8 +279,9 @@ class Sides:
         if now_s - heard_s >= patience_s and not (pruned and (is_finished or not has_budget)):
             self._report(MembersGivenUp(step, awaited, reason, patience_s))
             self._waiting_s = now_s
-            self._keep(self.unreverted)
-            if reason != "revert":
+            if reason == "revert":
+                self._keep(awaited)
+            else:
                 self.unreachable |= {*awaited, *filter(self.defers, winners)}
         if awaited != self.awaited or (awaited and reason != self._reason):
             self._report(MembersAwaited(step, awaited, reason, self._config.wait_s))
