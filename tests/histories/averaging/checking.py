@@ -90,17 +90,30 @@ def _waits(play: Play, launch: Launch) -> _Failures:
             yield "untold", f"waits from {hold.begin_s:.1f} to {hold.end_s:.1f} s without saying for whom"
     # However many waits there are between two signs of progress, they share one limit.
     for teacher in play.topology.teachers_of(launch.site):
-        signs = [at_s for at_s, event in launch.events if event.name == "peer-connected"]
-        for theirs in (each for each in play.launches if each.site == teacher):
-            signs += [at_s for at_s, _ in theirs.updates] + theirs.finish_s
-        for quiet in itertools.pairwise([0.0, *sorted(signs), math.inf]):
+        for quiet in itertools.pairwise([0.0, *_signs_s(launch, teacher), math.inf]):
             waited_s = sum(_overlap_s(*quiet, *span[:2]) for span in spans if teacher in span[2])
             if waited_s > play.history.wait_s + slack_s:
-                yield "limit", f"waits {waited_s:.1f} s for {teacher}, which is still since {quiet[0]:.1f} s"
+                yield "limit", f"waits {waited_s:.1f} s for {teacher}, with no sign since {quiet[0]:.1f} s"
     # The limit would also end a deadlock.
     for at_s, event in told:
         if event.name == "wait-ended" and event.given_up and not _is_troubled(play, at_s):
             yield "deadlock", f"gives up {event.given_up} at {at_s:.1f} s, although all are there"
+
+
+def _signs_s(launch: Launch, teacher: str) -> Iterator[float]:
+    """When a higher step of `teacher` than before was announced to the site, or loaded. The site cannot know when that step
+    was made, since a third site may pass it on much later."""
+    highest: Counter[str] = Counter()
+    for at_s, event in launch.events:
+        if event.name == "version-announced" and event.origin == teacher:
+            step = event.step
+        elif event.name == "teacher-swapped" and event.teacher == teacher:
+            step = event.teacher_step
+        else:
+            continue
+        if step > highest[event.name]:
+            highest[event.name] = step
+            yield at_s
 
 
 def _standstills(play: Play) -> _Failures:

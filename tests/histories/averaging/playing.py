@@ -32,7 +32,8 @@ OLD_FINAL_WAIT_S = 10.0
 _INPUTS, _TARGETS = torch.eye(3), torch.arange(3)
 _TAKING = ("weights-averaged", "weights-adopted")
 _LINKING = ("peer-connected", "peer-disconnected")
-_TOLD = (*_TAKING, *_LINKING, "teachers-awaited", "wait-ended", "final-mean-tried", "worker-warned")
+_NEWS = ("version-announced", "teacher-swapped")
+_TOLD = (*_TAKING, *_LINKING, *_NEWS, "teachers-awaited", "wait-ended", "final-mean-tried", "worker-warned")
 
 
 class Hold(NamedTuple):
