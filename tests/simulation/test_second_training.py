@@ -53,11 +53,11 @@ class Script:
 class Sites:
     """Nodes that have finished linger until they are killed."""
 
-    def __init__(self, way):
-        self.num_steps = {"berlin": NUM_STEPS, "lagos": NUM_STEPS}
+    def __init__(self, way, *others, **keys):
+        self.num_steps = dict.fromkeys(("berlin", "lagos", *others), NUM_STEPS)
         self.saved, self.errors, self.events = {}, {}, []
         self.resumes = self.skips = False
-        table = WAYS[way].get("codistillation", {})
+        table = WAYS[way].get("codistillation", {}) | keys
         self.copies = Copies(
             build_topology("full", [*self.num_steps]),
             lambda name, join: Script(self, name, join),
@@ -68,7 +68,7 @@ class Sites:
             on_event=lambda _time_s, name, event: self.events.append((name, event.name)),
             on_failure=self.errors.__setitem__,
         )
-        self.berlin, self.lagos = self.copies.network.sites.values()
+        self.berlin, self.lagos, *self.others = self.copies.network.sites.values()
 
     def run(self, *started, duration_s=100):
         self.events.clear()
@@ -137,6 +137,33 @@ def test_it_is_enough_that_one_of_the_two_has_finished(way, berlins, lagoss):
     assert ("berlin", "teacher-swapped") not in sites.events
 
 
+def interrupted(way):
+    """Lagos has finished, and the others have far to go."""
+    sites = Sites(way, "tokyo")
+    sites.num_steps |= {"berlin": 60, "tokyo": 60}
+    sites.run(sites.berlin, sites.lagos, *sites.others, duration_s=20)
+    sites.replace(sites.berlin)
+    return sites
+
+
+@pytest.mark.parametrize("way", TEACHERS)
+def test_a_replacement_machine_rejoins_while_any_teacher_of_its_run_trains(way):
+    sites = interrupted(way)
+    sites.run(sites.berlin)
+    assert (sites.errors, sites.steps_of("berlin")) == ({}, 60)
+    assert {*sites.copies.students["berlin"].codistiller.teacher_versions} == {"lagos", "tokyo"}
+
+
+@pytest.mark.parametrize("way", TEACHERS)
+@pytest.mark.parametrize("begins_anew", [False, True])
+def test_a_site_takes_nothing_while_it_looks_in_vain_for_a_teacher_that_trains(way, begins_anew):
+    sites = interrupted(way)
+    sites.replace(*sites.others)
+    sites.run(sites.berlin, *sites.others * begins_anew)
+    assert sites.refuses("berlin") and sites.refuses("tokyo") == begins_anew
+    assert not {("berlin", "teacher-swapped"), ("tokyo", "teacher-swapped")} & {*sites.events}
+
+
 @pytest.mark.parametrize("way", TEACHERS)
 def test_a_site_that_is_about_to_refuse_serves_nothing(way):
     sites = finished(way)
@@ -200,3 +227,14 @@ def test_the_next_stage_of_a_global_model_begins_at_step_0():
     sites.copies.go_on()
     sites.run(sites.berlin, sites.lagos)
     assert (sites.errors, sites.steps_of("berlin")) == ({}, NUM_STEPS)
+
+
+def test_a_member_that_has_once_recovered_its_folder_begins_again_after_a_crash():
+    sites = Sites("global model")
+    sites.num_steps = dict.fromkeys(sites.num_steps, 60)
+    sites.run(sites.berlin, sites.lagos, duration_s=7.5)
+    sites.replace(sites.berlin)
+    sites.run(sites.berlin, duration_s=15)
+    assert ("berlin", "contribution-sought") in sites.events
+    sites.run(sites.berlin, duration_s=200)
+    assert (sites.errors, sites.steps_of("berlin")) == ({}, 60)

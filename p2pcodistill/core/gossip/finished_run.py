@@ -1,8 +1,9 @@
 """How a site knows that it has finished its run before, so that a second training does not inherit the first.
 
 The store remembers it. A site with a new folder is told by a peer that is still there: that shows the site its own
-statement that it has finished, or has finished itself and knows frames of a site that remembers none. A site of which no
-peer knows anything is a latecomer.
+statement that it has finished, or has finished itself and knows frames that this folder has never announced. The latter
+also happens to a replacement machine, so the site first looks for a teacher that knows such frames and still trains, and
+exchanges nothing meanwhile. A site of which no peer knows anything is a latecomer.
 
 Only the ranks know whether they resume or begin at step 0, so it is they who refuse. Until they have gone on, the site
 announces nothing: a peer with a new folder would take the old frames for those of the new training. Members of a global
@@ -11,12 +12,13 @@ model do announce, since their ranks need each other's frames to resume, and fin
 
 from __future__ import annotations
 
+import math
 from collections import deque
 
 from p2pcodistill.core.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
 from p2pcodistill.core.gossip.codec import finished_text, is_announcement
-from p2pcodistill.core.gossip.events import Action, KeepFinish, SendPayload
-from p2pcodistill.core.gossip.messages import Finished, Hello
+from p2pcodistill.core.gossip.events import AbandonFrame, Action, CompleteFrame, KeepFinish, SendPayload
+from p2pcodistill.core.gossip.messages import Finished
 from p2pcodistill.core.gossip.role import Role, StoredState
 from p2pcodistill.errors import SignatureError
 
@@ -27,35 +29,52 @@ def leaves_weights(role: Role, *, has_published: bool) -> bool:
 
 
 class FinishedRun:
-    """What the site with this `role` knows of the end of its run."""
+    """What the site with this `role` knows of the end of its run. It looks for teachers for at most `patience_s`."""
 
-    def __init__(self, role: Role, stored: StoredState) -> None:
-        self._role = role
+    def __init__(self, role: Role, stored: StoredState, *, patience_s: float) -> None:
+        self._role, self._patience_s = role, patience_s
         self._has_finished = stored.has_finished
         self._has_published = bool(stored.own_frames)
         self._remembering: set[str] = set()  # teachers that know frames which this site has forgotten
+        self._ended: list[str] = []  # those of them that have finished, while the site looks for others
+        self._announcing: set[str] = set()  # peers that have announced frames of their own
+        self._looks_until_s = math.inf
+        self._is_settled = stored.has_finished or role.neighbours_of is not None
         self._holds_back = stored.has_finished and bool(role.students) and role.neighbours_of is None
         self._held: dict[str, deque[Action]] = {}
+        self._downloads: dict[str, Action] = {}
 
-    def greet(self, peer: str, hello: Hello) -> None:
-        """`peer` became ready."""
-        if hello.known_incarnation_of_you and not self._has_published and peer in self._role.teachers:
+    def note_remembering(self, peer: str) -> None:
+        """`peer` knows frames of this site that did not come from this folder."""
+        if peer in self._role.teachers:
             self._remembering.add(peer)
 
     def close(self, peer: str) -> None:
         """The session with `peer` is over."""
         self._held.pop(peer, None)
         self._remembering.discard(peer)
+        self._announcing.discard(peer)
 
-    def note_fetched(self, origin: str) -> None:
-        """A frame of `origin` has arrived before it has finished: this site has rejoined a run that was under way."""
-        self._remembering.discard(origin)
+    def note_announced(self, peer: str) -> None:
+        """`peer` has announced a frame of its own, so it is not about to refuse."""
+        self._announcing.add(peer)
 
-    def hear(self, peer: str, statement: Finished) -> list[Action]:
+    def note_served(self, peer: str) -> list[Action]:
+        """`peer` has sent a chunk of its own. If it had finished, it would have said so before."""
+        return self._settle() if peer in self._remembering and peer not in self._ended else []
+
+    def tick(self, now_s: float) -> list[Action]:
+        """Time has passed. The chunks of a teacher that trains may be slow, or come from others."""
+        if not self._ended or now_s < self._looks_until_s:
+            return []
+        is_under_way = (self._remembering & self._announcing).difference(self._ended)
+        return self._settle() if is_under_way else self._keep(self._ended[0])
+
+    def hear(self, peer: str, statement: Finished, now_s: float) -> list[Action]:
         """`peer` says that a member has finished, which has been verified unless that is this site."""
         role = self._role
         if statement.member != role.name:
-            return self._keep(peer) if statement.member in self._remembering else []
+            return self._doubt(statement.member, now_s)
         try:
             text = finished_text(role.run, role.name, statement.incarnation)
             role.identity.public.verify(statement.signature, text)
@@ -65,30 +84,50 @@ class FinishedRun:
 
     def publish(self) -> list[Action]:
         """The ranks have published a frame, so they have not refused."""
-        self._has_published = True
+        self._has_published, self._holds_back = True, False
         return self._release()
 
     def finish(self) -> list[Action]:
         """Training is over."""
         has_taken_part = leaves_weights(self._role, has_published=self._has_published)
+        self._holds_back = False
         return [*(self._keep() if has_taken_part else ()), *self._release()]
 
     def screen(self, actions: list[Action]) -> list[Action]:
-        """`actions` without the announcements that have to wait."""
-        if not self._holds_back:
+        """`actions` without the announcements and downloads that have to wait."""
+        if not (self._holds_back or self._ended):
             return actions
         passed = []
         for action in actions:
             if type(action) is SendPayload and is_announcement(action.payload):
                 self._held.setdefault(action.peer, deque(maxlen=MAX_SERIES_CHAIN_FRAMES)).append(action)
+            elif type(action) is CompleteFrame and self._ended:
+                self._downloads[action.frame_id] = action
             else:
+                if type(action) is AbandonFrame:
+                    self._downloads.pop(action.frame_id, None)
                 passed.append(action)
         return passed
 
+    def _doubt(self, finished: str, now_s: float) -> list[Action]:
+        if self._is_settled or finished not in self._remembering or finished in self._ended:
+            return []
+        self._ended.append(finished)
+        self._looks_until_s = min(self._looks_until_s, now_s + self._patience_s)
+        return self._keep(finished) if len(self._ended) == len(self._role.teachers) else []
+
     def _keep(self, told_by: str = "") -> list[Action]:
-        was_known, self._has_finished = self._has_finished, True
-        return [] if was_known else [KeepFinish(told_by)]
+        if self._has_finished:
+            return []
+        self._has_finished, self._holds_back = True, bool(told_by and self._ended and self._role.students)
+        return [KeepFinish(told_by), *self._settle()]
+
+    def _settle(self) -> list[Action]:
+        downloads, self._downloads, self._ended, self._is_settled = self._downloads, {}, [], True
+        return [*self._release(), *downloads.values()]
 
     def _release(self) -> list[Action]:
-        held, self._held, self._holds_back = self._held, {}, False
+        if self._holds_back or self._ended:
+            return []
+        held, self._held = self._held, {}
         return [action for actions in held.values() for action in actions]

@@ -106,7 +106,7 @@ class Gossip:
             verify=verify,
         )
         self._finishing = Finishing(site, run, members, self._announcements.versions, self._teachers)
-        self._finished_run = FinishedRun(role, stored_state)
+        self._finished_run = FinishedRun(role, stored_state, patience_s=relay_after_s)
         self._transfers = Transfers(
             site,
             {teacher: held[teacher] for teacher in teachers if teacher in held},
@@ -150,7 +150,7 @@ class Gossip:
             sign=role.identity.sign,
             keeps_chain=role.neighbours_of is not None,
         )
-        self._serving.hold(site, self._publishing.kept, now_s=0.0)
+        self._serving.hold(site, self._publishing.served, now_s=0.0)
         self._recovery = Recovery(
             site,
             members[site],
@@ -231,7 +231,7 @@ class Gossip:
         """The frames that the store must not prune: this site's own chain, what it relays, and what is being fetched, here
         or by a peer."""
         chains = [
-            self._publishing.kept,
+            self._publishing.served,
             self._recovery.fetched,
             *(self._serving.chains.get(origin, []) for origin in self._sharing.relayed),
         ]
@@ -260,10 +260,8 @@ class Gossip:
                 download = self._transfers.downloads.get(frame_id)
                 if download is not None and download.origin == self._site:
                     actions = self._recovery.store(frame_id, held)
-                    self._serving.hold(self._site, self._publishing.kept, now_s)
+                    self._serving.hold(self._site, self._publishing.served, now_s)
                     return actions
-                if download is not None:
-                    self._finished_run.note_fetched(download.origin)
                 return self._sharing.store(frame_id, held, now_s)
             case events.Ticked():
                 self._transfers.tick(now_s)
@@ -272,6 +270,7 @@ class Gossip:
                     *self._sharing.tick(now_s),
                     *self._recovery.tick(now_s),
                     *self._relay_filter.tick(),
+                    *self._finished_run.tick(now_s),
                 ]
             case events.FrameLost(frame_id):
                 if self._serving.origin_of(frame_id) == self._site:
@@ -280,7 +279,7 @@ class Gossip:
             case events.FramePublished(signed):
                 self._recovery.publish(signed)
                 actions = [*self._finished_run.publish(), *self._publishing.publish(signed)]
-                self._serving.hold(self._site, self._publishing.kept, now_s)
+                self._serving.hold(self._site, self._publishing.served, now_s)
                 return actions
             case events.PeerOpened(peer):
                 return self._sessions.open(peer, now_s)
@@ -343,7 +342,10 @@ class Gossip:
             if not actions:
                 return []
             if type(actions[0]) is events.StoreChunk:
-                return actions + self._sharing.receive(self._transfers.downloads[message.frame_id])
+                arriving = self._transfers.downloads[message.frame_id]
+                if arriving.origin == peer:
+                    actions += self._finished_run.note_served(peer)
+                return actions + self._sharing.receive(arriving)
             return actions + self._sessions.count_refusal(peer, ChecksumError.reason, now_s)
         match message:
             case messages.Want(frame_id):
@@ -351,6 +353,7 @@ class Gossip:
                 origin = self._serving.origin_of(frame_id) if download is None else download.origin
                 if not self._withholding.allows(peer, origin):
                     return [send(peer, messages.Gone(frame_id))]
+                self._publishing.note_want(peer, origin)
                 return self._serving.answer(peer, message, now_s)
             case Announce():
                 return self._hear(peer, message, now_s)
@@ -381,7 +384,7 @@ class Gossip:
                     return self._sharing.hear_route(peer, message)
                 self._on_detour[peer] = is_slow
             case messages.Finished():
-                return [*self._sharing.finish(peer, message), *self._finished_run.hear(peer, message)]
+                return [*self._sharing.finish(peer, message), *self._finished_run.hear(peer, message, now_s)]
             case messages.Outdated():
                 return self._relay_filter.hear(peer, message)
         return []
@@ -393,7 +396,13 @@ class Gossip:
             return self._recovery.hear(peer, announce, now_s)
         if origin == self._site:
             recalled = self._announcements.verify_own(peer, origin, announce, self._members[origin])
-            return self._publishing.recall(peer, recalled)
+            if actions := self._publishing.recall(peer, recalled):
+                self._finished_run.note_remembering(peer)
+                if (statement := self._finishing.statement_of(peer)) is not None:
+                    actions += self._finished_run.hear(peer, statement, now_s)
+            return actions
+        if origin == peer:
+            self._finished_run.note_announced(peer)
         disputed = self._ready[peer].disputed
         is_void = origin in self._revoked and origin not in self._retired
         if self._sharing.is_over(origin) or is_void or origin in disputed:
@@ -480,7 +489,8 @@ class Gossip:
 
     def _enter(self, peer: str, hello: Hello, now_s: float) -> list[Action]:
         self._finishing.greet(peer, hello.incarnation)
-        self._finished_run.greet(peer, hello)
+        if self._publishing.has_forgotten(hello.known_incarnation_of_you):
+            self._finished_run.note_remembering(peer)
         said = self._finishing.ever.get(peer)
         version = common_version(self._handshake.terms, hello.terms) or 0
         self._transfers.open(peer, knows_routes=version >= messages.ROUTES_VERSION)

@@ -73,7 +73,7 @@ class Publishing:
         self.incarnation = incarnation
         """The one that this site publishes under."""
         self.kept: list[SignedManifest] = []
-        """The frames that are announced and served, by version."""
+        """The frames that are announced, by version."""
         # If there are two frames of the newest version, the delta frame: everybody is told of the same one.
         self._newest: SignedManifest | None = None
         self._announcement: Payload = ()  # of that frame
@@ -81,11 +81,14 @@ class Publishing:
         self._keep(frames)
         # The highest incarnation that the store remembers or that anybody was told of: peers tell each other.
         self._told_incarnation = self._newest.version.incarnation if self._newest else 0
+        self._first_sure_incarnation = 1 if self._newest else 0  # lower ones may be another store's
         self._statement: Finished | None = None  # once training is over
         self._known: dict[str, int] = {}  # the highest incarnation that each ready peer has seen of this site
         self._credit: dict[str, TokenBucket] = {}  # of peers that claim to know an earlier incarnation
         self.withheld: set[str] = set()
         """Ready peers that are told of no frames for now."""
+        # What each peer that is behind will ask for next. Newer frames may overtake every request on a link with delay.
+        self._promised: dict[str, SignedManifest] = {}
         self._followers: dict[str, None] = {}
         self._waiting: dict[str, CatchUp] = {}
         self._num_answers: dict[str, int] = {}  # since the last frame was published
@@ -103,9 +106,14 @@ class Publishing:
             actions.append(send(peer, self._statement))
         return actions
 
+    def has_forgotten(self, incarnation: int) -> bool:
+        """Whether frames of this `incarnation` (0: none) that a peer knows stem from before this store's memory."""
+        return incarnation > 0 and not self._first_sure_incarnation <= incarnation <= self._told_incarnation
+
     def close(self, peer: str) -> None:
         """The session with `peer` is over: if it was waiting for an answer, it will ask again."""
         del self._known[peer]
+        self._promised.pop(peer, None)
         self.withheld.discard(peer)
         self._waiting.pop(peer, None)
         self._followers.pop(peer, None)
@@ -133,8 +141,12 @@ class Publishing:
         newest = self._newest
         if newest is None or newest.version.incarnation < self._known[peer] or peer in self.withheld:
             return []
-        self._told_incarnation = max(self._told_incarnation, newest.version.incarnation)
+        self._note_told(newest)
         return [SendPayload(peer, Lane.CONTROL, self._announcement)]
+
+    def _note_told(self, signed: SignedManifest) -> None:
+        self._first_sure_incarnation = self._first_sure_incarnation or signed.version.incarnation
+        self._told_incarnation = max(self._told_incarnation, signed.version.incarnation)
 
     # --- frames ------------------------------------------------------------------------------------------------------
 
@@ -165,6 +177,12 @@ class Publishing:
     def lose(self, frame_id: str) -> None:
         """A frame is no longer in the store, or is damaged: no path may include it."""
         self._set_kept([signed for signed in self.kept if signed.frame_id != frame_id])
+        self._promised = {peer: each for peer, each in self._promised.items() if each.frame_id != frame_id}
+
+    @property
+    def served(self) -> list[SignedManifest]:
+        """The frames that peers may ask for."""
+        return [*self.kept, *self._promised.values()]
 
     def _keep(self, frames: Sequence[SignedManifest]) -> None:
         keyframe = max((s for s in frames if s.base is None), key=lambda s: s.version, default=None)
@@ -190,6 +208,13 @@ class Publishing:
         if self._num_answers[peer] > MAX_ANSWERS:
             raise MalformedError(f"{peer} keeps asking to catch up")
         return self._answer(peer, request, at_any_price=self._statement is not None)
+
+    def note_want(self, peer: str, origin: str | None) -> None:
+        """`peer` asks for a frame of `origin`, or for one that is gone. Then it turns to the newest, or asks for a path."""
+        if origin == self._site:
+            self._promised.pop(peer, None)
+        elif origin is None and self._newest is not None:
+            self._promised[peer] = self._newest
 
     def forgo_keyframe(self) -> list[Action]:
         """The ranks will not make the keyframe that they may have been asked for: those who wait get what there is."""
@@ -219,7 +244,8 @@ class Publishing:
                 return []
             self._num_published_since_request = 0
             return [RequestKeyframe()] if self._statement is None else []
-        self._told_incarnation = max(self._told_incarnation, path[-1].version.incarnation)
+        self._note_told(path[-1])
+        self._promised[peer] = path[0]
         return announce_path(peer, path, has_all=True)
 
     def _find_path(
@@ -280,7 +306,7 @@ class Publishing:
         return self._raise_to(known_incarnation + 1)
 
     def _raise_to(self, incarnation: int) -> list[Action]:
-        self.incarnation = incarnation
+        self.incarnation = self._first_sure_incarnation = incarnation
         return [RaiseIncarnation(incarnation), *(self._say_finished() if self._statement else ())]
 
     def _say_finished(self) -> list[Action]:

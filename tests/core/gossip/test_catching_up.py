@@ -657,3 +657,27 @@ def test_a_whole_run_keeps_little_and_moves_little(sites: Any) -> None:
     pair.assert_level()
     assert pair.teacher.num_chunks_served == 9 + 60 * 2
     assert pair.num_said[CatchUp] == pair.num_said[Gone] == 0
+
+
+@pytest.mark.parametrize("has_deltas", [False, True])
+def test_a_teacher_that_publishes_faster_than_requests_travel_still_teaches(
+    sites: Any, has_deltas: bool
+) -> None:
+    pair = Pair(sites, obliging_ranks=True)
+    pair.open()
+    for step in range(0, 60, 3):
+        requests = [*pair.student.sent]
+        pair.student.sent.clear()
+        for each in range(step, step + 3):
+            pair.publish(
+                sites.frame("tokyo", each, base=each - 1 if has_deltas and each else None, num_chunks=9)
+            )
+        for request in requests:
+            pair.teacher.feed(PayloadReceived("berlin", request.payload))
+        while pair.teacher.sent:
+            pair.student.feed(PayloadReceived("tokyo", pair.teacher.sent.popleft().payload))
+        assert len(pair.teacher.store.frames) <= 5
+
+    assert len(steps(pair.student)) >= 3
+    pair.deliver()
+    pair.assert_level()
