@@ -47,7 +47,6 @@ class Waiting:
         self._awaited: list[str] = []
         self._polled_s = 0.0
         self._began_s: float | None = None
-        self._given_up: list[str] = []
         self._is_end = False
 
     def holds(self, step: int) -> bool:
@@ -91,7 +90,10 @@ class Waiting:
         for name in (*finished, *silent):
             self._absent[name] = self._clock.furthest.get(name)
             self._awaited.remove(name)
-        self._given_up += silent
+        if silent or (self._began_s is not None and not self._awaited):
+            waited_s = 0.0 if self._began_s is None else now_s - self._began_s
+            self._report(WaitEnded(step, max(waited_s, self._wait_s) if silent else waited_s, silent))
+            self._began_s, before = None, []
         if self._awaited:
             self._began_s = now_s if self._began_s is None else self._began_s
             if (self._awaited, is_end) != (before, self._is_end):
@@ -99,9 +101,6 @@ class Waiting:
                     "end" if is_end else "start" if {*self._awaited} - self._bank.versions.keys() else "pace"
                 )
                 self._report(TeachersAwaited(step, [*self._awaited], phase, self._wait_s))
-        elif self._began_s is not None:
-            self._report(WaitEnded(step, now_s - self._began_s, self._given_up))
-            self._began_s, self._given_up = None, []
         self._is_end = is_end
         if self._awaited and all(map(self._is_under_way, self._awaited)):
             self._clock.postpone_sign_of_life()  # it would only add to a link that is too slow

@@ -313,7 +313,8 @@ class TeachersAwaited(Event):
 
 @dataclass(frozen=True, slots=True)
 class WaitEnded(Event):
-    """The student goes on after `waited_s`. Those that it has `given_up` are not waited for until they send more."""
+    """A wait is over after `waited_s`. Those that are `given_up` are not waited for until they send more. Their earlier
+    waits count up to the limit. If others are still missing, a new wait follows."""
 
     name: ClassVar[str] = "wait-ended"
     step: int
