@@ -81,8 +81,9 @@ class Waiting:
     def poll(self, step: int, names: Iterable[str], *, is_end: bool = False) -> bool:
         """After a round of agreement: whether to go on waiting for any of these teachers."""
         now_s, before = self._now_s(), self._awaited
+        passed_s = now_s - self._polled_s if before else 0.0
         for name in before:
-            self._silences[name].waited_s += now_s - self._polled_s
+            self._silences[name].waited_s += passed_s
         self._awaited, self._polled_s = [*names], now_s
         finished = self._rounds.finished.intersection(self._awaited)
         silent = {name for name in self._awaited if self._silence_of(name).waited_s >= self._wait_s}
@@ -103,7 +104,7 @@ class Waiting:
                 self._report(TeachersAwaited(step, [*self._awaited], phase, self._wait_s))
         self._is_end = is_end
         if self._awaited and all(map(self._is_under_way, self._awaited)):
-            self._clock.postpone_sign_of_life()  # it would only add to a link that is too slow
+            self._clock.postpone_sign_of_life(passed_s)  # it would only add to a link that is too slow
         return bool(self._awaited) and (is_end or not (self._clock.owes_exchange and self._may_step(step)))
 
     def _may_step(self, step: int) -> bool:

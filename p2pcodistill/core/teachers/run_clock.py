@@ -99,9 +99,9 @@ class RunClock:
         """By this rank's time: whether the site should publish, so that those who wait for it do not give it up."""
         return self.published is not None and 0 < self._config.wait_s / 2 <= self._now_s() - self._published_s
 
-    def postpone_sign_of_life(self) -> None:
-        """The time so far does not count for that."""
-        self._published_s = self._now_s()
+    def postpone_sign_of_life(self, delay_s: float) -> None:
+        """So much time does not count for that."""
+        self._published_s = min(self._published_s + delay_s, self._now_s())
 
     def note_loaded(self, teacher: str, their_step: int, told: Position | None) -> None:
         """A checkpoint of `teacher` has been loaded, which has `told` this."""

@@ -32,6 +32,7 @@ SECOND = PAIR._replace(again=(Again("a", 1.0), Again("b", 2.0, has_new_folder=Tr
         pytest.param(1103, id="wait-that-goes-on-at-the-end"),
         pytest.param(1155, id="requests-that-newer-frames-overtake"),
         pytest.param(1324, id="latecomer-that-is-given-up-during-a-longer-wait"),
+        pytest.param(1689, id="sign-of-life-between-short-transfers"),
         pytest.param(2013, id="second-training-that-publishes-before-it-meets-a-peer"),
         pytest.param(2125, id="first-training-that-a-peer-knows-through-a-third-site"),
         pytest.param(2149, id="progress-that-is-passed-on-late"),
