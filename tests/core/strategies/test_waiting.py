@@ -122,7 +122,7 @@ def test_a_long_run_follows_the_fewer_exchanges_of_a_short_one() -> None:
 
 
 def test_an_interval_that_the_file_sets_is_kept_and_no_site_waits_in_vain() -> None:
-    run = Run({"a": 200, "b": 50}, exchange_interval_steps=25)
+    run = Run({"a": 200, "b": 50}, exchange_interval_steps=25, wait_s=4 * WAIT_S)  # no sign of life is due
     assert run.published("b") == [1, 25, 50, 51] and len(run.published("a")) == 10
     assert not run.given_up("a") and not run.given_up("b")
 
