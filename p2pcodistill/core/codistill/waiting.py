@@ -47,7 +47,6 @@ class Waiting:
         self._awaited: list[str] = []
         self._polled_s = 0.0
         self._began_s: float | None = None
-        self._given_up: list[str] = []
         self._is_end = False
 
     def holds(self, step: int) -> bool:
@@ -82,8 +81,9 @@ class Waiting:
     def poll(self, step: int, names: Iterable[str], *, is_end: bool = False) -> bool:
         """After a round of agreement: whether to go on waiting for any of these teachers."""
         now_s, before = self._now_s(), self._awaited
+        passed_s = now_s - self._polled_s if before else 0.0
         for name in before:
-            self._silences[name].waited_s += now_s - self._polled_s
+            self._silences[name].waited_s += passed_s
         self._awaited, self._polled_s = [*names], now_s
         finished = self._rounds.finished.intersection(self._awaited)
         silent = {name for name in self._awaited if self._silence_of(name).waited_s >= self._wait_s}
@@ -91,7 +91,10 @@ class Waiting:
         for name in (*finished, *silent):
             self._absent[name] = self._clock.furthest.get(name)
             self._awaited.remove(name)
-        self._given_up += silent
+        if silent or (self._began_s is not None and not self._awaited):
+            waited_s = 0.0 if self._began_s is None else now_s - self._began_s
+            self._report(WaitEnded(step, max(waited_s, self._wait_s) if silent else waited_s, silent))
+            self._began_s, before = None, []
         if self._awaited:
             self._began_s = now_s if self._began_s is None else self._began_s
             if (self._awaited, is_end) != (before, self._is_end):
@@ -99,12 +102,9 @@ class Waiting:
                     "end" if is_end else "start" if {*self._awaited} - self._bank.versions.keys() else "pace"
                 )
                 self._report(TeachersAwaited(step, [*self._awaited], phase, self._wait_s))
-        elif self._began_s is not None:
-            self._report(WaitEnded(step, now_s - self._began_s, self._given_up))
-            self._began_s, self._given_up = None, []
         self._is_end = is_end
         if self._awaited and all(map(self._is_under_way, self._awaited)):
-            self._clock.postpone_sign_of_life()  # it would only add to a link that is too slow
+            self._clock.postpone_sign_of_life(passed_s)  # it would only add to a link that is too slow
         return bool(self._awaited) and (is_end or not (self._clock.owes_exchange and self._may_step(step)))
 
     def _may_step(self, step: int) -> bool:
