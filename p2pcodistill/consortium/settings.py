@@ -32,7 +32,10 @@ _OWN = {
         *("evaluation_interval_steps", "report_interval_steps"),
         *("checkpoint_interval_steps", "kept_checkpoint_interval_steps"),
     },
-    "codistillation": {"teacher_precision", "gate_margin", "final_average_wait_s", "wait_s", "local"},
+    "codistillation": {
+        *("teacher_precision", "gate_margin", "local"),
+        *("wait_s", "final_average_wait_s", "min_exchanges"),
+    },
     "global_model": {
         "weight",
         "wait_s",

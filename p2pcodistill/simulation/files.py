@@ -160,6 +160,12 @@ def scenario_toml(scenario: ScenarioConfig) -> str:
             table["data"].pop(key, None)
     # There can be thousands of links, and files have a maximum size.
     table["links"] = [link.model_dump(mode="json", exclude_defaults=True) for link in scenario.links]
+    for arm, entry in zip(scenario.arms, table["arms"], strict=True):
+        # Its default follows from other keys, which look chosen once they are written out.
+        if (
+            least := scenario.of_arm(arm).codistillation.min_exchanges
+        ) != scenario.codistillation.min_exchanges:
+            entry["codistillation"]["min_exchanges"] = least
     table["arms"] = [
         {key: value for key, value in arm.items() if value != {} or key == "global_model"}
         for arm in table["arms"]

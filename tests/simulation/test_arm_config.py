@@ -204,6 +204,13 @@ def test_a_scenario_is_written_with_what_its_arms_set(tmp_path: Path) -> None:
     assert load_scenario(tmp_path / "again.toml") == first
 
 
+def test_an_arm_that_waits_exchanges_as_often_once_its_scenario_is_written(tmp_path: Path) -> None:
+    arm = {"name": "paced", "kind": "codistilled", "codistillation": {"wait_s": 600.0}}
+    (tmp_path / "again.toml").write_text(scenario_toml(load(tmp_path, table(arm, codistillation={}))))
+    again = load_scenario(tmp_path / "again.toml")
+    assert again.of_arm(again.arms[0]).codistillation.min_exchanges == 30
+
+
 # --- jobs ----------------------------------------------------------------------------------------------------------
 
 

@@ -164,6 +164,21 @@ def test_a_site_takes_nothing_while_it_looks_in_vain_for_a_teacher_that_trains(w
     assert not {("berlin", "teacher-swapped"), ("tokyo", "teacher-swapped")} & {*sites.events}
 
 
+def test_sites_that_resume_in_new_folders_beside_a_finished_one_do_not_wait_for_each_other():
+    sites = Sites("codistillation", "tokyo", wait_s=200.0)
+    sites.num_steps |= {"berlin": 60, "tokyo": 60}
+    sites.run(sites.berlin, sites.lagos, *sites.others, duration_s=1)
+    while sites.steps_of("berlin") < 52:
+        sites.run(duration_s=1)
+    for node in (sites.berlin, *sites.others):
+        node.kill()
+        node.forget()
+    sites.run(duration_s=500)
+    sites.resumes = True
+    sites.run(sites.berlin, *sites.others, duration_s=60)
+    assert (sites.errors, sites.steps_of("berlin"), sites.steps_of("tokyo")) == ({}, 60, 60)
+
+
 @pytest.mark.parametrize("way", TEACHERS)
 def test_a_site_that_is_about_to_refuse_serves_nothing(way):
     sites = finished(way)

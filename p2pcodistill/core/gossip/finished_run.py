@@ -65,6 +65,9 @@ class FinishedRun:
 
     def tick(self, now_s: float) -> list[Action]:
         """Time has passed. The chunks of a teacher that trains may be slow, or come from others."""
+        if self._holds_back and now_s >= self._looks_until_s + self._patience_s:
+            self._holds_back = False  # ranks that have resumed may wait for a peer before they publish again
+            return self._release()
         if not self._ended or now_s < self._looks_until_s:
             return []
         is_under_way = (self._remembering & self._announcing).difference(self._ended)
