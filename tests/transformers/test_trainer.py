@@ -606,16 +606,17 @@ def test_evaluations_reach_the_node(site: Site, tmp_path: Path) -> None:
     assert [event.finished for event in site.all(TrainingEnded)] == [True]
 
 
-def test_the_evaluation_chooses_the_share_of_averaging(site: Site, tmp_path: Path) -> None:
+def test_the_evaluation_refuses_a_late_mean_with_a_teacher_that_has_learnt_nothing(
+    site: Site, tmp_path: Path
+) -> None:
     site.config = KL.model_copy(update={"averaging_share": "auto"})
     site.teach(varied(gpt2, seed=1))
     rows = texts(second_half)
-    trainer = Trainer(
-        varied(gpt2, seed=1), arguments(tmp_path, max_steps=4), train_dataset=rows, eval_dataset=rows
-    )
+    options = arguments(tmp_path, max_steps=4, learning_rate=1e-3)
+    trainer = Trainer(varied(gpt2, seed=1), options, train_dataset=rows, eval_dataset=rows)
     integration.codistil(trainer)
     trainer.train()
-    assert [event.chosen_by for event in site.all(WeightsAveraged)] == ["validation"]
+    assert [event.why for event in site.all(WeightsKept)] == ["their mean did not lower the validation loss"]
 
 
 def test_sites_that_average_try_the_mean_of_their_last_weights(site: Site, tmp_path: Path) -> None:
