@@ -27,7 +27,7 @@ from p2pcodistill.core.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.state.ending import ending_of, tell_lead
+from p2pcodistill.core.telemetry.state.ending import ending_of, tell_lead, tell_teaching
 from p2pcodistill.core.telemetry.training_events import (
     EndedAhead,
     Evaluated,
@@ -182,6 +182,13 @@ def test_the_link_is_not_blamed_for_a_neighbour_that_came_too_late(last: Event, 
     told = ending_of(state_of(*MET[:was_connected], at(1000), last, *late, *END)).shortfalls[0]
     assert ("published nothing" if was_connected else "only came online after") in told and "--wait" in told
     assert "too slow" not in told and "burn_in" not in told
+
+
+def test_an_early_measurement_is_told_as_one_of_predictions_and_without_the_last_frames_step() -> None:
+    rests = TeachersWeighed(50, dict.fromkeys(RING, 0.0), "validation")
+    state = state_of(*MET, *AVERAGED, rests, at(1000), TeacherSwapped(1000, "lagos", 1, 1001), *END)
+    told = tell_teaching("berlin", state)[0]
+    assert "the predictions of lagos" in told and "after 5% of its steps" in told
 
 
 def test_a_frame_past_the_last_step_is_no_step() -> None:

@@ -160,8 +160,9 @@ class FinalMean:
         if self._trials.start_loss is not None and loss > self._trials.start_loss:
             self._judge.warn(
                 f"task of {name}",
-                f"the last weights of {name} do worse on this site's validation than those that it began with. If labels "
-                "mean other things there, averaging does harm: pass join classes= or local=, and compare with --baseline",
+                f"the last weights of {name} do worse on this site's validation than those that it began with. Unlike "
+                "inputs can explain that. But if labels mean other things there, averaging does harm: pass join classes= or "
+                "local=. --baseline shows whether this site has gained",
             )
 
     def _loss(self, evaluate: Evaluate) -> float:

@@ -49,9 +49,9 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
             told.append(f"{site} has learnt from text that the model of {named(name)} wrote")
         if _has_rested(state, name) and teacher.doubt:
             told.append(
-                f"{site} cannot tell whether {named(name)} would have helped, which has hardly taught it: {teacher.doubt}. "
-                "Give it a validation that is quick enough to repeat (in a script, validate= of join), train for longer, "
-                "or set codistillation.weight"
+                f"{site} has hardly used the predictions of {named(name)}, and cannot tell whether they would have helped: "
+                f"{teacher.doubt}. Give it a validation that is quick enough to repeat (in a script, validate= of join), "
+                "train for longer, or set codistillation.weight"
             )
         elif _has_rested(state, name):
             told.append(

@@ -105,7 +105,7 @@ class TeacherState:
         if self.fitted_on == "repeated training":
             return "it was measured on training batches, which the student may know by heart"
         if self.fitted_version and self.in_use and self.in_use[1] > 2 * self.fitted_version[1]:
-            return f"it was last measured after {self.fitted_version[1]} of its {self.in_use[1]} steps"
+            return f"it was last measured after {self.fitted_version[1] / self.in_use[1]:.0%} of its steps"
         return None
 
     @property
