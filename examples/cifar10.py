@@ -104,6 +104,8 @@ def as_inputs(photos: Any) -> Tensor:
 class Learner:
     """A site's model, and its photos, of which the first are for validation. `seed` draws its batches."""
 
+    learning_rate = 0.1
+
     def __init__(
         self, photos: Any, labels: Any, num_steps: int, seed: int, batch_size: int = 32, join: Any = None
     ) -> None:
@@ -117,7 +119,9 @@ class Learner:
             self.model.parameters(), momentum=0.9, weight_decay=2e-3, nesterov=True, foreach=True
         )
         join = join or p2pcodistill.join
-        self.codistiller = join(self.model, outputs="classes", validate=self.validate, weight=len(train))  # 1
+        self.codistiller = join(  # 1
+            self.model, outputs="classes", validate=self.validate, weight=len(train), num_steps=num_steps
+        )
 
     def validate(self, model: nn.Module) -> Tensor:
         """The loss on the site's validation photos."""
@@ -134,7 +138,8 @@ class Learner:
     def update(self) -> bool:
         """Make one update, with a warm-up and a cosine decay. Returns False after the last."""
         done = (self.codistiller.num_steps + 1) / self._num_steps
-        self._optimizer.param_groups[0]["lr"] = 0.1 * min(20 * done, math.cos(done * math.pi / 2) ** 2)
+        schedule = min(20 * done, math.cos(done * math.pi / 2) ** 2)
+        self._optimizer.param_groups[0]["lr"] = self.learning_rate * schedule
         inputs, labels = self._batch()
         logits = self.model(inputs)
         loss = functional.cross_entropy(logits, labels) + self.codistiller.loss(logits, inputs, labels)  # 2

@@ -12,10 +12,12 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import flwr
+from flwr.server.strategy import FedAvg, FedAvgM
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.strict import load_toml, parse_model
@@ -25,11 +27,29 @@ def _config_of(file: Path) -> NodeConfig:
     return parse_model(NodeConfig, load_toml(file), source=str(file))
 
 
+class ServerMomentum(FedAvgM):  # type: ignore[misc]
+    """FedAvgM (Hsu et al. 2019), with the plain mean for buffers. Momentum could make a batch norm's variance negative."""
+
+    def configure_fit(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
+        """Take the next step from what the clients are sent."""
+        self.initial_parameters = parameters
+        return super().configure_fit(server_round, parameters, client_manager)
+
+    def aggregate_fit(self, server_round: int, results: Any, failures: Any) -> Any:
+        """The clients' buffers come before their parameters."""
+        stepped, metrics = super().aggregate_fit(server_round, results, failures)
+        mean, _ = FedAvg.aggregate_fit(self, server_round, results, failures)
+        count = results[0][1].metrics["num_buffers"]
+        stepped.tensors[:count] = mean.tensors[:count]
+        return stepped, metrics
+
+
 def serve(folder: Path, address: str) -> None:
-    """Average once for each exchange interval of the sites' files."""
+    """Average once for each exchange interval of the sites' files, with their `outer_momentum` if they have one."""
     files = sorted(folder.glob("site*.toml"))
     config = _config_of(files[0])
-    strategy = flwr.server.strategy.FedAvg(
+    momentum = config.global_model and config.global_model.outer_momentum
+    strategy = (partial(ServerMomentum, server_momentum=momentum) if momentum else FedAvg)(
         min_fit_clients=len(files),
         min_available_clients=len(files),
         fraction_evaluate=0.0,
@@ -42,7 +62,9 @@ def serve(folder: Path, address: str) -> None:
     )
 
 
-def take_part(address: str, arrays: list[Any], num_rows: int, train_round: Callable[[], None]) -> None:
+def take_part(
+    address: str, arrays: list[Any], num_rows: int, train_round: Callable[[], None], *, num_buffers: int = 0
+) -> None:
     """Be a client whose `arrays` share the memory of its model. Each round overwrites them, and sends them back trained."""
 
     class Client(flwr.client.NumPyClient):
@@ -53,7 +75,7 @@ def take_part(address: str, arrays: list[Any], num_rows: int, train_round: Calla
             for own, mean in zip(arrays, parameters, strict=True):
                 own[...] = mean
             train_round()
-            return arrays, num_rows, {}
+            return arrays, num_rows, {"num_buffers": num_buffers}
 
     flwr.client.start_client(server_address=address, client=Client().to_client(), insecure=True)
 

@@ -26,6 +26,7 @@ class PhotoSite(Learner):
         torch.set_flush_denormal(True)
         with np.load(result.with_suffix(".npz")) as stored:
             data = dict(stored)
+        self.learning_rate = float(data.pop("learning_rate"))
         self.settings = settings = {name: int(array) for name, array in data.items() if not array.ndim}
         self._result, self._test_set = result, (data["test_x"], data["test_y"], data["mix"])
         self._start_s: float | None = None
@@ -43,9 +44,10 @@ class PhotoSite(Learner):
         return goes_on
 
     def test(self, **more: float) -> None:
-        """Write the accuracies and, if steps have a set length, the time since the first."""
+        """Write the accuracies, the validation loss and, if steps have a set length, the time since the first."""
         if self.settings["step_ms"] and self._start_s:
             more["seconds"] = round(time.monotonic() - self._start_s)
+        more["val_loss"] = self.validate(self.model.eval()).item()
         self._result.write_text(json.dumps(self.accuracies(*self._test_set) | more))
 
 
@@ -75,7 +77,8 @@ def flower_client(result: Path, address: str) -> None:
     from benchmarks.learning.flower_peer import take_part
 
     site = PhotoSite(result)
-    arrays = [each.numpy() for each in site.model.state_dict().values() if each.is_floating_point()]
+    buffers = [each for each in site.model.buffers() if each.is_floating_point()]
+    arrays = [each.detach().numpy() for each in (*buffers, *site.model.parameters())]
     num_steps, interval_steps = site.settings["num_steps"], site.settings["interval_steps"]
 
     def train() -> None:
@@ -85,7 +88,7 @@ def flower_client(result: Path, address: str) -> None:
             for _ in range(interval_steps):
                 site.update()
 
-    take_part(address, arrays, len(site.labels), train)
+    take_part(address, arrays, len(site.labels), train, num_buffers=len(buffers))
 
 
 if __name__ == "__main__":

@@ -1,21 +1,26 @@
 """`photos`: sites learn CIFAR-10 as in examples/cifar10.py, at real nodes and under real processes of Flower.
 
-    python -m benchmarks photos DATA [JOB ...] [WAY ...] [SEED ...]
+    python -m benchmarks photos DATA [JOB ...] [WAY ...] [SEED ...] [rate=R] [momentum=M]
 
 DATA is the word `download`, CIFAR-10's binary version, or an .npz file with the arrays `train_x`, `train_y`, `test_x` and
 `test_y`. By default, the job `iid` runs in all `WAYS` with the seed 0. A run of four sites
 takes one to three minutes of one core. The nodes' uploads are limited, so that checkpoints come some steps late.
 `make bench-peers CIFAR10=DATA` installs Flower, and runs this.
+
+`waiting` is `--average --wait`, `orthogonal` a global model with that outer optimizer, and `momentum` Flower's FedAvgM.
+The last two have the learning rate and outer momentum of `SEARCHED`. `rate=` and `momentum=` try others, and give the
+validation loss as the figure `photos_tried`.
 """
 
 from __future__ import annotations
 
 import itertools
 import json
+import re
 import statistics
 import sys
 import tempfile
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +32,8 @@ from benchmarks.sites.processes import FLOWER, ROOT, run_flower, run_modules, tr
 from benchmarks.sites.site_pair import write_node_files
 from examples import cifar10
 
-WAYS = ("alone", "codistilled", "averaged", "global", "orthogonal", "flower", "pooled")
+WAYS = ("alone", "codistilled", "averaged", "waiting", "global", "orthogonal", "flower", "momentum", "pooled")
+SEARCHED = {"orthogonal": {"rate": 0.1, "momentum": 0.6}, "momentum": {"rate": 0.1, "momentum": 0.6}}
 GRAPHS = ("ring", "torus:4x4", "exponential", "full")
 
 
@@ -49,6 +55,8 @@ class Job:
     step_ms: tuple[int, int] = (0, 0)
     """The least time of a step at the first site, and at the others. With it, a run's time shows who waits for whom."""
     has_own_seeds: bool = False
+    rate: float = cifar10.Learner.learning_rate
+    momentum: float = 0.0
 
     @property
     def sites(self) -> tuple[str, ...]:
@@ -123,6 +131,7 @@ def deal(folder: Path, data: dict[str, Any], job: Job, seed: int, *, pools: bool
             start_seed=100 * seed + index * job.has_own_seeds,
             batch_seed=100 * seed + 50 + index,
             batch_size=32 * len(own),
+            learning_rate=job.rate,
             num_steps=job.num_steps,
             interval_steps=job.interval_steps,
             slowness=1 if index else job.slowness,
@@ -135,8 +144,8 @@ def measure(folder: Path, job: Job, way: str) -> list[dict[str, float]]:
     results = [file.with_suffix(".json") for file in sorted(folder.glob("*.npz"))]
     table = {
         "exchange_interval_steps": job.interval_steps,
-        "averaging_share": "auto" if way == "averaged" else 0.0,
-    }
+        "averaging_share": "auto" if way in ("averaged", "waiting") else 0.0,
+    } | ({"wait_s": 600} if way == "waiting" else {})
     settings: dict[str, Any] = {
         "topology": job.topology,
         "codistillation": table,
@@ -145,10 +154,10 @@ def measure(folder: Path, job: Job, way: str) -> list[dict[str, float]]:
     }
     if way == "global":
         settings["global_model"] = {}
-    elif way == "orthogonal":
-        settings["global_model"] = {"outer_optimizer": "orthogonal"}
+    elif way in SEARCHED:
+        settings["global_model"] = {"outer_optimizer": "orthogonal", "outer_momentum": job.momentum}
     write_node_files(folder, PhotoSite.__module__, settings, sites=job.sites)
-    if way == "flower":
+    if way in ("flower", "momentum"):
         run_flower(folder, PhotoSite.__module__, results)
     elif way in ("alone", "pooled"):
         for site in map(PhotoSite, results):
@@ -170,27 +179,42 @@ def main(arguments: list[str]) -> None:
         )
         return
     data, words = read_photos(arguments[0]), arguments[1:]
-    if unknown := [word for word in words if word not in (*JOBS, *WAYS) and not word.isdecimal()]:
+    trials = [word for word in words if re.fullmatch(r"(rate|momentum)=\d*\.?\d+", word)]
+    tried = {key: float(value) for key, value in (word.split("=") for word in trials)}
+    if unknown := [word for word in words if word not in (*JOBS, *WAYS, *trials) and not word.isdecimal()]:
         raise SystemExit(f"{unknown[0]!r} is no seed, and none of {', '.join([*JOBS, *WAYS])}")
     seeds = [int(word) for word in words if word.isdecimal()] or [0]
     jobs, ways = (
         [word for word in words if word in JOBS] or ["iid"],
         [word for word in words if word in WAYS] or WAYS,
     )
-    if "flower" in ways and not FLOWER.exists():
+    if {"flower", "momentum"} & {*ways} and not FLOWER.exists():
         raise SystemExit("Flower is missing: name the other ways, or run make bench-peers CIFAR10=download")
     for seed, name, way in itertools.product(seeds, jobs, ways):
-        on = f"CIFAR-10, {len(data['test_y'])} test photos of {JOBS[name].num_pixels} pixels"
+        tuning: dict[str, Any] = SEARCHED.get(way, {}) | tried
+        job = replace(JOBS[name], **tuning)
+        if way == "waiting" and job.slowness > 1:  # its slow site holds back until the others are ahead
+            continue
+        on = f"CIFAR-10, {len(data['test_y'])} test photos of {job.num_pixels} pixels"
         with tempfile.TemporaryDirectory() as folder:
-            deal(Path(folder), data, JOBS[name], seed, pools=way == "pooled")
-            sites = measure(Path(folder), JOBS[name], way)
+            deal(Path(folder), data, job, seed, pools=way == "pooled")
+            sites = measure(Path(folder), job, way)
         each: dict[str, Any] = {key: [round(site[key], 4) for site in sites] for key in sites[0]}
         if "seconds" in each:
             each |= {"slow_s": each["seconds"][0], "fast_s": each["seconds"][1:]}
-        mean, unit = round(statistics.fmean(each["own"]), 4), "test accuracy on the site's own mix of classes"
-        print_figure(
-            "photos", mean, unit, on=on, case=f"{name}-{way} seed {seed}", first=each["own"][0], **each
-        )
+        if tried:
+            loss, case = (
+                round(statistics.fmean(each["val_loss"]), 4),
+                f"{name}-{way}-{job.rate}-{job.momentum}",
+            )
+            print_figure("photos_tried", loss, "validation loss", on=on, case=f"{case} seed {seed}", **each)
+        if tuning == SEARCHED.get(way, {}):
+            mean, unit = (
+                round(statistics.fmean(each["own"]), 4),
+                "test accuracy on the site's own mix of classes",
+            )
+            case = f"{name}-{way} seed {seed}"
+            print_figure("photos", mean, unit, on=on, case=case, first=each["own"][0], **each)
 
 
 if __name__ == "__main__":
