@@ -164,6 +164,34 @@ def test_a_site_takes_nothing_while_it_looks_in_vain_for_a_teacher_that_trains(w
     assert not {("berlin", "teacher-swapped"), ("tokyo", "teacher-swapped")} & {*sites.events}
 
 
+@pytest.mark.parametrize("way", TEACHERS)
+def test_a_checkpoint_that_was_saved_before_the_refusal_is_refused_too(way):
+    sites = interrupted(way)
+    of_the_run = sites.saved["tokyo"]
+    sites.replace(*sites.others)
+    sites.run(sites.berlin)
+    assert sites.refuses("berlin") and sites.steps_of("berlin") > 1
+    sites.resumes = True
+    sites.run(sites.berlin)
+    assert sites.refuses("berlin") and ("berlin", "teacher-swapped") not in sites.events
+
+    sites.berlin.kill()
+    sites.resumes = False
+    sites.run(*sites.others)
+    assert sites.refuses("tokyo")
+    sites.resumes, sites.saved["tokyo"] = True, of_the_run  # its user had forgotten to resume
+    sites.run(*sites.others)
+    assert (sites.errors, sites.steps_of("tokyo")) == ({}, 60)
+
+
+def test_a_site_that_has_finished_without_meeting_anybody_extends_its_run():
+    sites = Sites("codistillation")
+    sites.run(sites.berlin)
+    sites.resumes, sites.num_steps["berlin"] = True, 2 * NUM_STEPS
+    sites.run(sites.berlin)
+    assert (sites.errors, sites.steps_of("berlin")) == ({}, 2 * NUM_STEPS)
+
+
 def test_sites_that_resume_in_new_folders_beside_a_finished_one_do_not_wait_for_each_other():
     sites = Sites("codistillation", "tokyo", wait_s=200.0)
     sites.num_steps |= {"berlin": 60, "tokyo": 60}

@@ -71,6 +71,8 @@ class TeacherRounds:
         """Whether the next step is to be followed by a round in any case: it is the first, or the ranks have agreed that
         their steps are slow."""
         self._has_resumed = False
+        self.resumes_untaught = False
+        """Whether training resumes from before it had any teacher. Such a checkpoint does not show that it is of this run."""
         self._begun: tuple[int, float]  # the step and time of the last round
         self.restart(0)
 
@@ -119,7 +121,10 @@ class TeacherRounds:
 
     def _refuse_second_training(self) -> None:
         """Raise SecondTrainingError on rank 0 if training has begun at step 0 in a run that has finished."""
-        if self.is_rank_zero and not self._has_resumed and (finished := self._exchange.inbox().run_finished):
+        if not self.is_rank_zero or (self._has_resumed and not self.resumes_untaught):
+            return
+        finished = self._exchange.inbox().run_finished
+        if finished and (finished.was_elsewhere or not self._has_resumed):
             raise finished.refusal
 
     def begin(self, step: int) -> None:
