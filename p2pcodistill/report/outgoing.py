@@ -19,7 +19,7 @@ from p2pcodistill.core.telemetry.node_events import (
 )
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.site import printable
-from p2pcodistill.core.telemetry.training_events import RowsCounted
+from p2pcodistill.core.telemetry.training_events import RowsCounted, TrainingStarted
 from p2pcodistill.federated.global_model.events import GlobalModelJoined
 from p2pcodistill.federated.sums.events import PartPublished, SumTaken
 from p2pcodistill.training.data.writing import write_table
@@ -34,6 +34,7 @@ _EVENTS = frozenset(
         MemberTrustChanged,
         GlobalModelJoined,
         RowsCounted,
+        TrainingStarted,
         FramePublished,
         PartPublished,
         SumTaken,
@@ -122,6 +123,7 @@ def items_of(records: Iterable[Record]) -> Iterator[Item]:
     """What has left the site with these `records`. Logs of 0.2.0 tell of a sum only when its total is taken."""
     site, students, distrusted = "", set[str](), set[str]()
     frame_kind, num_rows = Kind.FRAME, None
+    past_end = None  # the last checkpoint may be numbered one past the last step
     published: set[tuple[str, int]] = set()
     for record in records:
         if record.get("event") not in _EVENTS:
@@ -145,8 +147,10 @@ def items_of(records: Iterable[Record]) -> Iterator[Item]:
                 frame_kind = Kind.CONTRIBUTION
             case RowsCounted():
                 num_rows = event.num_rows
+            case TrainingStarted():
+                past_end = event.num_steps + 1 if event.num_steps else None
             case FramePublished() if students - distrusted:
-                title = f"{event.kind} of step {event.step}"
+                title = f"{event.kind} of step {event.step - (event.step == past_end)}"
                 recipients = _others(students - distrusted, site)
                 yield Item(time_s, frame_kind, title, num_rows, event.num_bytes, recipients)
             case StartServed():

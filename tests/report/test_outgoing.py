@@ -13,7 +13,7 @@ from federated.sums.parties import Parties
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.node_events import FramePublished, MemberTrustChanged, NodeStarted
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.training_events import RowsCounted
+from p2pcodistill.core.telemetry.training_events import RowsCounted, TrainingStarted
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.federated.sums.events import PartPublished, SumTaken
 from p2pcodistill.federated.sums.records import Part, decode
@@ -51,6 +51,12 @@ def test_every_part_that_leaves_a_site_is_on_record_even_without_a_total():
     assert signers == {name for name, events in net.published.items() if events} == set("abc")
     [event] = net.published["b"]
     assert (event.title, event.num_rows, event.members, event.recipients) == ("x", 20, [*"abc"], [*"acd"])
+
+
+def test_the_last_frame_is_of_the_last_step_unless_the_script_trains_on():
+    frames = [FramePublished(1, step, "delta", 100, 200) for step in (40, 41, 50)]
+    found = items(STARTED, TrainingStarted(0, 40, 10, 1, "cpu", "float32"), *frames)
+    assert [item.title for item in found] == ["delta of step 40", "delta of step 40", "delta of step 50"]
 
 
 def test_frames_are_recorded_with_their_time_their_rows_and_the_students_of_that_time():

@@ -136,7 +136,7 @@ class TeacherFit:
         next_step = judge.time.next_step(
             step, "mixtures", _OUTDATED_TIME_SHARE if is_outdated else TIME_SHARE
         )
-        if next_step - step > max(step, 0 if is_outdated else 2 * MAX_REST_STEPS):
+        if next_step - step > max(step, INTERVAL_STEPS if is_outdated else 2 * MAX_REST_STEPS):
             judge.warn(
                 "slow",
                 f"the validation takes so long that it cannot tell before step {next_step} whether the teachers' "
