@@ -33,7 +33,7 @@ from benchmarks.sites.site_pair import write_node_files
 from examples import cifar10
 
 WAYS = ("alone", "codistilled", "averaged", "waiting", "global", "orthogonal", "flower", "momentum", "pooled")
-SEARCHED = {"orthogonal": {"rate": 0.1, "momentum": 0.6}, "momentum": {"rate": 0.1, "momentum": 0.6}}
+SEARCHED = {"orthogonal": {"rate": 0.1, "momentum": 0.6}, "momentum": {"rate": 0.05, "momentum": 0.6}}
 GRAPHS = ("ring", "torus:4x4", "exponential", "full")
 
 
