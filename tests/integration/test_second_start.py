@@ -81,6 +81,21 @@ async def test_a_folder_that_0_6_0_has_finished_refuses_step_0_and_keeps_all(sit
     assert "--run test-2" in SiteStatus.read(berlin.run_folder).state.failure
 
 
+async def test_what_a_refused_script_has_saved_on_its_way_out_is_refused_too(sites, monkeypatch):
+    berlin = await finished_pair(sites, monkeypatch, "averaging", "--resume")
+    (sites.folder / "berlin.pt").unlink()
+    saving = """
+    try:
+        codistiller.step()
+    finally:
+        torch.save({"codistiller": codistiller.state_dict()}, saved)"""
+    (sites.folder / "train.py").write_text(TRAIN.replace("\n    codistiller.step()", saving))
+    for is_resumed in (False, True):
+        await berlin.start()
+        assert await berlin.wait() == 2, berlin.log()
+        assert ("resumes a start" in (sites.folder / "berlin.log").read_text()) == is_resumed
+
+
 async def test_a_job_is_refused_and_its_node_waits_for_another(sites):
     (sites.folder / "train.py").write_text(TRAIN)
     address = f"tcp://127.0.0.1:{free_ports(1)[0]}"

@@ -258,6 +258,7 @@ def test_a_neighbour_is_shown_by_its_progress_and_never_past_its_last_step() -> 
     assert "lagos, which is at 25% of its run" in screen_of(*told) and "step 50 (25%" in status_of(*told)
     assert state_of(*told).learning.lag_steps(300) == {"lagos": 50, "tokyo": 250}
     assert "1001" not in status_of(TeacherSwapped(900, "lagos", 1, 1001), ProgressTold(900, "lagos", 1.0))
+    assert "1001" not in status_of(TeacherSwapped(900, "lagos", 1, 1001), PeerDisconnected("lagos", "", True))
 
 
 def test_a_site_that_ends_far_ahead_names_the_flag() -> None:

@@ -28,12 +28,18 @@ class Script:
         self.model = torch.nn.Linear(4, 3)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
         self.codistiller = join(self.model, weight=1, num_steps=sites.num_steps[name])
+        self._refusal = None
         if sites.resumes and name in sites.saved:
             self.model.load_state_dict(sites.saved[name][0])
-            self.codistiller.load_state_dict(sites.saved[name][1])
+            try:
+                self.codistiller.load_state_dict(sites.saved[name][1])
+            except SecondTrainingError as error:  # only those of `update` reach `on_failure`
+                self._refusal = error
 
     def update(self):
         sites, codistiller = self._sites, self.codistiller
+        if self._refusal:
+            raise self._refusal
         if sites.skips:
             codistiller.skip_published_steps()
         if codistiller.num_steps < sites.num_steps[self._name]:
@@ -166,27 +172,34 @@ def test_a_site_takes_nothing_while_it_looks_in_vain_for_a_teacher_that_trains(w
 
 @pytest.mark.parametrize("way", TEACHERS)
 def test_a_checkpoint_that_was_saved_before_the_refusal_is_refused_too(way):
-    sites = interrupted(way)
-    of_the_run = sites.saved["tokyo"]
-    sites.replace(*sites.others)
-    sites.run(sites.berlin)
-    assert sites.refuses("berlin") and sites.steps_of("berlin") > 1
+    sites = Sites(way, "tokyo")
+    sites.num_steps = dict.fromkeys(sites.num_steps, 40)
+    sites.run(sites.berlin, sites.lagos, *sites.others)
+    of_the_run = sites.saved["berlin"]
+    sites.lagos.kill()
+    for node in (sites.berlin, *sites.others):
+        sites.replace(node)
     sites.resumes = True
+    sites.run(sites.berlin, *sites.others, duration_s=8)
+    assert ("berlin", "teacher-swapped") in sites.events
+    sites.run(sites.lagos)
+    assert sites.refuses("berlin")
+    for _ in range(2):
+        sites.run(sites.berlin)
+        assert sites.refuses("berlin") and "resumes a start" in str(sites.errors["berlin"])
+        assert ("berlin", "teacher-swapped") not in sites.events
+
+    sites.saved["berlin"], sites.num_steps["berlin"] = of_the_run, 50  # its user had meant to extend the run
     sites.run(sites.berlin)
-    assert sites.refuses("berlin") and ("berlin", "teacher-swapped") not in sites.events
-
-    sites.berlin.kill()
-    sites.resumes = False
-    sites.run(*sites.others)
-    assert sites.refuses("tokyo")
-    sites.resumes, sites.saved["tokyo"] = True, of_the_run  # its user had forgotten to resume
-    sites.run(*sites.others)
-    assert (sites.errors, sites.steps_of("tokyo")) == ({}, 60)
+    assert (sites.errors, sites.steps_of("berlin")) == ({}, 50)
 
 
-def test_a_site_that_has_finished_without_meeting_anybody_extends_its_run():
+def test_a_site_that_has_never_had_a_teacher_extends_its_run_in_a_new_folder():
     sites = Sites("codistillation")
     sites.run(sites.berlin)
+    sites.run(sites.lagos)
+    sites.berlin.kill()
+    sites.berlin.forget()
     sites.resumes, sites.num_steps["berlin"] = True, 2 * NUM_STEPS
     sites.run(sites.berlin)
     assert (sites.errors, sites.steps_of("berlin")) == ({}, 2 * NUM_STEPS)

@@ -11,12 +11,13 @@ from p2pcodistill.errors import SecondTrainingError
 class RunFinished:
     """node -> rank: the site has finished this run before, as `why` says, so training must not begin at step 0. That can
     be done under the name `new_run`. If the run `is_complete`, no member has anything to add or to fetch.
-    If it `was_elsewhere`, in another run folder, a training checkpoint may stem from a start that has been refused."""
+
+    A training checkpoint up to the `refused_step` may stem from a second training, so it is no better than step 0."""
 
     why: str
     new_run: str
     is_complete: bool = False
-    was_elsewhere: bool = False
+    refused_step: int = 0
 
     @property
     def refusal(self) -> SecondTrainingError:

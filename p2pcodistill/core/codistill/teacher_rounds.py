@@ -30,8 +30,9 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherExpired,
     TeacherRefused,
     TeacherSwapped,
+    TrainingRefused,
 )
-from p2pcodistill.errors import RefusedError
+from p2pcodistill.errors import RefusedError, SecondTrainingError
 
 
 class TeacherRounds:
@@ -70,15 +71,13 @@ class TeacherRounds:
         self.is_impatient = True
         """Whether the next step is to be followed by a round in any case: it is the first, or the ranks have agreed that
         their steps are slow."""
-        self._has_resumed = False
-        self.resumes_untaught = False
-        """Whether training resumes from before it had any teacher. Such a checkpoint does not show that it is of this run."""
+        self._resumed_step = 0
         self._begun: tuple[int, float]  # the step and time of the last round
         self.restart(0)
 
     def restart(self, step: int) -> None:
         """The next update is the first after `step`, whatever was agreed before."""
-        self._has_resumed |= step > 0
+        self._resumed_step = max(self._resumed_step, step)
         self.is_impatient, self._begun = True, (step, self._ages.now_s)
 
     @property
@@ -119,13 +118,15 @@ class TeacherRounds:
             or self._candidates.wants(inbox.offers)
         )
 
-    def _refuse_second_training(self) -> None:
-        """Raise SecondTrainingError on rank 0 if training has begun at step 0 in a run that has finished."""
-        if not self.is_rank_zero or (self._has_resumed and not self.resumes_untaught):
+    def _refuse_second_training(self, step: int) -> None:
+        """Raise SecondTrainingError on rank 0 if training has begun at step 0 in a run that has finished, in this launch or
+        in one that it resumes."""
+        finished = self._exchange.inbox().run_finished if self.is_rank_zero else None
+        if finished is None or self._resumed_step > finished.refused_step:
             return
-        finished = self._exchange.inbox().run_finished
-        if finished and (finished.was_elsewhere or not self._has_resumed):
-            raise finished.refusal
+        self._exchange.report(TrainingRefused(step))
+        resumed = ", the script resumes a start that has been refused" if self._resumed_step else ""
+        raise SecondTrainingError(finished.why + resumed, finished.new_run)
 
     def begin(self, step: int) -> None:
         """Propose what this rank knows. The last round must have been concluded."""
@@ -150,7 +151,7 @@ class TeacherRounds:
 
     def conclude(self, step: int) -> None:
         """Carry out what the current round has decided, if there is one. Each step calls this before it publishes."""
-        self._refuse_second_training()
+        self._refuse_second_training(step)
         decision = self._agreement.conclude()
         if decision is None:
             return
@@ -181,7 +182,7 @@ class TeacherRounds:
 
     def find_teachers(self, step: int) -> None:
         """Load the checkpoints that the node holds as teachers. Waits until they are decoded."""
-        self._has_resumed |= step > 0
+        self._resumed_step = max(self._resumed_step, step)
         self.conclude(step)
         self.run(step)  # finds them
         self._candidates.wait()

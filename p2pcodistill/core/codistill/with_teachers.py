@@ -370,7 +370,6 @@ class WithTeachers(Collaboration):
         if (start := state.get("start")) is not None and (told := state.get("told_start", {})) is not None:
             self.start.load_state_dict(start | told)
             self.has_start = True
-        self.rounds.resumes_untaught = bool(self._bank.teachers) and not teachers
         if teachers:
             self.rounds.find_teachers(state["num_steps"])
         self.rounds.restart(state["num_steps"])

@@ -389,7 +389,7 @@ class Node(Generic[ConfigT, StateT]):
         void = self.trust.roster.having(Status.KEYLESS, Status.REVOKED)
         offers = self._site.offers
         known = (*offers.known(), *offers.loose(self._site.role.name))
-        return Welcome(offers.newest(), known, void, self._site.run_finished)
+        return Welcome(offers.newest(), known, void, self._site.run_finished(self.state.refused_step))
 
     async def _hear(self, message: RankNews) -> None:
         match message:

@@ -110,7 +110,7 @@ class Site:
             },
             pinned_schemas=store.pinned_schemas,
             statements=kept.load() if kept else (),
-            has_finished=store.finish is not None,
+            has_finished=store.finished_with is not None,
         )
         self.gossip = Gossip(
             role, stored_state, topics=topics, window_bytes=world.window_bytes, verify=world.verify
@@ -151,6 +151,7 @@ class Site:
             keep_checkpoint=self._keep_checkpoint,
         )
         self._finished_teachers: tuple[str, ...] = ()
+        self._told_of_finish_by = ""
         self._series_bytes: dict[str, int] = {}  # by origin: the size of its checkpoints in fp16
         self._fitting: set[str] = set()  # those of these origins for which the store has room
         self._pruned_s = -math.inf
@@ -159,19 +160,15 @@ class Site:
         for service in services:
             service.attach(self)
 
-    @property
-    def run_finished(self) -> RunFinished | None:
+    def run_finished(self, refused_step: int = 0) -> RunFinished | None:
         """What ranks have to know if the site has finished this run before."""
-        role, finish = self.role, self._store.finish
-        if finish is None:
+        role, finished_with = self.role, self._store.finished_with
+        if finished_with is None:
             return None
-        where = f", as {finish.told_by} remembers" if finish.told_by else ""
-        return RunFinished(
-            f"{run_named(role.run)} has finished before{where}",
-            next_run_name(role.run),
-            is_complete={*finish.members} == {role.name, *role.teachers},
-            was_elsewhere=bool(finish.told_by),
-        )
+        where = f", as {self._told_of_finish_by} remembers" if self._told_of_finish_by else ""
+        is_complete = bool(finished_with) and {*finished_with} == {role.name, *role.teachers}
+        why = f"{run_named(role.run)} has finished before{where}"
+        return RunFinished(why, next_run_name(role.run), is_complete, refused_step)
 
     # --- what happens to it ------------------------------------------------------------------------------------------
 
@@ -291,7 +288,7 @@ class Site:
 
     async def _announce(self, signed: SignedManifest) -> None:
         """A frame of this site's ranks is in the store."""
-        if self._store.finish and self._store.finish.members:  # the run goes on
+        if self._store.finished_with:  # the run goes on
             await self.world.aside(self._store.save_finish)
         await self.feed_locked(gossip.FramePublished(signed))
         is_checkpoint = signed.part is not Part.FRAGMENT
@@ -369,14 +366,15 @@ class Site:
                 self.offers.withdraw(self.role.name)
                 store.drop(self.role.name)
             case gossip.OfferOwnChain():
-                if store.finish is None:  # its ranks see whether the contribution is final
+                if self._store.finished_with is None:  # its ranks see whether the contribution is final
                     await world.aside(store.save_finish)
                 self.offers.extend(self.role.name)
                 self.signer.unmute(at_once=not world.ranks.is_heard)
                 await world.ranks.send(OwnFramesRecovered())
             case gossip.KeepFinish(told_by):
-                await world.aside(store.save_finish, (), told_by)
-                if told_by and (finished := self.run_finished) is not None:
+                self._told_of_finish_by = told_by
+                await world.aside(store.save_finish)
+                if told_by and (finished := self.run_finished()) is not None:
                     await world.ranks.send(finished)
             case gossip.KeepStatement(statement):
                 if self._kept is not None:

@@ -369,6 +369,14 @@ class StateKept(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class TrainingRefused(Event):
+    """A second training has been stopped after `step` updates, of which its script may have saved a checkpoint."""
+
+    name: ClassVar[str] = "training-refused"
+    step: int
+
+
+@dataclass(frozen=True, slots=True)
 class TrainingEnded(Event):
     """The loop is over: `finished` is False when the ranks agreed to stop early."""
 

@@ -278,12 +278,11 @@ class SiteStatus:
                 return f"its contribution is {duration(age_s)} old{resting}"
             held = "its contribution up to step"
         held += f" {teacher.in_use[1]}"
-        if teacher.progress is not None:  # the last checkpoint may be numbered one past the last step
-            held = (
-                f"{held} ({teacher.progress:.0%} of its run)"
-                if teacher.progress < 1
-                else "the end of its run"
-            )
+        is_last = name in self.state.finished_peers or teacher.in_use[1] - 1 == self.state.num_steps
+        if (model is None and not stale and is_last) or (teacher.progress or 0) >= 1:
+            held = "the end of its run"  # its last checkpoint may be numbered one past the last step
+        elif teacher.progress is not None:
+            held += f" ({teacher.progress:.0%} of its run)"
         return f"{held}, {duration(age_s)} old, {stale} steps behind its newest{resting}"
 
     def _link_in_words(self, peer: str) -> str:

@@ -40,6 +40,7 @@ from p2pcodistill.core.telemetry.node_events import (
     NodeStopped,
     VersionAnnounced,
 )
+from p2pcodistill.core.telemetry.training_events import TrainingRefused
 from p2pcodistill.core.transport.base import Closed, Opened, Rejected
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.sums.records import SumId
@@ -76,7 +77,7 @@ class VirtualNode:
         self.global_model: Callable[[], GlobalModelConfig | None] = lambda: None
         """The table with which the site starts next."""
         self._sum_store: dict[SumId, StoredSum] = {}
-        self.num_starts = 0
+        self.num_starts = self._refused_step = 0
         self.shut_out: dict[str, bool] = {}
         """The members that it refuses from its next start on, each with whether it has retired."""
         self._role, self._around = role, surroundings
@@ -146,7 +147,7 @@ class VirtualNode:
         """Replace the machine, whose node is down, with a new one with an empty disk."""
         assert self._site is None, "the node is down"
         self.store = empty_store(self.name)
-        self._sum_store = {}
+        self._sum_store, self._refused_step = {}, 0
         self.ranks.forget()
 
     def leave(self) -> None:
@@ -190,6 +191,8 @@ class VirtualNode:
 
     def report(self, event: Event) -> None:
         """Add an event to this site's log, now."""
+        if isinstance(event, TrainingRefused):
+            self._refused_step = max(self._refused_step, event.step)
         self._around.on_event(self._clock.now_s, self.name, event)
 
     def loose_fragments(self) -> tuple[VersionKnown, ...]:
@@ -198,7 +201,7 @@ class VirtualNode:
 
     def run_finished(self) -> RunFinished | None:
         """See `Site`."""
-        return None if self._site is None else self._site.run_finished
+        return None if self._site is None else self._site.run_finished(self._refused_step)
 
     def report_traffic(self) -> None:
         """Log the traffic so far, if the site has links."""

@@ -296,7 +296,7 @@ def test_a_local_keyframe_stands_in_for_a_long_chain_and_is_found_again(
 def test_the_end_of_a_training_that_0_7_0_has_stored_is_read(tmp_path: Path) -> None:
     (tmp_path / "site.json").write_bytes(Path(__file__).with_name("stored-site-0.7.0.json").read_bytes())
     with closing(FrameStore(tmp_path, site="berlin", keys=KEYS)) as store:
-        assert store.finish.members == ("berlin", "tokyo")
+        assert store.finished_with == ("berlin", "tokyo")
 
 
 def test_a_local_keyframe_of_what_an_old_key_signed_is_not_found_again(

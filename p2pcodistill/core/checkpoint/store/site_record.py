@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
 
 from p2pcodistill.core.checkpoint.manifest import DIGEST_BYTES
@@ -13,15 +12,6 @@ from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.errors import RunFolderError
 
 _FORMAT_VERSION = 1
-
-
-@dataclass(frozen=True, slots=True)
-class Finish:
-    """The end of the site's run. With these `members`, nothing is left to do, if that is known. If it was `told_by` a
-    peer, the site has finished in another run folder."""
-
-    members: tuple[str, ...] = ()
-    told_by: str = ""
 
 
 class SiteRecord:
@@ -34,7 +24,7 @@ class SiteRecord:
     def __init__(self, path: Path | None) -> None:
         """Read `path` if it exists; with None, nothing is written. Raises RunFolderError if it is damaged, OSError."""
         self._path = path
-        self._incarnation, self._pins, self._keys, self._former_keys, self._finish = (
+        self._incarnation, self._pins, self._keys, self._former_keys, self._finished_with = (
             _read(path) if path else (0, {}, {}, {}, None)
         )
 
@@ -64,14 +54,14 @@ class SiteRecord:
         self._pins = pins
 
     @property
-    def finish(self) -> Finish | None:
-        """None until the site has finished its run."""
-        return self._finish
+    def finished_with(self) -> tuple[str, ...] | None:
+        """None until the site has finished its run. Then the members with whom nothing is left to do, if that is known."""
+        return self._finished_with
 
-    def save_finish(self, finish: Finish) -> None:
-        """Replace `finish`. It holds for this process even if it raises OSError."""
-        if finish != self._finish:
-            self._finish = finish
+    def save_finish(self, members: tuple[str, ...]) -> None:
+        """Replace `finished_with`. It holds for this process even if it raises OSError."""
+        if members != self._finished_with:
+            self._finished_with = members
             self._write(self._incarnation, self._pins, self._keys)
 
     def members_with_new_keys(self, keys: Mapping[str, PublicIdentity]) -> frozenset[str]:
@@ -111,15 +101,14 @@ class SiteRecord:
             "pinned_schemas": {origin: schema_hash.hex() for origin, schema_hash in sorted(pins.items())},
             "public_identities": dict(sorted(keys.items())),
             "former_public_identities": dict(sorted(self._former_keys.items())),
-            "finished_with": self._finish and self._finish.members,
-            "finish_told_by": self._finish and self._finish.told_by,
+            "finished_with": self._finished_with,
         }
         write_durably(self._path, (json.dumps(record, indent=2) + "\n").encode())
 
 
 def _read(
     path: Path,
-) -> tuple[int, dict[str, bytes], dict[str, str], dict[str, list[str]], Finish | None]:
+) -> tuple[int, dict[str, bytes], dict[str, str], dict[str, list[str]], tuple[str, ...] | None]:
     try:
         record = json.loads(path.read_bytes())
         incarnation = record["incarnation"]
@@ -127,8 +116,9 @@ def _read(
         # Older releases did not save these.
         keys = dict(record.get("public_identities", {}))
         former_keys = dict(record.get("former_public_identities", {}))
-        members, told_by = record.get("finished_with"), str(record.get("finish_told_by") or "")
-        finish = None if members is None else Finish(tuple(map(str, members)), told_by)
+        finished_with = (
+            None if record.get("finished_with") is None else tuple(map(str, record["finished_with"]))
+        )
         if (
             record["format_version"] != _FORMAT_VERSION
             or type(incarnation) is not int
@@ -143,4 +133,4 @@ def _read(
             f"{path} is damaged or was written by another version ({type(error).__name__}: {error}): "
             "remove it to start as a new incarnation, with no schema pinned"
         ) from None
-    return incarnation, pins, keys, former_keys, finish
+    return incarnation, pins, keys, former_keys, finished_with

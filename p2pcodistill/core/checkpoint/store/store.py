@@ -32,7 +32,7 @@ from p2pcodistill.core.checkpoint.manifest import Part, SignedManifest, Version
 from p2pcodistill.core.checkpoint.store.backend import Frame, Medium, Partial, Source
 from p2pcodistill.core.checkpoint.store.frame_files import FrameFiles, StoredFrame
 from p2pcodistill.core.checkpoint.store.room import DEFAULT_MAX_STORE_BYTES, beside_own_series_bytes
-from p2pcodistill.core.checkpoint.store.site_record import Finish, SiteRecord
+from p2pcodistill.core.checkpoint.store.site_record import SiteRecord
 from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.errors import ChecksumError, OversizedError
 
@@ -114,14 +114,14 @@ class Store(Generic[F_co, Source]):
             self._record.pin_schema(origin, schema_hash)
 
     @property
-    def finish(self) -> Finish | None:
+    def finished_with(self) -> tuple[str, ...] | None:
         """See `SiteRecord`."""
-        return self._record.finish
+        return self._record.finished_with
 
-    def save_finish(self, members: tuple[str, ...] = (), told_by: str = "") -> None:
-        """Save `finish` durably. Raises OSError."""
+    def save_finish(self, members: tuple[str, ...] = ()) -> None:
+        """Save `finished_with` durably. Raises OSError."""
         with self._durable_lock:
-            self._record.save_finish(Finish(members, told_by))
+            self._record.save_finish(members)
 
     def save_keys(self, keys: Mapping[str, PublicIdentity]) -> None:
         """Save durably whose keys count now: local keyframes made of what other keys signed are not found again. Raises

@@ -64,6 +64,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherSwapped,
     TrainingCheckpointed,
     TrainingEnded,
+    TrainingRefused,
     TrainingStarted,
     WaitEnded,
     WorkerWarned,
@@ -193,6 +194,8 @@ class CoreState:
     _num_frame_bytes: int | None = None
     has_finished: bool = False
     """Whether training is over."""
+    refused_step: int = 0
+    """How far a second training has come before it was stopped."""
     mean_awaited: FinalMeanAwaited | None = None
     """For whose last weights the site waits; None if it does not."""
     wait: TeachersAwaited | None = None
@@ -399,6 +402,8 @@ class CoreState:
                 self.has_joined = True
             case StateKept() | TrainingCheckpointed():
                 self.has_checkpoints = True
+            case TrainingRefused():
+                self.refused_step = max(self.refused_step, event.step)
             case TaskDescribed():
                 self.facts = [*map(printable, event.facts)]
             case WorkerWarned():

@@ -50,7 +50,7 @@ OF_VERSION_7 = [
     "OwnFramesRecovered",
     "CopyWanted origin incarnation step copied_step",
     "CheckpointWanted index",
-    "RunFinished why new_run is_complete was_elsewhere",
+    "RunFinished why new_run is_complete refused_step",
 ]
 
 
