@@ -134,6 +134,11 @@ class _Audit:
         beside = (self._is_beside & own & ~own[:, None] for own in self._of_site.values())
         return self._kept + sum(each @ self._kept / np.maximum(1, each.sum(1)) for each in beside)
 
+    def _reverts_without_frames(self, name: str) -> bool:
+        """A dense loser whose chain has begun anew may take a copy from a little before the fork."""
+        has_given_way = any(site == name and "discards" in text for site, text in self._play.record.said)
+        return has_given_way and self._history.steps == "dense" and self._of_site[name].sum() >= _CHAIN_STEPS
+
     def failures(self) -> Iterator[tuple[str, str]]:
         play = self._play
         if unfounded := [each for each in self._conceded if not _is_founded(play, each)]:
@@ -143,9 +148,11 @@ class _Audit:
         if (gap := max(np.abs(play.ends[name].tally - self._tally).max() for name in play.stayers)) > 1e-3:
             yield "same", f"the final models differ by {gap:.2f} of an update"
         can_tell = ~self._made_by(self._mute)
-        undone = self._most_of_a_site((1 - self._kept) * (can_tell & ~self._is_whole & ~self._is_in_fork))
-        if undone > (0 if self._history.has_budget else _LATE_STEPS):
-            yield "undone", f"{undone:.1f} outer steps of a site are undone outside a fork"
+        missing = (1 - self._kept) * (can_tell & ~self._is_whole & ~self._is_in_fork)
+        for name, own in self._of_site.items():
+            may_lack = not self._history.has_budget or self._reverts_without_frames(name)
+            if (undone := self._most_of_a_site(missing * own)) > _LATE_STEPS * may_lack:
+                yield "undone", f"{undone:.1f} outer steps of {name} are undone outside a fork"
         if self._history.has_budget:
             yield from self._failures_of_budget()
         else:

@@ -144,6 +144,7 @@ def test_beside_an_earlier_release_only_a_small_side_gives_way(
         pytest.param(40141, id="member-without-steps-that-starts-again"),
         pytest.param(41839, id="two-short-cuts-without-a-budget"),
         pytest.param(913239, id="late-steps-of-another-loser"),
+        pytest.param(70680, id="dense-loser-whose-chain-has-begun-anew"),
         pytest.param(920191, id="dense-loser-that-is-away"),
     ],
 )
