@@ -198,6 +198,7 @@ def test_it_needs_no_burn_in_unless_the_file_asks_for_one() -> None:
 
 def test_candidates_are_judged_with_statistics_of_their_own_and_leave_none() -> None:
     are_fresh: list[bool] = []
+    num_rows: list[int] = []
 
     def normed() -> nn.Module:
         torch.manual_seed(0)
@@ -205,14 +206,16 @@ def test_candidates_are_judged_with_statistics_of_their_own_and_leave_none() -> 
 
     def validate(model: Any) -> Tensor:
         are_fresh.append(torch.allclose(model[1].running_mean, model[0](site.inputs[:32]).mean(0), atol=1e-5))
+        num_rows.append(32 * (int(model[1].num_batches_tracked) - site.codistiller.num_steps))
         return site.validate(model)
 
     board = MemoryBoard()
     site = Site(board, "a", "b", model=normed(), validate=validate, length=14)
-    train(30, site, Site(board, "b", "a", model=normed()))
+    train(60, site, Site(board, "b", "a", model=normed()))
     norm = site.model[1]
     assert sum(are_fresh) >= 4 and norm.training
-    assert (norm.momentum, norm.num_batches_tracked, norm.running_mean.any()) == (0.0, 30, False)
+    assert max(num_rows) == 128, "the noise of one small batch can let a worse mean pass"
+    assert (norm.momentum, norm.num_batches_tracked, norm.running_mean.any()) == (0.0, 60, False)
 
 
 def test_a_validation_that_raises_on_a_neighbours_weights_refuses_them() -> None:

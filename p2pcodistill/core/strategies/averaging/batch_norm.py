@@ -18,7 +18,8 @@ from p2pcodistill.core.teachers.batch import Batch, KeptBatch
 from p2pcodistill.core.teachers.copying import leaving_no_trace, same_random_numbers
 from p2pcodistill.core.teachers.sharding import reshard
 
-_MIN_ROWS, _MAX_BATCHES = 32, 4
+_MIN_ROWS, _MAX_BATCHES = 128, 4
+"""The noise of fewer rows can raise the loss of the student above that of a worse mean."""
 
 
 class FreshStatistics:
