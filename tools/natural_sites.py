@@ -65,7 +65,7 @@ def _with_range(errors: Sequence[float]) -> str:
 def _worst(seeds: Seeds, alone: Seeds) -> str:
     """The largest rise of a site's own error over training alone, as a mean over the seeds that both have."""
     rises = [np.subtract(seeds[seed]["own"], alone[seed]["own"]) for seed in seeds if seed in alone]
-    return f"{100 * np.mean(rises, axis=0).max():+.1f}" if rises and seeds is not alone else ""
+    return f"{100 * np.mean(rises, axis=0).max():+z.1f}" if rises and seeds is not alone else ""
 
 
 def table(results: Results) -> list[list[str]]:

@@ -128,7 +128,7 @@ def test_only_a_site_that_no_peer_has_met_passes_for_a_latecomer() -> None:
 
 
 def test_a_first_training_that_is_refused_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(_self: TeacherRounds) -> None:
+    def refuse(_self: TeacherRounds, _step: int) -> None:
         raise SecondTrainingError("it has finished", "run-2")
 
     monkeypatch.setattr(TeacherRounds, "_refuse_second_training", refuse)
