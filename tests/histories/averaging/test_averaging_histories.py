@@ -114,7 +114,7 @@ def test_what_a_site_does_not_report_is_found(
 
 
 def test_weights_that_cross_into_a_second_training_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(TeacherRounds, "_refuse_second_training", lambda _self: None)
+    monkeypatch.setattr(TeacherRounds, "_refuse_second_training", lambda _self, _step: None)
 
     assert "crossed" in broken(Play(SECOND))
 
