@@ -107,11 +107,10 @@ class BeginAgainError(GroupError):
 class SecondTrainingError(GroupError):
     """The workers begin at step 0 in a run that has finished. `why` is what their node has said of that."""
 
-    MARK = "a training from step 0 would inherit its weights"
-
     def __init__(self, why: str, new_run: str) -> None:
         super().__init__(
-            f"{why}, and {self.MARK}: to train anew, start all sites with --run {new_run}, which deletes nothing"
+            f"{why}, and a training from step 0 would inherit its weights: to train anew, start all sites with "
+            f"--run {new_run}, which deletes nothing"
         )
 
 

@@ -29,6 +29,7 @@ from p2pcodistill.federated.own_model.events import (
     OTHER_MODEL_LOGGED,
     RESTORED_LATE,
     UNSEEDED,
+    ComparisonSpoilt,
     StartFingerprinted,
 )
 
@@ -122,6 +123,7 @@ class SimulatedCodistiller(Codistiller):
             dtype, weights = self._final_weights
             if dtype == self._dtype and weights != self._fingerprint_weights():
                 self._warn(OTHER_MODEL_LOGGED)
+                self.report(ComparisonSpoilt(OTHER_MODEL_LOGGED))
         super().log(loss=loss, val_loss=val_loss, **metrics)
 
     def close(self) -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pcodistill.core.words import next_run_name
-from p2pcodistill.errors import GroupError, SecondTrainingError
+from p2pcodistill.errors import GroupError
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import NodeConfig
@@ -18,12 +18,14 @@ _REPLACED = ("--run", "--run-folder")
 
 
 @contextlib.contextmanager
-def advising_new_run(words: Sequence[str], config: NodeConfig, base_folder: Path) -> Iterator[None]:
+def advising_new_run(
+    words: Sequence[str], config: NodeConfig, base_folder: Path, is_refused: Callable[[], bool]
+) -> Iterator[None]:
     """If the workers refuse a second training, add what to type in place of the command with these `words`."""
     try:
         yield
-    except GroupError as error:  # only its text has come from the workers
-        if SecondTrainingError.MARK not in str(error):
+    except GroupError as error:
+        if not is_refused():
             raise
         if config.consortium is not None:
             advice = "This run has a lead, who begins the new one with `p2pcodistill new`."

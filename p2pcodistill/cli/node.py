@@ -212,8 +212,9 @@ def _node(options: argparse.Namespace) -> int:
                 print(_COULD_AVERAGE)
             if config.peers and not options.evaluate and batch_sizes.hides_unlike_batches(config):
                 print(f"p2pcodistill: {batch_sizes.ADVICE}", file=sys.stderr)
-            while (outcome := await node.run()) is RESTARTING:
-                node = node.successor()
+            with advising_new_run(options.words, config, base_folder, lambda: node.state.is_refused):
+                while (outcome := await node.run()) is RESTARTING:
+                    node = node.successor()
         if outcome.reason == "finished" and options.evaluate:
             print_evaluation(node.run_folder)
             if (lacking := node.state.rows_lacking) is None:
@@ -255,7 +256,6 @@ def _node(options: argparse.Namespace) -> int:
     with (
         describing(options.describe),
         evaluating(options.evaluate),
-        advising_new_run(options.words, config, base_folder),
         baseline.comparing() if baseline else contextlib.nullcontext(),
     ):
         return asyncio.run(run())

@@ -7,21 +7,19 @@ from collections.abc import Iterator, Sequence
 
 from p2pcodistill.core.teachers.trend import falls
 from p2pcodistill.core.telemetry.state.ending import ending_of
-from p2pcodistill.federated.own_model.events import OTHER_MODEL_LOGGED, RESTORED_LATE, StartFingerprinted
+from p2pcodistill.federated.own_model.events import StartFingerprinted
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 
 MIN_STEPS_RATIO = 0.9
 """Two numbers of steps are alike if the smaller is this share of the larger."""
-PROGRAM_REFUSED = "a program of the script was refused"
-"""How a warning begins after which the script may have gone on with an old file."""
 _SEED = "p2pcodistill.site().seed"
 
 
 def obstacles(site: str, together: ArmResult, alone: ArmResult, outcome: str) -> Iterator[str]:
     """Why the runs of `site`, which have finished, do not bear out the `outcome` that their losses suggest."""
     ours, lone = together.sites[site], alone.sites[site]
-    yield from (why for run in (ours, lone) for why in run.state.warnings if why.startswith(PROGRAM_REFUSED))
+    yield from (*ours.spoilers, *lone.spoilers)
     if is_score((ours, lone), (*together.sites.values(), *alone.sites.values())):
         yield (
             "the figure rises as the model learns, so higher seems to be better: let validate= and val_loss give a loss, "
@@ -29,8 +27,6 @@ def obstacles(site: str, together: ArmResult, alone: ArmResult, outcome: str) ->
         )
     if any(run.last_evaluation and run.last_evaluation.is_outdated for run in (ours, lone)):
         yield "the model was given other weights after its last validation: log val_loss after that, too"
-    if any(RESTORED_LATE in run.state.warnings for run in (ours, lone)):
-        yield RESTORED_LATE
     if ours.start and lone.start:
         yield from unlike_starts(ours.start, lone.start)
     yield from _of_global_model(site, ours) if together.has_global_model else _of_teachers(ours, outcome)
@@ -96,8 +92,6 @@ def _of_global_model(site: str, history: SiteHistory) -> Iterator[str]:
         yield "the global model holds no training of another site: see the warnings"
     elif not history.has_evaluated_global_model:
         yield "the loss is not that of the final global model: log val_loss after codistiller.finish()"
-    elif OTHER_MODEL_LOGGED in history.state.warnings:
-        yield OTHER_MODEL_LOGGED
 
 
 def _of_teachers(history: SiteHistory, outcome: str) -> Iterator[str]:

@@ -25,7 +25,9 @@ from p2pcodistill.core.telemetry.node_events import (
     FrameFetched,
     FramePublished,
     FrameRelayed,
+    GroupExited,
     GroupStarted,
+    JobAwaited,
     LinkMeasured,
     NodeStarted,
     NodeStopped,
@@ -35,6 +37,7 @@ from p2pcodistill.core.telemetry.node_events import (
 )
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.fetched import Fetched
+from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.telemetry.state.totals import Elapsed
 from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
@@ -46,10 +49,11 @@ from p2pcodistill.core.telemetry.training_events import (
     TeachersAwaited,
     TeacherSwapped,
     TrainingEnded,
+    TrainingRefused,
     TrainingStarted,
 )
-from p2pcodistill.errors import SecondTrainingError
-from p2pcodistill.federated.own_model.events import StartFingerprinted
+from p2pcodistill.federated.own_model.events import ComparisonSpoilt, StartFingerprinted
+from p2pcodistill.report.earlier_logs import migrated
 from p2pcodistill.report.peers import PeerHistory, note_peers
 
 Curve: TypeAlias = list[tuple[int, float]]
@@ -139,6 +143,8 @@ class SiteHistory:
     """Training recorded its end, and was not stopped early. See also `reached_end`."""
     start: StartFingerprinted | None = None
     """What a script in a simulation first began with."""
+    spoilers: list[str] = field(default_factory=list)
+    """Why the last launch cannot be compared with another run."""
     last_evaluation: Evaluated | None = None
     has_evaluated_global_model: bool = False
     """Whether the last evaluation came after the site had taken the final global model."""
@@ -165,7 +171,7 @@ class SiteHistory:
         elapsed = Elapsed(counts_pauses=counts_pauses)
         last_step = 0
         awaited_s: float | None = None  # when the wait for the teachers' last weights began
-        for record in _without_refused_launches(records):
+        for record in _without_refused_launches(migrated(records)):
             event = state.update(record)
             if event is None:
                 continue
@@ -206,10 +212,13 @@ class SiteHistory:
                     )
                 case StartFingerprinted():
                     history.start = history.start or event
+                case ComparisonSpoilt():
+                    history.spoilers.append(printable(event.why))
                 case NodeStarted():
                     history.num_node_starts += 1
                 case GroupStarted():
                     history.num_group_starts += 1
+                    history.spoilers.clear()
                     awaited_s = None
                 case FinalMeanAwaited() | TeachersAwaited(phase="end") if awaited_s is None:
                     awaited_s = elapsed_s
@@ -378,17 +387,21 @@ def _mean_steps(curve: TeacherCurve) -> float | None:
 def _without_refused_launches(records: Iterable[Record]) -> Iterator[Record]:
     """A second training that was refused has begun at step 0, which must not void the history of the first."""
     held: list[Record] = []  # of a launch that has published nothing yet
-    last_reason, is_refused = None, False
+    last_reason, is_refused, is_leaving = None, False, False
     for record in records:
         name = record.get("event")
+        if is_leaving and name not in (NodeStarted.name, NodeStopped.name, GroupStarted.name):
+            is_leaving = name not in (GroupExited.name, JobAwaited.name)
+            continue
+        is_leaving = False
         if name == NodeStopped.name:
             record = record | {"reason": last_reason} if is_refused and last_reason else record
             last_reason, is_refused = record.get("reason"), False
         if name in (GroupStarted.name, FramePublished.name) or len(held) > _MAX_REFUSED_RECORDS:
             yield from held
             held = []
-        if held and SecondTrainingError.MARK in str(record.get("last_line") or record.get("why")):
-            held, is_refused = [], True
+        if held and name == TrainingRefused.name:
+            held, is_refused, is_leaving = [], True, True
         elif held or name == GroupStarted.name:
             held.append(record)
         else:

@@ -11,8 +11,7 @@ from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import GroupError
-from p2pcodistill.federated.own_model.events import OTHER_MODEL_TESTED, RESTORED_LATE
-from p2pcodistill.report.fairness import PROGRAM_REFUSED
+from p2pcodistill.federated.own_model.events import OTHER_MODEL_TESTED, RESTORED_LATE, ComparisonSpoilt
 from p2pcodistill.report.history import SiteHistory
 
 OLD_FILES = "move its old checkpoints away, and let it save in p2pcodistill.site().folder"
@@ -42,16 +41,17 @@ def require_result(script: str, run_folder: Path) -> None:
 def pass_on_late_warning(run_folder: Path) -> None:
     """Add to the site's events what only its script's output shows. Few scripts notice that a program has failed."""
     output = RunPaths(run_folder).group_log.read_text(errors="replace")
-    warnings = [each for each in (OTHER_MODEL_TESTED, RESTORED_LATE) if each in output]
-    warnings += refusal_in(run_folder, output.splitlines())
+    spoilers = [RESTORED_LATE] if RESTORED_LATE in output else []
+    spoilers += refusal_in(run_folder, output.splitlines())
+    warnings = [OTHER_MODEL_TESTED] if OTHER_MODEL_TESTED in output else []
     if (run_folder / programs.UNCONFINED_FILE).exists():
         warnings.append(
             "the script started programs, which only Linux with Landlock can keep from changing your files: set "
             f"{programs.TRUST_VARIABLE}=yes if they change none"
         )
-    for warning in warnings:
+    for event in (*map(WorkerWarned, warnings + spoilers), *map(ComparisonSpoilt, spoilers)):
         with closing(EventLog(RunPaths(run_folder).events)) as log:
-            log.write(WorkerWarned(warning))
+            log.write(event)
 
 
 def refusal_in(run_folder: Path, lines: list[str]) -> list[str]:
@@ -63,6 +63,6 @@ def refusal_in(run_folder: Path, lines: list[str]) -> list[str]:
     if "denied" not in denied.lower():
         advice = "let it copy files to other folders instead of moving or linking them"
     return [
-        f"{PROGRAM_REFUSED} ({denied[-200:]}): {advice}, or set "
+        f"a program of the script was refused ({denied[-200:]}): {advice}, or set "
         f"{programs.TRUST_VARIABLE}=yes, which lets programs change your files"
     ]

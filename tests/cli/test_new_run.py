@@ -24,11 +24,17 @@ from p2pcodistill.errors import GroupError, SecondTrainingError
 )
 def test_the_command_has_a_new_run_and_a_new_folder(words, keys, command):
     config = NodeConfig(name="berlin", **keys)
-    with pytest.raises(GroupError) as raised, advising_new_run(["node", *words], config, Path()):
+    with (
+        pytest.raises(GroupError) as raised,
+        advising_new_run(["node", *words], config, Path(), lambda: True),
+    ):
         raise GroupError(str(SecondTrainingError("it has finished", "run-2")))
     assert str(raised.value).splitlines()[-1] == f"  p2pcodistill node {command}"
 
 
 def test_other_failures_get_no_such_advice():
-    with pytest.raises(GroupError, match=r"^no GPU$"), advising_new_run([], NodeConfig(name="a"), Path()):
+    with (
+        pytest.raises(GroupError, match=r"^no GPU$"),
+        advising_new_run([], NodeConfig(name="a"), Path(), lambda: False),
+    ):
         raise GroupError("no GPU")

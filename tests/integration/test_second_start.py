@@ -75,9 +75,15 @@ async def test_a_folder_that_0_6_0_has_finished_refuses_step_0_and_keeps_all(sit
         said = (sites.folder / "berlin.log").read_text()
         assert said.count(f"p2pcodistill node {berlin.file} --run test-2\n") == num_refusals
     assert (sites.folder / "berlin.pt").read_bytes() == model
-    after = SiteHistory.read(berlin.run_folder / "events.jsonl")
-    assert (after.reached_end, after.evaluations) == (True, before.evaluations)
-    assert after.state.state == "finished"
+    lines = (berlin.run_folder / "events.jsonl").read_text().splitlines(keepends=True)
+    reworded = [line.replace("would inherit", "would take") for line in lines]
+    as_of_0_7_0 = [line for line in lines if "training-refused" not in line]
+    assert reworded != lines != as_of_0_7_0
+    for log in (lines, reworded, as_of_0_7_0):
+        (sites.folder / "events.jsonl").write_text("".join(log))
+        after = SiteHistory.read(sites.folder / "events.jsonl")
+        assert (after.reached_end, after.evaluations) == (True, before.evaluations)
+        assert after.state.state == "finished"
     assert "--run test-2" in SiteStatus.read(berlin.run_folder).state.failure
 
 

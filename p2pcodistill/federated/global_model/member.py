@@ -16,7 +16,12 @@ from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
+from p2pcodistill.core.telemetry.training_events import (
+    TeacherRefused,
+    TeacherSwapped,
+    TrainingRefused,
+    WorkerWarned,
+)
 from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
 from p2pcodistill.federated.global_model import forks, latecomers, resuming
 from p2pcodistill.federated.global_model.absence import unsettled
@@ -406,6 +411,7 @@ class Member:
             if self.has_greeted and not self.own.metadata.is_final:  # it has promised more steps
                 self.tell(is_final=True)
                 self.repeat()
+            self.report(TrainingRefused(int(self.began_at_zero)))
             raise finished.refusal
 
     def _resume_outer(self, saved: Saved) -> None:

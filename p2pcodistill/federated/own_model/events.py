@@ -69,3 +69,11 @@ class StartFingerprinted(Event):
         if self.batch and other.batch:
             return self.batch == other.batch
         return self.inputs is not None and self.inputs == other.inputs
+
+
+@dataclass(frozen=True, slots=True)
+class ComparisonSpoilt(Event):
+    """The script has done something after which its last loss cannot be set against that of another run."""
+
+    name: ClassVar[str] = "comparison-spoilt"
+    why: str

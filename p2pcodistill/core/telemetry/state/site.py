@@ -194,6 +194,8 @@ class CoreState:
     _num_frame_bytes: int | None = None
     has_finished: bool = False
     """Whether training is over."""
+    is_refused: bool = False
+    """Whether the last launch of this node was stopped as a second training."""
     refused_step: int = 0
     """How far a second training has come before it was stopped."""
     mean_awaited: FinalMeanAwaited | None = None
@@ -395,7 +397,7 @@ class CoreState:
                 self.state, self.awaited, self.has_finished = "no job", event, False
             case GroupStarted():
                 self.state = "starting"
-                self.has_finished = self.only_evaluates = False
+                self.has_finished = self.only_evaluates = self.is_refused = False
                 self.ended_ahead = None
                 self.warnings.clear()
             case GroupJoined():
@@ -403,6 +405,7 @@ class CoreState:
             case StateKept() | TrainingCheckpointed():
                 self.has_checkpoints = True
             case TrainingRefused():
+                self.is_refused = True
                 self.refused_step = max(self.refused_step, event.step)
             case TaskDescribed():
                 self.facts = [*map(printable, event.facts)]
