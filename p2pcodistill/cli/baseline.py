@@ -7,18 +7,18 @@ import contextlib
 import os
 import shutil
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from p2pcodistill.assembly import this_site
 from p2pcodistill.assembly.config import CodistillationConfig, NodeConfig, Place, identity_file_of
-from p2pcodistill.assembly.mirror.folders import own_folder, saved_by
+from p2pcodistill.assembly.mirror.folders import files_of_script, own_folder, project_paths, saved_by
+from p2pcodistill.assembly.mirror.guard.sitecustomize import MODEL_SUFFIXES, has_changed
 from p2pcodistill.assembly.mirror.originals import Originals, entries, mirrored
+from p2pcodistill.assembly.mirror.start_files import StartFiles
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.core.node import Node
-from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths, lock_folder
-from p2pcodistill.core.telemetry.log import EventTail
-from p2pcodistill.core.telemetry.node_events import GroupJoined, GroupStarted
+from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths, is_locked, lock_folder
 from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.errors import GroupError, RunFolderError, UserError, escaped
 from p2pcodistill.report.history import SiteHistory
@@ -27,6 +27,7 @@ from p2pcodistill.report.site_baseline import baseline_lines, compare_with_basel
 from p2pcodistill.report.terminal.view import make_view
 from p2pcodistill.services.features import FEATURES
 
+_MAX_NAMED = 3
 _LEASES_INTERVAL_S = 0.2
 
 
@@ -49,6 +50,11 @@ class ScriptBaseline:
 
     def comparing(self) -> contextlib.AbstractContextManager[None]:
         """Ranks that are launched within this context note what they begin with, and validate their final model."""
+        if not ((start := StartFiles(self._run.path)).launches or is_locked(self._run.path)):
+            originals = self._originals()
+            paths = project_paths(originals.started_in, self._runs(originals), originals.roots)
+            with contextlib.suppress(OSError):  # the node says what is wrong with its folder
+                start.keep(path for path, way in paths if way != "outside")
         return _environment({this_site.SIMULATION_VARIABLE: this_site.Simulation().model_dump_json()})
 
     async def conclude(self) -> int:
@@ -68,10 +74,8 @@ class ScriptBaseline:
             except UserError as error:
                 print(f"p2pcodistill: the run has finished, but has no baseline: {error}", file=sys.stderr)
                 return 0
-        if (saved := saved_by(self._folder)) is not None:
-            print(escaped(f"The lone model is in {os.path.relpath(saved)}"))
         if (entry := compare_with_baseline(self._run.path, history)) is not None:
-            print(*map(escaped, baseline_lines(entry)), sep="\n")
+            print(*map(escaped, [*baseline_lines(entry), *self._name_models(entry["verdict"])]), sep="\n")
         return 0
 
     async def _train(self, history: SiteHistory) -> int:
@@ -81,23 +85,21 @@ class ScriptBaseline:
         if not history.evaluations:
             require_result("the script", self._run.path)
         self._clear_folder()
-        originals = Originals(self._plan.script, self._config.group.script_arguments, Path.cwd())
-        runs = (
-            self._run.path
-            if originals.started_in.is_relative_to(self._run.path.parent)
-            else self._run.path.parent
-        )
+        originals, files = self._originals(), StartFiles(self._run.path)
         try:
             originals.require_safe()
             originals.lease()
             with (
-                own_folder(self._folder, originals.started_in, runs, originals.roots, self._begun_s()) as own,
+                own_folder(
+                    self._folder, originals.started_in, self._runs(originals), originals.roots, files
+                ) as own,
                 contextlib.chdir(own),
-                _environment(self._variables(history, originals)),
+                _environment(self._variables(history, originals, files)),
             ):
                 status = await self._run_node(originals)
         finally:
             originals.release()
+            files.drop_unchanged()
         if written := originals.written():
             print(
                 f"p2pcodistill: written during the baseline: {escaped(', '.join(written[:3]))}",
@@ -119,17 +121,37 @@ class ScriptBaseline:
                 )
             shutil.rmtree(self._folder)
 
-    def _begun_s(self) -> float:
-        """When the script was launched that first joined the run."""
-        begun_s = 0.0
-        for record in EventTail(self._run.events).read():
-            if record.get("event") == GroupJoined.name:
-                break
-            if record.get("event") == GroupStarted.name:
-                begun_s = record["time_unix_s"]
-        return begun_s
+    def _originals(self) -> Originals:
+        return Originals(self._plan.script, self._config.group.script_arguments, Path.cwd())
 
-    def _variables(self, history: SiteHistory, originals: Originals) -> dict[str, str]:
+    def _runs(self, originals: Originals) -> Path:
+        """The folder that the mirror lacks."""
+        run = self._run.path
+        return run if originals.started_in.is_relative_to(run.parent) else run.parent
+
+    def _name_models(self, verdict: str) -> Iterator[str]:
+        """Where the two models are, and which of them to use."""
+        launches = StartFiles(self._run.path).launches
+        written = {*self._originals().models(), *files_of_script(self._run.path)}
+        ours = _in_words(
+            path for path in written if has_changed(path, launches) and self._folder not in path.parents
+        )
+        lone = _in_words(files_of_script(self._folder)) or (
+            (folder := saved_by(self._folder)) and os.path.relpath(folder)
+        )
+        if verdict.endswith(("worse", "diverged")):
+            yield "Use the lone model, which validated better" + (
+                f": {lone}"
+                if lone
+                else ". The script has saved none: let it save its model, and run it without a node."
+            )
+            return
+        if verdict.endswith("better"):
+            yield "Use the run's model, which validated better" + (f": {ours}" if ours else ".")
+        if lone:
+            yield f"The lone model is in {lone}"
+
+    def _variables(self, history: SiteHistory, originals: Originals, files: StartFiles) -> dict[str, str]:
         """The script keeps its `site()`. Of a budget that the members have shared, it gets what it has spent."""
         place, spent = Place.of(self._config), history.state.budget.spent
         site = {
@@ -140,7 +162,7 @@ class ScriptBaseline:
         told = this_site.Simulation(num_tokens=None if spent is None else max(1, spent.own_tokens))
         return {
             **{name: os.environ.get(name, str(value)) for name, value in site.items()},
-            **originals.environment(self._folder, os.environ.get("PYTHONPATH")),
+            **originals.environment(self._folder, os.environ.get("PYTHONPATH"), files.launches),
             this_site.SIMULATION_VARIABLE: told.model_dump_json(),
         }
 
@@ -175,6 +197,15 @@ class ScriptBaseline:
                 await asyncio.wait([running])
         outcome = running.result()
         return 0 if outcome.reason == "finished" else outcome.exit_status
+
+
+def _in_words(files: Iterable[Path]) -> str:
+    """The models among these `files`, the newest first."""
+    models = sorted(
+        (path for path in files if path.name.endswith(MODEL_SUFFIXES)), key=os.path.getmtime, reverse=True
+    )
+    more = f", and {len(models) - _MAX_NAMED} earlier" if len(models) > _MAX_NAMED else ""
+    return ", ".join(map(os.path.relpath, models[:_MAX_NAMED])) + more
 
 
 @contextlib.contextmanager

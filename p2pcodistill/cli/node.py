@@ -19,6 +19,7 @@ from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import NodeConfig
+    from p2pcodistill.assembly.state import SiteState
     from p2pcodistill.core.config.strict import Flags
 
 _NO_PLUGINS = "PYDANTIC_DISABLE_PLUGINS"
@@ -29,6 +30,7 @@ _KEYS_OF_FLAGS: dict[str, tuple[str, ...]] = {
     "baseline": ("trains_baseline",),
     "average": ("codistillation", "averaging_share"),
 }
+_UNMEASURED = "Whether this site has gained is unmeasured: repeat the command with --baseline, which only trains it alone."
 _COULD_AVERAGE = (
     "This site learns from its neighbours' predictions alone. Sites with the same architecture often gain more if all "
     "pass --average; codistillation.averaging_share = 0 hides this line."
@@ -241,6 +243,8 @@ def _node(options: argparse.Namespace) -> int:
         status = outcome.exit_status
         if baseline is not None and not status:
             status = await baseline.conclude()
+        elif not status and _could_compare(config, node.state):
+            print(_UNMEASURED)
         folder, here = node.run_folder, Path.cwd()
         folder = folder.relative_to(here) if folder.is_relative_to(here) else folder
         hint = (
@@ -276,6 +280,12 @@ def _importing_quickly() -> Iterator[None]:
         gc.freeze()
         if was_collecting:
             gc.enable()
+
+
+def _could_compare(config: NodeConfig, state: SiteState) -> bool:
+    """Whether a script has trained with others, and `--baseline` would be accepted."""
+    has_script = config.group.program is not None and config.job.listen is None
+    return has_script and bool(config.peers and state.has_finished and state.step) and config.privacy is None
 
 
 def _write_job_key(config: NodeConfig, base_folder: Path, path: Path) -> int:

@@ -7,6 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 from p2pcodistill.assembly.mirror.guard import p2pcodistill_programs as programs
+from p2pcodistill.assembly.mirror.guard.sitecustomize import INHERITED_FILE
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
@@ -43,6 +44,11 @@ def pass_on_late_warning(run_folder: Path) -> None:
     output = RunPaths(run_folder).group_log.read_text(errors="replace")
     spoilers = [RESTORED_LATE] if RESTORED_LATE in output else []
     spoilers += refusal_in(run_folder, output.splitlines())
+    if (inherited := run_folder / INHERITED_FILE).exists():
+        spoilers.append(
+            f"the lone script has read {inherited.read_text(errors='replace')}, which has changed since the run began: "
+            "let the script write in p2pcodistill.site().folder, and download its data beforehand"
+        )
     warnings = [OTHER_MODEL_TESTED] if OTHER_MODEL_TESTED in output else []
     if (run_folder / programs.UNCONFINED_FILE).exists():
         warnings.append(

@@ -275,21 +275,3 @@ def test_a_large_database_is_opened_as_a_copy(project: Path) -> None:
     before = file.read_bytes()
     complaints, own, _ = run(project, "import sqlite3; sqlite3.connect('rows.db').execute('drop table rows')")
     assert not complaints and "rows.db" in own and file.read_bytes() == before
-
-
-def test_a_baseline_does_not_see_the_models_of_its_run(project: Path) -> None:
-    older = ("base/pretrained.pt", "mixed/config.json")
-    for name in (
-        *older,
-        "last.pt",
-        "notes.txt",
-        "mixed/best.pt",
-        "ckpt/step-9/model.pt",
-        "ckpt/step-9/state.json",
-    ):
-        (project / name).parent.mkdir(parents=True, exist_ok=True)
-        (project / name).touch()
-        os.utime(project / name, (0, 1e9 if name in older else 5e9))
-    with folders.own_folder(project / "runs/site", project, project / "runs", [], hidden_since_s=4e9) as own:
-        assert all((own / name).exists() for name in (*older, "notes.txt", "ckpt"))
-        assert not any((own / name).exists() for name in ("last.pt", "mixed/best.pt", "ckpt/step-9"))

@@ -7,7 +7,6 @@ Large files, folders with many files and what lies outside the project are links
 from __future__ import annotations
 
 import itertools
-import math
 import shutil
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
@@ -15,7 +14,8 @@ from pathlib import Path
 
 from p2pcodistill.assembly.mirror.guard.sitecustomize import MAX_COPIED_BYTES, MODEL_SUFFIXES
 from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, entries, mirrored
-from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.assembly.mirror.start_files import START_FOLDER, StartFiles, Way
+from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths
 
 _WORK_FOLDER = "work"
 _MAX_MIRRORED_FILES = 2000
@@ -28,45 +28,68 @@ def own_folder(
     started_in: Path,
     run_root: Path,
     named: Collection[Path],
-    hidden_since_s: float = math.inf,
+    start: StartFiles | None = None,
 ) -> Iterator[Path]:
     """The working folder of a site, which stands for `started_in`. Afterwards, it only has what the script wrote.
 
-    Neighbours of `started_in` belong to the project if they hold a path that the script has `named`. Models that have
-    been saved since the Unix time `hidden_since_s` are left out, so that the script does not resume from them."""
-    mirror = _Mirror(site_folder, hidden_since_s)
+    Neighbours of `started_in` belong to the project if they hold a path that the script has `named`. With `start`, the
+    project is as an earlier run found it."""
+    mirror = _Mirror(site_folder)
     own = mirrored(site_folder, started_in)
     own.mkdir(parents=True)
     (site_folder / _WORK_FOLDER).symlink_to(own.parent.relative_to(site_folder))
     try:
-        for folder in (started_in, *started_in.parents):
-            for entry in entries(folder):
-                is_named = any(path.is_relative_to(entry) for path in named)
-                if started_in.is_relative_to(entry) or (entry == run_root and not is_named):
-                    continue
-                is_of_project = folder == started_in or (folder == started_in.parent and is_named)
-                if is_of_project and not run_root.is_relative_to(entry):
-                    mirror.add(entry)
-                else:
-                    mirror.link(entry)
+        paths = project_paths(started_in, run_root, named)
+        for path, way, source in start.restored(paths) if start else ((*each, each[0]) for each in paths):
+            mirror.add(path, source, way)
         yield own
     finally:
         mirror.remove_unchanged()
+
+
+def project_paths(started_in: Path, run_root: Path, named: Collection[Path]) -> Iterator[tuple[Path, Way]]:
+    """What a mirror has, with each folder before its files. The arguments are those of `own_folder`."""
+    for folder in (started_in, *started_in.parents):
+        for entry in entries(folder):
+            is_named = any(path.is_relative_to(entry) for path in named)
+            if started_in.is_relative_to(entry) or (entry == run_root and not is_named):
+                continue
+            is_of_project = folder == started_in or (folder == started_in.parent and is_named)
+            if is_of_project and not run_root.is_relative_to(entry):
+                yield from _paths_of(entry)
+            else:
+                yield entry, "outside"
+
+
+def _paths_of(entry: Path) -> list[tuple[Path, Way]]:
+    with suppress(OSError):  # it is not this user's
+        below = [*itertools.islice(entry.rglob("*"), _MAX_MIRRORED_FILES + 1)]
+        if len(below) <= _MAX_MIRRORED_FILES and entry.name != ".git":
+            return [
+                (path, "folder" if path.is_dir() and (path == entry or not path.is_symlink()) else "file")
+                for path in (entry, *sorted(below))
+            ]
+    return [(entry, "link")]
+
+
+def files_of_script(site_folder: Path) -> list[Path]:
+    """The files in a run folder and its mirror, without the checkpoints that the node keeps there."""
+    node = RunPaths(site_folder)
+    others = (node.store, node.outbox, node.training, mirrored(site_folder, Path("/")))
+    return [
+        path
+        for entry in entries(site_folder)
+        if entry not in others and entry.name not in (START_FOLDER, BASELINE_FOLDER)
+        for path in (entry, *entry.rglob("*"))
+        if path.is_file() and not path.is_symlink() and path.suffix != ".pyc"
+    ]
 
 
 def saved_by(site_folder: Path) -> Path | None:
     """The model that a site's script has saved last, or the folder of several such files.
 
     Without one, this is its working folder, if it has left anything there."""
-    work, node = site_folder / _WORK_FOLDER, RunPaths(site_folder)
-    others = (node.store, node.outbox, node.training, mirrored(site_folder, Path("/")))
-    files = [
-        path
-        for entry in entries(site_folder)
-        if entry not in others
-        for path in (entry, *entry.rglob("*"))
-        if path.is_file() and not path.is_symlink() and path.suffix != ".pyc"
-    ]
+    work, files = site_folder / _WORK_FOLDER, files_of_script(site_folder)
     if models := [path for path in files if path.name.endswith(MODEL_SUFFIXES)]:
         last = max(models, key=lambda path: path.stat().st_mtime)
         return last if sum(path.parent == last.parent for path in models) == 1 else last.parent
@@ -74,49 +97,30 @@ def saved_by(site_folder: Path) -> Path | None:
 
 
 class _Mirror:
-    def __init__(self, site_folder: Path, hidden_since_s: float) -> None:
-        self._site_folder, self._hidden_since_s = site_folder, hidden_since_s
+    def __init__(self, site_folder: Path) -> None:
+        self._site_folder = site_folder
         self._num_copied_bytes = 0
         self._folders: list[Path] = []
         self._files: dict[Path, tuple[int, int]] = {}
 
-    def add(self, entry: Path) -> None:
-        try:
-            below = [*itertools.islice(entry.rglob("*"), _MAX_MIRRORED_FILES + 1)]
-            folders = {
-                path for path in (entry, *below) if path.is_dir() and (path == entry or not path.is_symlink())
-            }
-        except OSError:  # it is not this user's
-            return self.link(entry)
-        if len(below) > _MAX_MIRRORED_FILES or entry.name == ".git":
-            return self.link(entry)
-        hidden = self._saved_lately({entry, *below} - folders, entry)
-        for path in (entry, *sorted(below)):
-            if hidden and not hidden.isdisjoint((path, *path.parents)):
-                continue
-            if path in folders:
-                self._folders.append(mirrored(self._site_folder, path))
-                self._folders[-1].mkdir()
-            elif not self._copy(path):
-                self.link(path)
-
-    def _saved_lately(self, files: set[Path], entry: Path) -> set[Path]:
-        """The new models among these `files` of `entry`, and their folders, unless these also have older files."""
-        if self._hidden_since_s == math.inf:
-            return set()
-        new = {path for path in files if path.lstat().st_mtime > self._hidden_since_s}
-        models = {path for path in new if path.name.endswith(MODEL_SUFFIXES)}
-        folders = {path.parent for path in models} - {
-            folder for path in files - new for folder in path.parents
-        }
-        return models | (folders - {entry.parent, entry})
-
-    def link(self, original: Path) -> None:
-        own = mirrored(self._site_folder, original)
-        own.symlink_to(original)
+    def add(self, path: Path, source: Path, way: Way) -> None:
+        """Let what stands for `path` have the content of `source`."""
+        own = mirrored(self._site_folder, path)
+        if own.parent.resolve() != mirrored(self._site_folder.resolve(), path.parent):
+            return  # behind a link, this would write among the originals
+        for folder in reversed([*itertools.takewhile(lambda each: not each.exists(), own.parents)]):
+            self._add_folder(folder)
+        if way == "folder":
+            return self._add_folder(own)
+        if way != "file" or not self._copy(source, own):
+            own.symlink_to(source)
         self._files[own] = _stamp(own)
 
-    def _copy(self, original: Path) -> bool:
+    def _add_folder(self, own: Path) -> None:
+        own.mkdir()
+        self._folders.append(own)
+
+    def _copy(self, original: Path, own: Path) -> bool:
         """Code is copied in any case: it may find its folders through the resolved `__file__`."""
         if original.is_symlink() or not original.is_file():
             return False
@@ -124,14 +128,12 @@ class _Mirror:
         room_bytes = min(MAX_COPIED_FILE_BYTES, MAX_COPIED_BYTES - self._num_copied_bytes)
         if num_bytes > room_bytes and original.suffix != ".py":
             return False
-        own = mirrored(self._site_folder, original)
         try:
             shutil.copy2(original, own)
         except PermissionError:
             own.unlink(missing_ok=True)
             return False
         self._num_copied_bytes += num_bytes
-        self._files[own] = _stamp(own)
         return True
 
     def remove_unchanged(self) -> None:

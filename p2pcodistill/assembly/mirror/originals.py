@@ -59,11 +59,15 @@ class Originals:
         self._temporary = tempfile.mkdtemp(prefix="p2p")  # short, as the paths of sockets have to be
         self._remove_temporary = weakref.finalize(self, shutil.rmtree, self._temporary, ignore_errors=True)
 
-    def environment(self, site_folder: Path, python_path: str | None) -> dict[str, str]:
-        """The variables that put the guard into the processes of a site."""
+    def environment(
+        self, site_folder: Path, python_path: str | None, launches: Sequence[Sequence[float]] = ()
+    ) -> dict[str, str]:
+        """The variables that put the guard into the processes of a site. `launches` is as for `guard.Guard`."""
         told = {"mirror": mirrored(site_folder, Path("/")), "roots": self.roots, "since_s": self._since_s}
         return {
-            guard.GUARD_VARIABLE: json.dumps({**told, "temporary": self._temporary}, default=str),
+            guard.GUARD_VARIABLE: json.dumps(
+                {**told, "launches": launches, "temporary": self._temporary}, default=str
+            ),
             "PYTHONPATH": os.pathsep.join(filter(None, [str(Path(guard.__file__).parent), python_path])),
             "PWD": str(mirrored(site_folder, self.started_in)),
         }
@@ -118,6 +122,10 @@ class Originals:
         self._remove_temporary()
         while self._leases:
             os.close(self._leases.popitem()[1])
+
+    def models(self) -> set[Path]:
+        """The files that look like saved models."""
+        return {path for path, _ in _files(self.roots) if path.name.endswith(guard.MODEL_SUFFIXES)}
 
     def written(self) -> list[str]:
         """The files that all runs see, and that were written since this object was made."""

@@ -19,13 +19,15 @@ from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import module_from_spec
 from pathlib import Path
-from types import ModuleType
+from types import FrameType, ModuleType
 from typing import Any
 
 GUARD_VARIABLE = "P2PCODISTILL_GUARD"
 """The arguments of `Guard`, and a `temporary` folder for programs, as JSON."""
 MODEL_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".pth.tar", ".h5", ".onnx")
 MAX_COPIED_BYTES = 64 << 20
+INHERITED_FILE = "inherited"
+"""Beside the mirror: the path of a file that the script has read, although an earlier run has changed it."""
 _CACHES = {".cache", "__pycache__"}
 _RENEWING = ("os.utime", "os.chmod", "os.chown", "os.link")
 """These change a file's status, after which it would pass for a new one where birth times are not kept."""
@@ -45,19 +47,28 @@ _NATIVE_WRITERS = {
 
 
 class Guard:
-    """Guards what is older than the Unix time `since_s`: below `roots`, behind the links in `mirror`, and all models."""
+    """Guards what is older than the Unix time `since_s`: below `roots`, behind the links in `mirror`, and all models.
 
-    def __init__(self, mirror: str, roots: Sequence[str], since_s: float) -> None:
+    It also notes if the script reads what `has_changed` since the earlier `launches` began."""
+
+    def __init__(
+        self, mirror: str, roots: Sequence[str], since_s: float, launches: Sequence[Sequence[float]] = ()
+    ) -> None:
         self._mirror = Path(mirror).resolve()
         self._roots = roots
-        self._since_s = since_s
+        self._since_s, self._launches = since_s, launches
+        self._copied: dict[Path, Path] = {}
+        self._copying: Path | None = None
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """For `sys.addaudithook`."""
         if event == "open":
+            if not arguments[2] & (os.O_WRONLY | os.O_TRUNC):
+                self._before_read(arguments[0], is_database=False)
             if arguments[2] & (os.O_WRONLY | os.O_RDWR) and not arguments[2] & os.O_EXCL:
                 self._before_write(arguments[0], truncates=bool(arguments[2] & os.O_TRUNC))
         elif event == "sqlite3.connect":  # which opens its file for writing, even to read it
+            self._before_read(arguments[0], is_database=True)
             with contextlib.suppress(PermissionError):
                 self._before_write(arguments[0], truncates=False)
         elif event == "os.truncate" or (event in _RENEWING and arguments[-1] in (-1, None)):
@@ -113,6 +124,30 @@ class Guard:
             if _CACHES.intersection(Path(os.path.relpath(path, project)).parts)
         ]
 
+    def _before_read(self, name: object, *, is_database: bool) -> None:
+        """Outside the project, libraries keep files of their own. So only databases count there, and what the script's
+        own code opens."""
+        if (
+            not self._launches
+            or not isinstance(name, str | bytes | os.PathLike)
+            or str(name) == str(self._copying)
+        ):
+            return
+        path = Path(os.fsdecode(name)).absolute()
+        path = self._copied.get(path, path)
+        if path.suffix in (".py", ".lock") or not has_changed(path, self._launches) or self._is_own(path):
+            return
+        original = path.resolve()
+        with contextlib.suppress(OSError):  # another process has just removed it
+            if original.parts[1] in ("proc", "sys") or not path.is_file() or birth_s(path) > self._since_s:
+                return
+            if is_database or self._is_of_project(path) or _is_called_by_script():
+                (self._mirror.parent / INHERITED_FILE).write_bytes(bytes(original))
+
+    def _is_of_project(self, path: Path) -> bool:
+        roots = (str(self._mirror), *self._roots)
+        return any(each.is_relative_to(root) for each in (path, path.resolve()) for root in roots)
+
     def _before_write(self, name: object, *, truncates: bool) -> None:
         if not isinstance(name, str | bytes | os.PathLike):
             return
@@ -123,7 +158,9 @@ class Guard:
         if not self._is_own(path.parent) or (not truncates and original.stat().st_size > MAX_COPIED_BYTES):
             raise PermissionError(refusal(original))
         staged = path.with_name(f".copy-{os.getpid()}")  # other ranks may open the file meanwhile
+        self._copying = original  # to append to a log is not to read it
         shutil.copyfile(os.devnull if truncates else original, staged)
+        self._copying, self._copied[path] = None, path if truncates else original
         staged.replace(path)
 
     def _before_removal(self, path: Path) -> None:
@@ -136,7 +173,7 @@ class Guard:
 
     def _is_guarded(self, path: Path) -> bool:
         try:
-            if not path.is_file() or self._is_own(path) or _birth_s(path) > self._since_s:
+            if not path.is_file() or self._is_own(path) or birth_s(path) > self._since_s:
                 return False
         except OSError:  # another process has just removed it
             return False
@@ -144,11 +181,36 @@ class Guard:
             return True
         if path.suffix == ".lock" or _CACHES.intersection(path.parts):
             return False
-        roots = (str(self._mirror), *self._roots)
-        return any(each.is_relative_to(root) for each in (path, path.resolve()) for root in roots)
+        return self._is_of_project(path)
 
 
-def _birth_s(path: Path) -> float:
+def _is_called_by_script() -> bool:
+    """Whether the nearest caller outside this module and the standard library is no installed library."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if frame.f_globals is not globals() and package not in sys.stdlib_module_names:
+            return package != "p2pcodistill" and "-packages/" not in frame.f_code.co_filename
+        frame = frame.f_back
+    return False
+
+
+def has_changed(path: Path, launches: Sequence[Sequence[float]]) -> bool:
+    """Whether `path` has changed during these `launches` of a script, or after the last. What changes between two
+    launches is the user's correction, and so is code that changes afterwards. Caches never count."""
+    if not launches or _CACHES.intersection(path.parts):
+        return False
+    try:
+        status = path.stat()
+    except OSError:
+        return False
+    if status.st_mtime > launches[-1][1] < status.st_ctime and path.suffix != ".py":
+        return True
+    # A file that is moved or unpacked keeps an old mtime.
+    return any(begin <= at_s <= end for begin, end in launches for at_s in (status.st_mtime, status.st_ctime))
+
+
+def birth_s(path: Path) -> float:
     """When the file was made, or, if the file system does not tell, when its status last changed."""
     statx, answer = getattr(ctypes.CDLL(None), "statx", None), ctypes.create_string_buffer(_STATX.size)
     if statx is not None and statx(_AT_FDCWD, bytes(path), 0, _STATX_BTIME, answer) == 0:
