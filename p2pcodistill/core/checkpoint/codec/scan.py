@@ -230,7 +230,7 @@ class _Checksum:
         num_whole = len(raw) // _ROW_BYTES
         chunk_rows = _chunk_bytes(tensor) // _ROW_BYTES
         whole, self._rest = raw[: num_whole * _ROW_BYTES], raw[num_whole * _ROW_BYTES :]
-        if whole.data_ptr() % _WORD_BYTES:  # a misaligned view into a larger tensor
+        if raw.data_ptr() % _WORD_BYTES:  # a misaligned view; `whole` has no address if it is empty
             whole = whole.clone()
         self._words = torch.split(whole.view(torch.int64).view(-1, _ROW_WORDS), chunk_rows)
         self._mixed = torch.empty_like(self._words[0])
