@@ -1,20 +1,21 @@
 """Runs the checks in order, each in a process of its own: a crash or a time limit ends one check, not those after it.
 
-`python -m benchmarks.gpu_check` runs all and takes at most a quarter of an hour; with the name of a check, it runs that one.
 The checks of several ranks run under torchrun, with two ranks. If you launch this module with torchrun yourself, only these
 run, on your ranks. Each finding is a line of JSON, printed at once. The exit status is 1 if anything has not passed.
 """
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import itertools
 import json
+import os
 import subprocess
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import psutil
 import torch
@@ -23,62 +24,95 @@ import torch.distributed as dist
 from benchmarks.gpu_check import averaging, jobs, ranks, speed, values
 from benchmarks.gpu_check.global_model import global_model
 from benchmarks.gpu_check.resuming import resuming_on_ranks
-from benchmarks.gpu_check.student import GPU, Finding, Scale
+from benchmarks.gpu_check.student import GPU, TINY, Finding, Scale
 
-CHECKS: dict[str, tuple[Callable[[Scale], Iterator[Finding]], float]] = {
-    "device": (values.device, 30),
-    "frames": (values.frames, 70),
-    "snapshots": (values.snapshots, 30),
-    "teachers": (values.teachers, 45),
-    "losses": (values.losses, 45),
-    "reference_loop": (values.reference_loop, 50),
-    "global_model": (global_model, 30),
-    "averaging": (averaging.averaging, 60),
-    "process_groups": (values.process_groups, 50),
-    "cuda_graph": (jobs.cuda_graph, 30),
-    "room": (jobs.room, 30),
-    "deterministic_text": (jobs.deterministic_text, 30),
-    "step_times": (speed.step_times, 150),
-    "loss_parts": (speed.loss_parts, 50),
-    "teacher_stream": (speed.teacher_stream, 40),
-    "exchange_stall": (speed.exchange_stall, 80),
-    "member_exchange": (speed.member_exchange, 80),
-    "codec": (speed.codec, 70),
-    "profile": (speed.profile, 70),
+VALUE_CHECKS: dict[str, Callable[[Scale], Iterator[Finding]]] = {
+    "device": values.device,
+    "frames": values.frames,
+    "snapshots": values.snapshots,
+    "teachers": values.teachers,
+    "losses": values.losses,
+    "reference_loop": values.reference_loop,
+    "global_model": global_model,
+    "averaging": averaging.averaging,
+    "process_groups": values.process_groups,
+    "cuda_graph": jobs.cuda_graph,
+    "room": jobs.room,
+    "deterministic_text": jobs.deterministic_text,
 }
-"""What each checks, and its time limit in seconds: about twice what it should need."""
-RANK_CHECKS: dict[str, tuple[Callable[[ranks.Job], Iterator[Finding]], float]] = {
-    "teachers_on_ranks": (ranks.teachers_on_ranks, 160),
-    "global_model_on_ranks": (ranks.global_model_on_ranks, 200),
-    "averaging_on_ranks": (averaging.averaging_on_ranks, 40),
-    "resuming_on_ranks": (resuming_on_ranks, 100),
-    "written_text_on_ranks": (jobs.written_text_on_ranks, 60),
-    "stops_on_ranks": (ranks.stops_on_ranks, 60),
+RANK_CHECKS: dict[str, Callable[[ranks.Job], Iterator[Finding]]] = {
+    "teachers_on_ranks": ranks.teachers_on_ranks,
+    "global_model_on_ranks": ranks.global_model_on_ranks,
+    "averaging_on_ranks": averaging.averaging_on_ranks,
+    "resuming_on_ranks": resuming_on_ranks,
+    "written_text_on_ranks": jobs.written_text_on_ranks,
+    "stops_on_ranks": ranks.stops_on_ranks,
 }
-"""The same for several ranks. With fewer GPUs than ranks, they run on CPUs."""
-MAX_TOTAL_S = 880.0
-"""For all of them. Starting takes some seconds before that, and ending what has been stopped some after it."""
+"""With fewer GPUs than ranks, they run on CPUs."""
+SPEED_CHECKS: dict[str, Callable[[Scale], Iterator[Finding]]] = {
+    "step_times": speed.step_times,
+    "loss_parts": speed.loss_parts,
+    "teacher_stream": speed.teacher_stream,
+    "exchange_stall": speed.exchange_stall,
+    "member_exchange": speed.member_exchange,
+    "codec": speed.codec,
+    "profile": speed.profile,
+}
+CHECKS = VALUE_CHECKS | SPEED_CHECKS
+"""Those of one device."""
+LIMIT_S = 600.0
+"""For each check. It is to end one that hangs, and not one that compiles on the two cores of a notebook."""
 _TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2")
 
 
-def main(names: Sequence[str]) -> int:
-    """Run the named check, or all. Returns the exit status; 2 for a name that does not exist, or without a GPU."""
-    known = [*RANK_CHECKS] if dist.is_torchelastic_launched() else [*RANK_CHECKS, *CHECKS]
-    if unknown := [name for name in names if name not in known]:
+def main(arguments: Sequence[str]) -> int:
+    """Run the named checks, or all. Returns the exit status; 2 for a name that does not exist, or without a GPU."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.gpu_check", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="CHECK", help="by default, all")
+    parser.add_argument(
+        "--tiny", action="store_true", help="try the checks of one device on the CPU, with tiny models"
+    )
+    options = parser.parse_args(arguments)
+    is_rank = dist.is_torchelastic_launched()
+    known = [
+        *(
+            RANK_CHECKS
+            if is_rank
+            else CHECKS
+            if options.tiny
+            else (*VALUE_CHECKS, *RANK_CHECKS, *SPEED_CHECKS)
+        )
+    ]
+    wanted = options.names or known
+    if unknown := [name for name in wanted if name not in known]:
         print(f"no check {unknown[0]!r}: choose from {', '.join(known)}", file=sys.stderr)
         return 2
-    if dist.is_torchelastic_launched():
-        return _run_as_rank(names or known)
-    end_s, wanted = time.monotonic() + MAX_TOTAL_S, names or known
-    possible = [name for name in wanted if name in RANK_CHECKS or torch.cuda.is_available()]
-    has_passed = [run(name, GPU) if names and name in CHECKS else run_apart(name, end_s) for name in possible]
-    if len(possible) < len(wanted):
+    if is_rank:
+        return _run_as_rank(wanted)
+    if options.tiny:
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+        return _conclude({name: run(name, TINY) for name in wanted})
+    num_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    if not num_gpus and CHECKS.keys() & wanted:
         print(
             "PyTorch finds no GPU here, so only the checks of several ranks can run, on CPUs: is its build for CUDA, and "
             "the driver loaded?",
             file=sys.stderr,
         )
-    return 1 if not all(has_passed) else 2 if len(possible) < len(wanted) else 0
+        return _conclude({name: run_apart(name) for name in wanted if name in RANK_CHECKS}) or 2
+    if num_gpus == 1 and not options.names:
+        print("There is one GPU, so the checks of several ranks are left out.", file=sys.stderr)
+        wanted = [*CHECKS]
+    if len(wanted) == 1 and wanted[0] in CHECKS:
+        return 0 if run(wanted[0], GPU.fitting(torch.cuda.mem_get_info(GPU.device)[0])) else 1
+    return _conclude({name: run_apart(name) for name in wanted})
+
+
+def _conclude(has_passed: Mapping[str, bool]) -> int:
+    failed = [name for name in has_passed if not has_passed[name]]
+    which = f" These have not: {', '.join(failed)}" if failed else ""
+    print(f"{len(has_passed) - len(failed)} of {len(has_passed)} checks have passed.{which}", file=sys.stderr)
+    return 1 if failed else 0
 
 
 def _run_as_rank(names: Sequence[str]) -> int:
@@ -86,7 +120,7 @@ def _run_as_rank(names: Sequence[str]) -> int:
     job, has_passed = ranks.Job.start(), True
     where = f"{dist.get_world_size()} ranks on {job.device.type}, with {dist.get_backend()}"
     for name in names:
-        check, _ = RANK_CHECKS[name]
+        check = RANK_CHECKS[name]
         start_s = time.perf_counter()
         for finding in itertools.chain([Finding("where it runs", where, "none", None)], check(job)):
             if dist.get_rank() == 0:
@@ -100,7 +134,7 @@ def _run_as_rank(names: Sequence[str]) -> int:
 def run(name: str, scale: Scale) -> bool:
     """Run a check in this process and print its findings. Returns whether none has failed."""
     has_passed, start_s = True, time.perf_counter()
-    check, _ = CHECKS[name]
+    check = CHECKS[name]
     try:
         for finding in check(scale):
             _print(name, finding, start_s)
@@ -113,10 +147,9 @@ def run(name: str, scale: Scale) -> bool:
     return has_passed
 
 
-def run_apart(name: str, end_s: float) -> bool:
-    """Run a check in a new process, and end it at its time limit or at `end_s`, by `time.monotonic`."""
-    launcher, limit_s = (_TORCHRUN, RANK_CHECKS[name][1]) if name in RANK_CHECKS else ((), CHECKS[name][1])
-    limit_s = max(0.0, min(limit_s, end_s - time.monotonic()))
+def run_apart(name: str, limit_s: float = LIMIT_S) -> bool:
+    """Run a check in a new process, and end it at the time limit."""
+    launcher = _TORCHRUN if name in RANK_CHECKS else ()
     start_s = time.perf_counter()
     with subprocess.Popen([sys.executable, *launcher, "-m", "benchmarks.gpu_check", name]) as process:
         try:
@@ -144,6 +177,7 @@ def _print(check: str, finding: Finding, start_s: float) -> None:
         "value": finding.value,
         "expected": finding.expected,
         "passed": finding.passed,
+        "on_target": finding.on_target,
         "seconds": time.perf_counter() - start_s,
     }
     rounded = json.loads(json.dumps(line), parse_float=lambda digits: float(f"{float(digits):.3g}"))

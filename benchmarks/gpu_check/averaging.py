@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
@@ -42,10 +43,11 @@ class _Site:
         self._optimizer = torch.optim.SGD(self.model.parameters(), 0.05)
         self.events: list[Event] = []
         other = "ab".replace(name, "")
+        self._board, self._exchange = board, board.exchange(name, other, on_event=self.events.append)
         self.codistiller = make_codistiller(
             self.model,
             _CONFIG,
-            exchange=board.exchange(name, other, on_event=self.events.append),
+            exchange=self._exchange,
             teachers=[{other: 1.0}],
             validate=self.validate,
             num_steps=_NUM_STEPS,
@@ -56,9 +58,19 @@ class _Site:
     def validate(self, model: nn.Module) -> Tensor:
         return functional.cross_entropy(model(self._inputs[-1]), self._inputs[-1, :, :4].argmax(1))
 
+    def _share_checkpoints(self) -> None:
+        """Only rank 0 publishes, and each rank has a board of its own. At a real site, all read the node's store."""
+        newest = [self._board.newest]
+        dist.broadcast_object_list(newest)
+        if dist.get_rank():
+            self._board.newest = newest[0]
+        self._exchange.inbox()
+
     def take_turn(self) -> bool:
         """Returns whether the site has more to do."""
         codistiller = self.codistiller
+        if dist.is_initialized():
+            self._share_checkpoints()
         if codistiller.is_held:
             codistiller.poll()
         elif codistiller.num_steps < _NUM_STEPS:
@@ -85,7 +97,13 @@ def _check(name: str, device: torch.device, spread: Spread) -> Iterator[Finding]
     kinds = (WeightsAdopted, WeightsAveraged, WaitEnded, FinalMeanTried)
     lacking = [kind.name for kind in kinds if not any(isinstance(each, kind) for each in events)]
     lacking += [each.why for each in events if isinstance(each, WorkerWarned)]
-    yield Finding(f"{name}: what is lacking, and warnings", lacking, "none", not lacking)
+    if not dist.is_initialized() or dist.get_rank() == 0:  # the others report no events
+        yield Finding(f"{name}: what is lacking, and warnings", lacking, "none", not lacking)
+    if dist.is_initialized():
+        own = nn.utils.parameters_to_vector([*fast.model.parameters(), *slow.model.parameters()]).detach()
+        dist.all_gather(of_ranks := [torch.empty_like(own) for _ in range(dist.get_world_size())], own)
+        are_same = all(map(own.equal, of_ranks))
+        yield Finding(f"{name}: the ranks' weights", are_same, "the same bits", are_same)
     with torch.no_grad():
         loss = max(float(site.validate(site.model.eval())) for site in (fast, slow))
     yield Finding(f"{name}: validation loss", loss, "below 1.1; guessing has 1.39", loss < 1.1)

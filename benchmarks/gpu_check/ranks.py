@@ -24,7 +24,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding
+from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding, half_precision
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill import HeadLogits
 from p2pcodistill.assembly.joining import make_codistiller
@@ -115,7 +115,8 @@ def _replicate(model: Any, job: Job) -> nn.Module:
 
 
 def _shard(model: Any, job: Job, mesh: Any = None) -> nn.Module:
-    policy = MixedPrecisionPolicy(torch.bfloat16 if job.is_gpu else None, torch.float32)
+    has_bfloat16 = half_precision(job.device) == torch.bfloat16
+    policy = MixedPrecisionPolicy(torch.bfloat16 if has_bfloat16 else None, torch.float32)
     mesh = mesh or init_device_mesh(job.device.type, (dist.get_world_size(),))
     for module in (*model.blocks, model):
         fully_shard(module, mesh=mesh, mp_policy=policy)
@@ -161,9 +162,12 @@ class _Site:
         self._job, self._is_fused = job, is_fused
         self.inner = Model(job)
         self.model = WAYS[way](self.inner, job)
-        self.optimizer = (optimizer_type or torch.optim.SGD)(self.model.parameters(), lr=rate)
+        is_split = WAYS[way] in (_split, _split_and_shard)
+        # CUDA's default updates all weights in one operator, which refuses DTensors beside plain tensors.
+        one_by_one = {"foreach": False} if is_split else {}
+        self.optimizer = (optimizer_type or torch.optim.SGD)(self.model.parameters(), lr=rate, **one_by_one)
         self._options: dict[str, Any] = {"forward": self._teach, "outputs": "classes"}
-        if WAYS[way] in (_split, _split_and_shard):
+        if is_split:
             self._options["make_teacher"] = lambda: WAYS[way](Model(job), job)
         self.events: list[Event] = []
         self.has_distilled = False
@@ -291,7 +295,7 @@ def teachers_on_ranks(job: Job) -> Iterator[Finding]:
         return site, exchange
 
     expected = taught("DDP", is_fused=False)[0].weights()
-    num_weights, bound = len(expected), 0.1 if job.is_gpu else 0.001  # FSDP2 computes in bf16 there
+    num_weights, bound = len(expected), 0.1 if job.is_gpu else 0.001  # FSDP2 may compute in bf16 there
     for way in WAYS:
         site, exchange = taught(way)
         error = _distance(site.weights(), expected, job)

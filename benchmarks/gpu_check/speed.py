@@ -61,8 +61,8 @@ def _compare(
         if scale.is_gpu:
             value["peak_gb"] = torch.cuda.max_memory_allocated(scale.device) / 1e9
         expected = f"a ratio of at most {max_ratio}" if num_teachers == 1 else ""
-        passed = ratio <= max_ratio if num_teachers == 1 else None
-        yield Finding(f"{name}: {num_teachers} teachers", value, expected, passed)
+        on_target = ratio <= max_ratio if num_teachers == 1 else None
+        yield Finding(f"{name}: {num_teachers} teachers", value, expected, None, on_target)
         del student
         if scale.is_gpu:
             gc.collect()  # frees its memory before there is another
@@ -77,7 +77,9 @@ def loss_parts(scale: Scale) -> Iterator[Finding]:
         with mock.patch.object(losses, "_PART_NUMBERS", (numbers, of_cpu)):
             step_ms[numbers] = 1e3 * scale.time_s(student.step)
     is_best = step_ms[now] <= 1.03 * min(step_ms.values())
-    yield Finding("ms of a step, by logits at a time", step_ms, f"{now} within 3% of the fastest", is_best)
+    yield Finding(
+        "ms of a step, by logits at a time", step_ms, f"{now} within 3% of the fastest", None, is_best
+    )
 
 
 def teacher_stream(scale: Scale) -> Iterator[Finding]:
@@ -87,7 +89,7 @@ def teacher_stream(scale: Scale) -> Iterator[Finding]:
     stream = torch.cuda.Stream(scale.device) if scale.is_gpu else None  # type: ignore[no-untyped-call]
 
     def predict() -> None:
-        with torch.no_grad(), torch.autocast(scale.device.type, torch.bfloat16, enabled=scale.is_gpu):
+        with torch.no_grad(), student.autocast():
             teacher(student.inputs, None)
 
     def in_turn() -> None:
@@ -95,6 +97,8 @@ def teacher_stream(scale: Scale) -> Iterator[Finding]:
         student.step()
 
     def side_by_side() -> None:
+        if stream is not None:
+            stream.wait_stream(torch.cuda.current_stream(scale.device))
         with torch.cuda.stream(stream):
             predict()
         student.step()
@@ -102,19 +106,22 @@ def teacher_stream(scale: Scale) -> Iterator[Finding]:
             torch.cuda.current_stream(scale.device).wait_stream(stream)
 
     gain = 1 - scale.time_s(side_by_side) / scale.time_s(in_turn)
-    yield Finding("time saved", gain, "under 0.1: one stream will do", gain < 0.1)
+    yield Finding("time saved", gain, "under 0.1: one stream will do", None, gain < 0.1)
 
 
 def exchange_stall(scale: Scale) -> Iterator[Finding]:
     """How much longer training takes for each checkpoint that is published, comes back and is loaded."""
     step_s = scale.time_s(Student(scale, scale.large, ("tokyo",)).step)
+    gc.collect()  # frees that student's memory
     with _exchanging(scale) as student:
         stalls_s = [
             _interval_s(scale, student) - scale.interval_steps * step_s for _ in range(scale.num_exchanges)
         ]
         median_s = statistics.median(stalls_s)
         value = {"median_ms": 1e3 * median_s, "largest_ms": 1e3 * max(stalls_s), "step_ms": 1e3 * step_s}
-        yield Finding("time lost per exchange", value, "a median under half a step", median_s < step_s / 2)
+        yield Finding(
+            "time lost per exchange", value, "a median under half a step", None, median_s < step_s / 2
+        )
         if scale.is_gpu:
             waits = find_waits(functools.partial(_interval_s, scale, student))
             training = [line for line in waits if line.startswith("codistill/")]
@@ -155,7 +162,11 @@ def member_exchange(scale: Scale) -> Iterator[Finding]:
         cost = large_exchange.measure(Path(folder), *size, 2, scale.device)
     num_copies = cost.training_s / cost.copy_s
     yield Finding(
-        "copies to the host for which an exchange holds training", num_copies, "at most 5", num_copies <= 5
+        "copies to the host for which an exchange holds training",
+        num_copies,
+        "at most 5",
+        None,
+        num_copies <= 5,
     )
     yield Finding("seconds for which it does", cost.training_s, "", None)
     yield Finding("processor seconds of the other threads", cost.all_s - cost.training_s, "", None)
@@ -171,7 +182,7 @@ def codec(scale: Scale) -> Iterator[Finding]:
         place = "device" if on_device else "host"
         is_fast = encode_mb_s >= 400 and decode_mb_s >= 1000
         yield Finding(
-            f"reference on the {place}", value, "at least 400 and 1000 MB of fp16 a second", is_fast
+            f"reference on the {place}", value, "at least 400 and 1000 MB of fp16 a second", None, is_fast
         )
     student = Student(scale, scale.large)
     alone_s = scale.time_s(student.step)
@@ -192,7 +203,7 @@ def codec(scale: Scale) -> Iterator[Finding]:
             exchange.publish(replace(snapshots[number % 2], step=number))
 
         slowdown = scale.time_s(step) / alone_s - 1
-    yield Finding("slowdown while frames are encoded", slowdown, "at most 0.05", slowdown <= 0.05)
+    yield Finding("slowdown while frames are encoded", slowdown, "at most 0.05", None, slowdown <= 0.05)
 
 
 def profile(scale: Scale) -> Iterator[Finding]:
@@ -221,4 +232,4 @@ def profile(scale: Scale) -> Iterator[Finding]:
     yield Finding("parts on the GPU, ms", parts, "", None)
     calls = {event.key: event.count for event in events if event.key.startswith(_WAITS)}
     is_settled = not any(call.startswith("cudaHostAlloc") for call in calls)
-    yield Finding("calls that may wait", calls, "no cudaHostAlloc", is_settled if calls else None)
+    yield Finding("calls that may wait", calls, "no cudaHostAlloc", None, is_settled if calls else None)

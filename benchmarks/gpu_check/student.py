@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 import warnings
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +32,10 @@ from p2pcodistill.training.tasks.language_model.transformer import TransformerMo
 MAX_FRAME_BYTES = 1 << 34
 NEVER = 10**9
 _MAX_WAITING_STEPS = 100
+_FIXED_BYTES, _ROW_BYTES, _MAX_ROWS = 5e9, 2.2e9, 16
+"""What the large student may take with three teachers, CUDA's own memory included, and the largest batch."""
+_FLOAT16_LOSS_SCALE = 256.0
+"""Small gradients would vanish in float16. Adam's steps do not depend on their scale."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +46,15 @@ class Finding:
     value: Any
     expected: str
     passed: bool | None
+    on_target: bool | None = None
+    """Of a speed, which depends on the machine and so fails no check: whether it is as expected."""
+
+
+def half_precision(device: torch.device) -> torch.dtype | None:
+    """The 16 bits in which a GPU computes natively; a T4 or V100 only emulates bfloat16. None for a CPU."""
+    if device.type != "cuda":
+        return None
+    return torch.bfloat16 if torch.cuda.is_bf16_supported(including_emulation=False) else torch.float16
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +93,11 @@ class Scale:
     def is_gpu(self) -> bool:
         """Whether there is something to check that only GPUs have."""
         return self.device.type == "cuda"
+
+    def fitting(self, free_bytes: float) -> Scale:
+        """The same, with as large a batch for the large model as fits into this much memory."""
+        num_rows = min(max(int((free_bytes - _FIXED_BYTES) / _ROW_BYTES), 1), _MAX_ROWS)
+        return replace(self, large=replace(self.large, batch_size=num_rows))
 
     def synchronize(self) -> None:
         """Wait for everything that has been queued."""
@@ -129,14 +147,14 @@ def _transformer(width: int, num_layers: int, num_heads: int, window_tokens: int
 
 GPU = Scale(
     torch.device("cuda", 0),
-    small=Size(_transformer(384, 6, 6, 256), num_tokens=256, batch_size=64),
-    large=Size(_transformer(768, 12, 12, 1024), num_tokens=50_257, batch_size=16),  # GPT-2
+    small=Size(_transformer(384, 6, 6, 256), num_tokens=256, batch_size=16),
+    large=Size(_transformer(768, 12, 12, 1024), num_tokens=50_257, batch_size=4),  # GPT-2
     num_elements=(1 << 23) + 77,
     num_steps=20,
     num_exchanges=10,
     interval_steps=20,
 )
-"""10.9 and 124.4 million parameters."""
+"""10.9 and 124.4 million parameters, with batches for a GPU of 16 GB."""
 TINY = Scale(
     torch.device("cpu"),
     small=Size(_transformer(16, 1, 2, 8), num_tokens=31, batch_size=2),
@@ -147,7 +165,7 @@ TINY = Scale(
     interval_steps=4,
     compiles=False,
 )
-"""For the tests."""
+"""For `--tiny`, and the tests."""
 
 
 class Student:
@@ -170,6 +188,7 @@ class Student:
         process_group: ProcessGroup | None = None,
     ) -> None:
         self._device, self._has_targets = scale.device, has_targets
+        self._dtype = half_precision(scale.device)
         model = size.make_model(scale.device)
         tokens = torch.randint(size.num_tokens, (size.batch_size, size.config.window_tokens + 1))
         self.inputs, self.targets = tokens[:, :-1].to(scale.device), tokens[:, 1:].to(scale.device)
@@ -184,6 +203,7 @@ class Student:
             teachers=[dict.fromkeys(teachers, 1 / len(teachers))] if teachers else [],
             num_students=int(not is_frozen),
             forward=lambda model, inputs, state: model(inputs, state),
+            outputs="classes",
             process_group=process_group,
         )
         self.model = wrap(model)
@@ -195,15 +215,21 @@ class Student:
                 self.codistiller.step()
             raise RuntimeError("the teachers have not been loaded")
 
+    def autocast(self) -> torch.autocast:
+        """Mixed precision, on a GPU."""
+        return torch.autocast(self._device.type, self._dtype, enabled=self._dtype is not None)
+
     def step(self) -> None:
-        """One update, in the precision of the reference loop."""
-        with torch.autocast(self._device.type, torch.bfloat16, enabled=self._device.type == "cuda"):
+        """One update."""
+        with self.autocast():
             logits, _ = self.model(self.inputs, None)
             loss = functional.cross_entropy(logits.flatten(0, 1).float(), self.targets.flatten())
             with record_function("codistiller.loss"):
                 loss = loss + self.codistiller.loss(
                     logits, self.inputs, self.targets if self._has_targets else None
                 )
+        if self._dtype == torch.float16:
+            loss = _FLOAT16_LOSS_SCALE * loss
         self._optimizer.zero_grad()
         loss.backward()  # type: ignore[no-untyped-call]
         self._optimizer.step()

@@ -18,7 +18,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding, Scale, Student, find_waits
+from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding, Scale, Student, find_waits, half_precision
 from p2pcodistill.assembly.config import FramesConfig, GroupConfig, NodeConfig, TrainingConfig
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
@@ -55,9 +55,11 @@ def device(scale: Scale) -> Iterator[Finding]:
     chosen = choose_device(GroupConfig(), num_local_ranks=1, local_rank=0)
     yield Finding("device", str(chosen), str(scale.device), chosen == scale.device)
     precision = choose_precision(TrainingConfig(), chosen)
-    yield Finding(
-        "precision", str(precision), "torch.bfloat16", precision == torch.bfloat16 if scale.is_gpu else None
-    )
+    if scale.is_gpu:
+        expected = torch.bfloat16 if half_precision(chosen) == torch.bfloat16 else torch.float32
+        yield Finding("precision", str(precision), str(expected), precision == expected)
+    timed = {"autocast": str(half_precision(scale.device)), "large_batch_size": scale.large.batch_size}
+    yield Finding("what the checks on speed train with", timed, "", None)
 
 
 # --- frames and snapshots ---------------------------------------------------------------------------------------
@@ -263,7 +265,7 @@ def reference_loop(scale: Scale) -> Iterator[Finding]:
         )
         table = {
             "name": "berlin",
-            "task": {"data": [str(Path(__file__).parent.parent)], "max_held_out_bytes": 1000},
+            "task": {"data": [str(Path(__file__).parent)], "max_held_out_bytes": 1000},
             "training": {"batch_size": scale.small.batch_size, "seed": 0, **never},
             "codistillation": {"burn_in_steps": 0, "agreement_interval_steps": 1},
         }

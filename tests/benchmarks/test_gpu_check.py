@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -13,7 +12,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from benchmarks.gpu_check import __main__ as gpu_check
-from benchmarks.gpu_check import speed, values
+from benchmarks.gpu_check import values
 from benchmarks.gpu_check.student import TINY
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.reference import Reference
@@ -33,12 +32,9 @@ def read(capsys: pytest.CaptureFixture[str]) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("name", gpu_check.CHECKS)
-def test_every_check_runs_and_only_misses_bounds_on_speed(
-    name: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_every_check_passes(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     has_passed, findings = gpu_check.run(name, TINY), read(capsys)
-    is_on_speed = gpu_check.CHECKS[name][0].__module__ == speed.__name__
-    assert has_passed or is_on_speed, findings
+    assert has_passed, findings
 
 
 def damaged(*arguments: Any, **options: Any) -> Reference:
@@ -84,30 +80,35 @@ def test_what_is_wrong_does_not_pass(
 ) -> None:
     monkeypatch.setattr(owner, attribute, broken)
     assert not gpu_check.run(name, TINY)
-    assert not all(finding["passed"] for finding in read(capsys))
+    assert any(finding["passed"] is False for finding in read(capsys))
 
 
-@pytest.mark.parametrize(("limit_s", "rest_s"), [(0.01, 60.0), (60.0, 0.01), (60.0, -60.0)])
-def test_a_check_ends_at_its_time_limit_and_at_that_for_all(
-    limit_s: float, rest_s: float, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setitem(gpu_check.CHECKS, "device", (values.device, limit_s))
-    assert not gpu_check.run_apart("device", time.monotonic() + rest_s)
+def test_a_check_ends_at_its_time_limit(capsys: pytest.CaptureFixture[str]) -> None:
+    assert not gpu_check.run_apart("device", 0.01)
     assert [finding["value"] for finding in read(capsys)] == ["exceeded"]
 
 
-def test_without_a_gpu_only_the_ranks_are_checked(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("num_gpus", "expected", "status", "said"),
+    [
+        (0, [*gpu_check.RANK_CHECKS], 2, "no GPU"),
+        (1, [*gpu_check.VALUE_CHECKS, *gpu_check.SPEED_CHECKS], 0, "left out"),
+        (2, [*gpu_check.VALUE_CHECKS, *gpu_check.RANK_CHECKS, *gpu_check.SPEED_CHECKS], 0, "25 of 25"),
+    ],
+)
+def test_a_machine_gets_the_checks_that_suit_it_and_values_come_first(
+    num_gpus: int,
+    expected: list[str],
+    status: int,
+    said: str,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert not torch.cuda.is_available()
     names: list[str] = []
-    monkeypatch.setattr(gpu_check, "run_apart", lambda name, _: not names.append(name))
-    assert gpu_check.main([]) == 2 and names == [*gpu_check.RANK_CHECKS]
-    assert "no GPU" in capsys.readouterr().err
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("name", gpu_check.RANK_CHECKS)
-def test_a_check_of_two_ranks_passes_under_torchrun(name: str, capfd: pytest.CaptureFixture[str]) -> None:
-    assert gpu_check.main([name]) == 0
-    assert any(finding["passed"] for finding in read(capfd))
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: num_gpus > 0)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: num_gpus)
+    monkeypatch.setattr(gpu_check, "run_apart", lambda name: not names.append(name))
+    assert gpu_check.main([]) == status and names == expected
+    assert said in capsys.readouterr().err
+    monkeypatch.setattr(gpu_check, "run_apart", lambda name: name != expected[1])
+    assert gpu_check.main([]) == 1 and expected[1] in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""The checks of `make gpu-check` that look for waits, with the branches that only a GPU takes."""
+"""The checks of `make gpu-check`, with the branches that only a GPU takes. Like a T4, this one lacks bfloat16."""
 
 from dataclasses import replace
 
@@ -6,18 +6,19 @@ import pytest
 import torch
 from gpu import hardware
 
-from benchmarks.gpu_check import global_model, values
+from benchmarks.gpu_check import global_model, speed, values
 from benchmarks.gpu_check.__main__ import CHECKS
-from benchmarks.gpu_check.student import TINY
+from benchmarks.gpu_check.student import GPU, TINY, Size, Student
 from benchmarks.large_models import large_exchange
 from p2pcodistill.core.codistill import erased_writes
+from p2pcodistill.core.teachers import losses
 from p2pcodistill.federated.global_model import vectors
 
+NEED_CUDA = ("process_groups", "cuda_graph", "room", "profile")
+"""They ask NCCL, the driver or the profiler. tests/benchmarks runs their other branches."""
 
-@pytest.mark.parametrize(
-    "name",
-    ["global_model", "losses", "averaging"],
-)
+
+@pytest.mark.parametrize("name", [name for name in CHECKS if name not in NEED_CUDA])
 def test_a_check_passes(name, gpu, monkeypatch):
     def find_waits(run):
         gpu.waits.clear()
@@ -26,11 +27,33 @@ def test_a_check_passes(name, gpu, monkeypatch):
             wait for wait in gpu.waits if "is synchronised" not in wait
         ]  # which PyTorch does not warn of either
 
-    for module in (global_model, values):
+    for module in (global_model, speed, values):
         monkeypatch.setattr(module, "find_waits", find_waits)
-    check, _ = CHECKS[name]
-    findings = list(check(replace(TINY, device=torch.device("cuda", 0))))
+    for function, answer in {
+        "get_device_name": lambda: "pretended",
+        "nccl.version": lambda: (2, 0),
+        "_sleep": lambda _: None,
+        "memory_stats": lambda *_, **__: {"requested_bytes.all.current": gpu.num_bytes["cuda:0"]},
+        "reset_peak_memory_stats": lambda *_: gpu.reset_peaks(),
+    }.items():
+        monkeypatch.setattr(f"torch.cuda.{function}", answer)
+    monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # which a check would set for good
+    monkeypatch.setattr(large_exchange, "INTERVAL_STEPS", 6)
+    findings = list(CHECKS[name](replace(TINY, device=torch.device("cuda", 0))))
     assert findings and not [finding for finding in findings if finding.passed is False]
+
+
+@pytest.mark.parametrize("free_bytes", [7.5e9, 15.5e9])
+def test_the_large_student_and_three_teachers_fit_with_a_fifth_to_spare(free_bytes, gpu, monkeypatch):
+    """With a 32nd of the width, the window and the vocabulary, weights and activations take a 1024th of the memory."""
+    large = GPU.fitting(free_bytes).large
+    shrunk = {key: getattr(large.config, key) // 32 for key in ("hidden_size", "window_tokens")}
+    size = Size(large.config.model_copy(update=shrunk), large.num_tokens // 32, large.batch_size)
+    monkeypatch.setattr(losses, "_PART_NUMBERS", [each // 1024 for each in losses._PART_NUMBERS])
+    student = Student(GPU, size, ("tokyo", "lima", "oslo"))
+    student.step()
+    student.step()
+    assert 0.4 * free_bytes < 1024 * gpu.peak_bytes["cuda:0"] < 0.8 * free_bytes
 
 
 def test_a_large_member_copies_on_a_stream_of_its_own_and_never_waits_for_that(gpu, monkeypatch, tmp_path):
