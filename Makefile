@@ -24,11 +24,12 @@ ARGS ?=
 PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 
 # What the GPU check imports, besides PyTorch. Pip adds what these need.
-GPU_PACKAGES := blake3 blosc2 cryptography msgpack networkx numpy pcodec psutil pydantic pyzmq rich safetensors tomli-w
+GPU_PACKAGES = $(if $(filter 3.11% 3.12% 3.13%,$(GPU_PYTHON)),backports.zstd) \
+  blake3 blosc2 cryptography msgpack networkx numpy pcodec psutil pydantic pyzmq rich safetensors tomli-w
 GPU_BUNDLE := build/gpu-check
 GPU_PYTHON ?= 3.12
 
-.PHONY: demo reproduce test test-all test-newest quick fuzz soak check docs site bench bench-peers gpu-check gpu-bundle clean help
+.PHONY: demo reproduce test test-all test-newest quick fuzz soak check docs site bench bench-peers gpu-check gpu-bundle test-gpu-bundle clean help
 
 demo: $(DEMO_READY) ## two sites codistil on real text, with a live view; ends with a table and a report
 	$(BIN)/p2pcodistill simulate simulations/pair.toml $(ARGS)
@@ -87,16 +88,20 @@ bench-peers: $(READY) $(PEERS_READY) ## against Flower (with BANKING77=FOLDER, w
 	$(BIN)/python -m benchmarks $(ARGS) versus_torchft $(TEXTS)
 	$(BIN)/python -m benchmarks $(ARGS) exchange_vs_hivemind
 
-gpu-check: $(READY) ## does it work on this machine's GPUs, alone and as two ranks, and how fast? At most 15 minutes (ARGS="step_times" for one check)
+gpu-check: $(DEMO_READY) ## does it work on this machine's GPUs, alone and as two ranks, and how fast? (ARGS="step_times" for one check)
 	$(BIN)/python -m benchmarks.gpu_check $(ARGS)
 
-gpu-bundle: $(READY) ## build/gpu-check.tar.gz: the same for a machine with PyTorch where nothing can be installed
+gpu-bundle: $(DEMO_READY) ## build/gpu-check.tar.gz: the same for a machine with PyTorch where nothing can be installed
 	rm -rf $(GPU_BUNDLE)
-	$(BIN)/pip install --quiet --no-compile --only-binary=:all: --python-version $(GPU_PYTHON) \
+	$(BIN)/python -m pip install --quiet --no-compile --only-binary=:all: --python-version $(GPU_PYTHON) \
 	  $(foreach glibc,2_17 2_26 2_27 2_28,--platform manylinux_$(glibc)_x86_64) --platform manylinux2014_x86_64 \
 	  --constraint constraints.txt --target $(GPU_BUNDLE) $(GPU_PACKAGES)
 	tar -c --exclude=__pycache__ p2pcodistill benchmarks | tar -x -C $(GPU_BUNDLE)
 	tar -czf $(GPU_BUNDLE).tar.gz -C build gpu-check
+
+test-gpu-bundle: $(READY) ## build that archive, and run its checks with tiny models in an environment that only has PyTorch
+	$(MAKE) gpu-bundle GPU_PYTHON=$$($(BIN)/python -c 'import sys; print(*sys.version_info[:2], sep=".")')
+	$(BIN)/python tests/try_gpu_bundle.py $(GPU_BUNDLE).tar.gz
 
 clean: ## remove the virtual environments and caches, but not runs/
 	rm -rf $(VENV) $(PEERS) $(NEWEST) .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis build *.egg-info
