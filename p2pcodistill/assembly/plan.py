@@ -159,7 +159,8 @@ class SitePlan(CorePlan[NodeConfig]):
     def burn_in_warning(self) -> str | None:
         """What to do if the site would finish before it may learn from its teachers. A script does not tell its steps."""
         config = self._config
-        num_steps, burn_in_steps = config.training.num_steps, config.codistillation.burn_in_steps
+        num_steps = config.training.num_steps
+        burn_in_steps = config.codistillation.burn_in_of(num_steps)
         if (
             config.has_own_training
             or config.global_model

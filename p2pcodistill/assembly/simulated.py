@@ -174,7 +174,7 @@ def check_trial(codistiller: Codistiller, num_steps: float, lacking: str | None)
         raise ConfigError(
             f"the comparison with training alone needs validation losses: give the trainer {lacking}"
         )
-    burn_in_steps = codistiller.context.config.burn_in_steps
+    burn_in_steps = codistiller.context.config.burn_in_of(num_steps)
     if codistiller.has_teachers and not codistiller.has_budget and 0 < num_steps <= burn_in_steps:
         why = (
             f"all {num_steps} steps will be burn-in: train for longer, or lower codistillation.burn_in_steps"

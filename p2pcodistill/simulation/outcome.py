@@ -202,7 +202,8 @@ def _describe_burn_ins(scenario: ScenarioConfig) -> list[str]:
     return [
         f"{name} never learnt from a teacher, because its codistillation.burn_in_steps last for the whole training."
         for name, of_arm in codistilled
-        if of_arm.global_model is None and of_arm.codistillation.burn_in_steps >= of_arm.training.num_steps
+        if of_arm.global_model is None
+        and of_arm.codistillation.burn_in_of(of_arm.training.num_steps) >= of_arm.training.num_steps
     ]
 
 

@@ -218,7 +218,7 @@ class WithTeachers(Collaboration):
             self._wait_for_training()
         start_s = time.perf_counter()
         if self._publisher is not None:
-            self._publisher.update_average(step)
+            self._publisher.update_average(step, self._progress.length(step))
         self.rounds.conclude(step)
         if is_due:
             self._run_clock.note_exchange(step)
@@ -304,7 +304,7 @@ class WithTeachers(Collaboration):
         """Publish the student at the end of training. Returns the seconds that it took."""
         self._is_held = False
         self._at_end = self._at_end or (step, self.rounds.newest)
-        if self._publisher is None or (self.stop_requested and step < self._config.burn_in_steps):
+        if self._publisher is None or (self.stop_requested and step < self._run_clock.burn_in_steps(step)):
             return 0.0
         self._wait_for_training()
         start_s = time.perf_counter()

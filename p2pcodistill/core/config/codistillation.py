@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from p2pcodistill.core.config.strict import (
     NonNegativeFloat,
@@ -18,6 +18,12 @@ from p2pcodistill.errors import ConfigError
 USUAL_MIN_EXCHANGES = 30
 """What a site agrees to with `codistillation.wait_s` or `--wait`, unless it sets a key of `CHOSEN_PACE`."""
 CHOSEN_PACE = frozenset({"exchange_interval_steps", "min_exchanges"})
+USUAL_BURN_IN_STEPS = 200
+
+
+def burn_in_within(default_steps: int, length: float | None) -> int:
+    """A default burn-in, cut to a tenth of a run of `length` steps, if that is known."""
+    return int(min(default_steps, max(1, length / 10))) if length else default_steps
 
 
 class CodistillationConfig(StrictModel):
@@ -26,9 +32,9 @@ class CodistillationConfig(StrictModel):
     start: Literal["fresh", "teacher"] = "fresh"
     """How a site with nothing to resume starts. `fresh`: with a new model; `teacher`: wait for a teacher's checkpoint, then
     start from its weights and step."""
-    burn_in_steps: NonNegativeInt = 200
-    """Steps before distillation starts, as in the paper: early teachers know little, and models should stay diverse. With
-    `averaging_share = "auto"`, the default is 0."""
+    burn_in_steps: NonNegativeInt = USUAL_BURN_IN_STEPS
+    """Steps before distillation starts, as in the paper: early teachers know little, and models should stay diverse. The
+    default is at most a tenth of a run whose length is known, and 0 with `averaging_share = "auto"`."""
     ramp_steps: NonNegativeInt = 0
     """Steps after burn-in over which the distillation weight grows from 0; 0: full weight at once, as in the paper."""
     exchange_interval_steps: PositiveInt = 50
@@ -104,6 +110,22 @@ class CodistillationConfig(StrictModel):
                 "averaging_share needs teachers as exact as the student's own weights: leave out teacher_precision"
             )
         return self
+
+    @property
+    def _has_usual_burn_in(self) -> bool:
+        return self.burn_in_steps == USUAL_BURN_IN_STEPS and "burn_in_steps" not in self.model_fields_set
+
+    @model_serializer(mode="wrap")
+    def _leave_burn_in_open(self, serialize: SerializerFunctionWrapHandler) -> Any:
+        """Written out, the default would look chosen to the ranks, and only they know the length of a script's run."""
+        table = serialize(self)
+        if self._has_usual_burn_in:
+            table.pop("burn_in_steps", None)
+        return table
+
+    def burn_in_of(self, length: float | None) -> int:
+        """The steps of burn-in in a run of `length` steps; None if that is unknown."""
+        return burn_in_within(self.burn_in_steps, length if self._has_usual_burn_in else None)
 
     @property
     def fixed_weight(self) -> float:

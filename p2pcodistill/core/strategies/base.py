@@ -143,6 +143,10 @@ class Context:
     write: Write | None = None
     """The script's own sampler of text."""
 
+    def length(self, step: int) -> float | None:
+        """The steps of the site's whole run, as far as that is known after `step` updates."""
+        return None if self.link is None else self.link.run_clock.known_length(step)
+
     def trusted_teachers(self) -> dict[str, nn.Module]:
         """The loaded teachers with the student's definition that are not gated, expired or revoked.
 

@@ -27,7 +27,7 @@ from p2pcodistill.core.teachers.head_logits import computed, gather_like
 from p2pcodistill.core.teachers.outputs import Outputs
 from p2pcodistill.core.teachers.schedule import distillation_weight, in_turn, teachers_due
 from p2pcodistill.core.teachers.staleness import weigh_by_age
-from p2pcodistill.core.telemetry.training_events import TeachersUnmeasured, TeachersWeighed
+from p2pcodistill.core.telemetry.training_events import BurnInPlanned, TeachersUnmeasured, TeachersWeighed
 from p2pcodistill.errors import ConfigError
 
 
@@ -121,8 +121,11 @@ class Distillation(Teaching):
         self._inference = Inference(context, distils=context.config.fixed_weight > 0)
         self._same_batch = SameBatch(context)
         if self._fits_weights and self._bank.teachers:
-            self.fit = TeacherFit(context.judge, context.config, context.schedule, context.limits)
+            self.fit = TeacherFit(
+                context.judge, context.config, context.schedule, context.limits, context.length
+            )
         self._unmeasured: list[str] = []
+        self._length, self._told_burn_in = context.length, context.config.burn_in_steps
 
     def teacher_weights(self, step: int) -> dict[str, float]:
         """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank.
@@ -150,7 +153,9 @@ class Distillation(Teaching):
         )
 
     def _weight(self, step: int) -> float:
-        return 0.0 if self._gate.outputs.kind == "none" else distillation_weight(self._config, step)
+        if self._gate.outputs.kind == "none":
+            return 0.0
+        return distillation_weight(self._config, step, self._length(step))
 
     def _eligible(self, step: int) -> dict[str, float]:
         """The teachers whose turn it is, and whose checkpoint has been loaded and is within the limits, gated or not; with
@@ -223,6 +228,15 @@ class Distillation(Teaching):
     def after_update(self, step: int) -> None:
         self._inference.after_update(step)
         self._same_batch.after_update()
+        self._tell_burn_in(step)
+
+    def _tell_burn_in(self, step: int) -> None:
+        """The node only knows that of the site's file. Once burn-in is over, another length changes nothing."""
+        num_steps, told = self._config.burn_in_of(self._length(step)), self._told_burn_in
+        is_open = told == self._config.burn_in_steps or step <= max(num_steps, told)
+        if self._bank.teachers and is_open and num_steps != told:
+            self._told_burn_in = num_steps
+            self._report(BurnInPlanned(num_steps))
 
     def after_sync(self, step: int) -> None:
         if self.fit is not None:

@@ -77,11 +77,14 @@ class WrittenText(Teaching):
         self._verdicts: dict[str, _Verdict] = {}
         self._warned_of: set[str] = set()
 
+    def _weight(self, step: int) -> float:
+        return distillation_weight(self._config, step, self._context.length(step))
+
     def running(self, step: int) -> list[str]:
         """The teacher that writes for the next update, if any."""
         usable = self._bank.versions.keys() - self._context.limits.expired
         names = [name for name in teachers_due(self._config, self._context.schedule, step) if name in usable]
-        return [names[step % len(names)]] if names and distillation_weight(self._config, step) else []
+        return [names[step % len(names)]] if names and self._weight(step) else []
 
     # A script may compile its whole step. Unlike `compiler.disable`, this does not import the compiler yet.
     @torch._disable_dynamo  # type: ignore[attr-defined]
@@ -141,7 +144,7 @@ class WrittenText(Teaching):
                 if (known_BT := self._known_texts.get(name)) is not None:
                     is_sound = self._knows(teacher, known_BT) | self._knows(teacher, self._own_rows(batch))
                 self._verdicts[name] = _Verdict(is_sound, tokens_BT, knows_text)
-        weight = distillation_weight(self._config, step)
+        weight = self._weight(step)
         return weight * self._psi(teacher, tokens_BT) * self._verdicts[name].is_sound
 
     def _psi(self, teacher: nn.Module, tokens_BT: Tensor) -> Tensor:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -45,10 +45,16 @@ class TeacherFit:
     """One rank's part in fitting the weights of the teachers in `tables`, which take turns."""
 
     def __init__(
-        self, judge: Judge, config: CodistillationConfig, tables: Sequence[Collection[str]], limits: Limits
+        self,
+        judge: Judge,
+        config: CodistillationConfig,
+        tables: Sequence[Collection[str]],
+        limits: Limits,
+        length: Callable[[int], float | None],
     ) -> None:
         self._judge, self._config, self._tables, self._limits = judge, config, tables, limits
         self._bank, self._gate, self._ranks = judge.bank, judge.gate, judge.ranks
+        self._length = length
         self.weights: dict[str, float] = {}
         """Of the teachers that have been measured; the same on every rank."""
         self.repeats = Repeats(self._ranks)
@@ -102,7 +108,7 @@ class TeacherFit:
             name: each.step for name, each in self._bank.versions.items() if name not in self._limits.expired
         }
         is_first, self._has_tried = not self._has_tried, True
-        if not teachers or step < self._config.burn_in_steps:
+        if not teachers or step < self._config.burn_in_of(self._length(step)):
             if is_first and judge.has_function:
                 self._try_mixing()
             return

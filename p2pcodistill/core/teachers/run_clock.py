@@ -51,6 +51,14 @@ class RunClock:
         """The steps of the whole run."""
         return self._length_of(step) or ASSUMED_EXCHANGES * self._config.exchange_interval_steps
 
+    def known_length(self, step: int) -> float | None:
+        """The `length`, unless it is assumed."""
+        return self._length_of(step)
+
+    def burn_in_steps(self, step: int) -> int:
+        """The steps of the site's burn-in, as far as that is known after `step` updates."""
+        return self._config.burn_in_of(self._length_of(step))
+
     def progress(self, step: int) -> float:
         """The fraction of the run that is done after `step` updates."""
         return step / self.length(step)
@@ -77,12 +85,12 @@ class RunClock:
 
     def exchange_is_due(self, step: int) -> bool:
         """Whether to publish after `step` updates. A site that waits begins with an exchange, once burn-in is over."""
-        if not self._config.wait_s or step < self._config.burn_in_steps:
-            return exchange_is_due(self._config, step)
+        if not self._config.wait_s or step < self.burn_in_steps(step):
+            return exchange_is_due(self._config, step, self.known_length(step))
         if self.published is None or self.owes_exchange:
             return True
         if not self._goes_by_progress:
-            return exchange_is_due(self._config, step)
+            return exchange_is_due(self._config, step, self.known_length(step))
         return _exchange_at(self.progress(step), self.interval(step)) > self.last_exchange(step)
 
     def last_exchange(self, step: int) -> int:
@@ -132,7 +140,7 @@ class RunClock:
 
     def far(self, teacher: str, step: int) -> float:
         """The `lead` beyond which the two sites are far apart. What the site gains during burn-in does not count."""
-        burn_in = self._config.burn_in_steps / self.length(step)
+        burn_in = self.burn_in_steps(step) / self.length(step)
         return burn_in + max(FAR, FAR_EXCHANGES * self.interval_with(teacher, step))
 
 

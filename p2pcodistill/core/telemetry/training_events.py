@@ -199,6 +199,14 @@ class TeachersWeighed(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class BurnInPlanned(Event):
+    """The default burn-in has `num_steps` in a run of this length."""
+
+    name: ClassVar[str] = "burn-in-planned"
+    num_steps: int
+
+
+@dataclass(frozen=True, slots=True)
 class TeachersUnmeasured(Event):
     """After `step` updates, these `teachers`, and no others, are loaded, but do not teach until they have been measured."""
 

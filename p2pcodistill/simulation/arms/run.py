@@ -113,7 +113,8 @@ class ArmRun:
         """Whether sites average their weights after `num_steps`: at every multiple of the interval, and like codistilled
         sites also at the end of burn-in: after a long first interval, an average is much worse than what it is made of.
         """
-        return num_steps % self.interval_steps == 0 or num_steps == self.scenario.codistillation.burn_in_steps
+        burn_in_steps = self.scenario.codistillation.burn_in_of(self.scenario.training.num_steps)
+        return num_steps % self.interval_steps == 0 or num_steps == burn_in_steps
 
     @property
     def folder(self) -> Path:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 from pydantic import model_validator
 
 from p2pcodistill.assembly.config.tasks.table_format import simplified
+from p2pcodistill.core.config.codistillation import burn_in_within
 from p2pcodistill.core.config.strict import (
     Model,
     NonNegativeInt,
@@ -235,6 +236,10 @@ def take_suggestions(tables: Model) -> Model:
         # A default does not switch the global model on.
         if (table := getattr(tables, name, None)) is not None:
             tables.__dict__[name] = with_defaults(table, defaults)
+    if usual := task.suggested().get("codistillation", {}).get("burn_in_steps"):
+        found = tables.__dict__
+        fitting = {"burn_in_steps": burn_in_within(usual, found["training"].num_steps)}
+        found["codistillation"] = with_defaults(found["codistillation"], fitting)
     task.require_fitting(tables)
     if tables.task.exchanges_predictions:  # type: ignore[attr-defined]
         tables.codistillation.require_no_weights()  # type: ignore[attr-defined]

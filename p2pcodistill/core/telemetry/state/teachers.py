@@ -16,6 +16,7 @@ from p2pcodistill.core.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.training_events import (
+    BurnInPlanned,
     FinalMeanAwaited,
     ProgressTold,
     StepMeasured,
@@ -280,6 +281,8 @@ class TeacherTracker:
                 self.of(event.teacher).unmoved = event.why
             case NodeStarted():
                 self.burn_in_steps = event.burn_in_steps
+            case BurnInPlanned():
+                self.burn_in_steps = event.num_steps
             case GroupStarted():  # its ranks load their teachers again
                 self._has_swapped = self._is_over = False
                 self._gated_earlier = {name for name, teacher in self.teachers.items() if teacher.gated}

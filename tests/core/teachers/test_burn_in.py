@@ -1,0 +1,71 @@
+"""The default burn-in is at most a tenth of a run whose length is known."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from p2pcodistill import CodistillationConfig, Codistiller
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import BurnInPlanned
+from p2pcodistill.simulation.board import MemoryBoard
+
+
+@pytest.mark.parametrize(
+    ("table", "length", "expected"),
+    [
+        ({}, None, 200),
+        ({}, 5000, 200),
+        ({}, 125, 12),
+        ({}, 4, 1),
+        ({"burn_in_steps": 200}, 125, 200),
+        ({"averaging_share": "auto"}, 125, 0),
+    ],
+)
+def test_the_ranks_read_what_the_file_meant(table: dict[str, Any], length: int | None, expected: int) -> None:
+    config = CodistillationConfig(**table)
+    of_ranks = CodistillationConfig.model_validate_json(config.model_dump_json())
+    assert config.burn_in_of(length) == of_ranks.burn_in_of(length) == expected
+
+
+@pytest.mark.parametrize(
+    ("num_steps", "table", "expected"), [(40, {}, 4), (900, {}, 50), (40, {"burn_in_steps": 50}, 50)]
+)
+def test_the_default_of_a_task_is_cut_too(num_steps: int, table: dict[str, int], expected: int) -> None:
+    task = {"name": "table", "data": ["rows.csv"], "label_column": "y", "features": ["x"]}
+    site = {"name": "a", "task": task, "training": {"num_steps": num_steps}, "codistillation": table}
+    assert parse_model(NodeConfig, site, source="").codistillation.burn_in_of(num_steps) == expected
+
+
+@pytest.mark.parametrize("length", [{"num_steps": 60}, {"num_tokens": 60 * 8}])
+def test_a_short_run_is_taught_after_a_tenth_and_its_node_knows(length: dict[str, int]) -> None:
+    board, inputs, model = MemoryBoard(), torch.randn(8, 3), nn.Linear(3, 2)
+    events: list[Event] = []
+    sites = [
+        Codistiller(
+            model,
+            CodistillationConfig(weight=1.0, agreement_interval_steps=1),
+            exchange=board.exchange(name, teacher, on_event=events.append),
+            teachers=[{teacher: 1.0}],
+            progress=Progress(**length),
+        )
+        for name, teacher in ("ab", "ba")
+    ]
+    taught = set()
+    for step in range(12):
+        for site in sites:
+            if site.loss(model(inputs), inputs) > 0:
+                taught.add(step)
+            site.step()
+    assert 6 <= min(taught) <= 9 and sites[0].teacher_versions["b"].step == 6
+    assert [event for event in events if isinstance(event, BurnInPlanned)] == [BurnInPlanned(6)] * 2
+    state = SiteState()
+    state.learning.update(BurnInPlanned(6))
+    assert state.learning.burn_in_steps == 6
