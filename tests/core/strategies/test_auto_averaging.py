@@ -118,18 +118,6 @@ def test_sites_with_seeds_of_their_own_agree_on_a_start_and_gain() -> None:
         assert max(shares) == pytest.approx(1 / (1 + len(line[name])))
 
 
-@pytest.mark.parametrize(("shift", "is_told"), [(1, True), (0, False)])
-def test_a_site_is_told_of_a_neighbour_that_numbers_its_classes_differently(
-    shift: int, is_told: bool
-) -> None:
-    board = MemoryBoard()
-    site, other = Site(board, "a", "b", shift=shift), Site(board, "b", "a")
-    train(120, site, other)
-    other.codistiller.publish()
-    site.codistiller.finish()
-    assert ["classes= or local=" in each.why for each in site.told(WorkerWarned)] == [True] * is_told
-
-
 @pytest.mark.parametrize("seed", range(4))
 def test_ruined_weights_leave_no_trace(seed: int) -> None:
     board = MemoryBoard()

@@ -42,7 +42,7 @@ class FinalMean:
         self._student, self._bank, self._trials = context.teachers.student, context.teachers, trials
         self._link, self._limits, self._ranks = context.link, context.limits, context.ranks
         self._num_steps, self._clock = num_steps, context.clock
-        self._config, self._report, self._judge = context.config, context.report, context.judge
+        self._config, self._report = context.config, context.report
         self._deadline_s = context.clock() + context.config.final_average_wait_s
         self._has_reported = False
         self._names = trials.trained.last_names()
@@ -129,9 +129,6 @@ class FinalMean:
             if self._statistics:
                 self._set({name: own[name] for name in self._statistics})
                 losses[index, True] = self._loss(evaluate)
-        for index, (teachers, has_own) in enumerate(candidates):
-            if not has_own:
-                self._warn_of_other_task(teachers[0], min(losses[key] for key in losses if key[0] == index))
         best = min((key for key in losses if losses[key] < own_loss), key=losses.__getitem__, default=None)
         if best is None:
             self._set(own)
@@ -154,16 +151,6 @@ class FinalMean:
                 Move({name: state[name] for name in first}, Origin(first), 1.0).amounts(state)
             )
         return best_loss
-
-    def _warn_of_other_task(self, name: str, loss: float) -> None:
-        """The rule takes full means with any neighbour, and one whose labels contradict the site's does harm."""
-        if self._trials.start_loss is not None and loss > self._trials.start_loss:
-            self._judge.warn(
-                f"task of {name}",
-                f"the last weights of {name} do worse on this site's validation than those that it began with. Unlike "
-                "inputs can explain that. But if labels mean other things there, averaging does harm: pass join classes= or "
-                "local=. --baseline shows whether this site has gained",
-            )
 
     def _loss(self, evaluate: Evaluate) -> float:
         """As rank 0 sees it."""
