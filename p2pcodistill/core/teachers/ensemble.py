@@ -22,6 +22,7 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.teachers.bank import TeacherBank, own_containers
 from p2pcodistill.core.teachers.mixture import MAX_KEPT_BYTES, mix
 from p2pcodistill.core.teachers.outputs import Outputs
+from p2pcodistill.core.teachers.stance import compiler_stance
 from p2pcodistill.core.teachers.writing import CACHE_KEYS
 
 _LOSS_FUNCTIONS: dict[str, tuple[Callable[..., Tensor], ...]] = {
@@ -116,7 +117,7 @@ class Ensemble:
         self._num_calls = 0
         self._is_broken = False
         # Compiled code around the student would not notice a mixture, or would keep it.
-        with torch.compiler.set_stance("force_eager"), self._patches:
+        with compiler_stance("force_eager"), self._patches:
             self._patch()
             loss = self._validate()
         if self._on_any_rank(self._has_mismatch):
@@ -139,7 +140,7 @@ class Ensemble:
         """Within a call, the student is as ever: what it compiles stays fused, and what it replicates is its own."""
         self._patches.close()
         try:
-            with torch.compiler.set_stance("default"):
+            with compiler_stance("default"):
                 return self._answer(path, forward, args, kwargs)
         finally:
             self._patch()

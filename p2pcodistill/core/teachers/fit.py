@@ -108,9 +108,9 @@ class TeacherFit:
             name: each.step for name, each in self._bank.versions.items() if name not in self._limits.expired
         }
         is_first, self._has_tried = not self._has_tried, True
+        if is_first and judge.has_function:
+            self._try_mixing()
         if not teachers or step < self._config.burn_in_of(self._length(step)):
-            if is_first and judge.has_function:
-                self._try_mixing()
             return
         is_outdated = schedule.is_outdated(step, teachers) or (judge.can_mix and not self._is_from_validation)
         is_due = is_outdated or step >= schedule.due_step
@@ -128,7 +128,8 @@ class TeacherFit:
     # --- by the site's validation ----------------------------------------------------------------------------------------
 
     def _try_mixing(self) -> None:
-        """Whatever the teachers' weights are: what fails, or needs too much memory, should not do so after burn-in."""
+        """Whatever the teachers' weights are: what fails, or needs too much memory, should not do so after burn-in.
+        And what only takes time once, such as an import or the tuning of kernels, should not count as the cost of a fit."""
         with self._judge.asking("trial"), contextlib.suppress(UnusableError):
             loss_of, _ = self._judge.mixtures(self._bank.teachers, self._num_classes, is_trial=True)
             most = max(self._tables, key=len)

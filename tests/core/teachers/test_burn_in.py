@@ -1,4 +1,4 @@
-"""The default burn-in is at most a tenth of a run whose length is known."""
+"""Teachers get to teach in a short run: neither burn-in nor the first fit takes much of it."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.teachers.judge import Judge
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import BurnInPlanned
+from p2pcodistill.core.telemetry.training_events import BurnInPlanned, TeachersWeighed
 from p2pcodistill.simulation.board import MemoryBoard
 
 
@@ -69,3 +70,37 @@ def test_a_short_run_is_taught_after_a_tenth_and_its_node_knows(length: dict[str
     state = SiteState()
     state.learning.update(BurnInPlanned(6))
     assert state.learning.burn_in_steps == 6
+
+
+def test_what_only_the_first_mixture_costs_does_not_put_off_later_fits(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    board, inputs, labels = MemoryBoard(), torch.randn(8, 3), torch.arange(8) % 2
+    model, mixtures, events = nn.Linear(3, 2), Judge.mixtures, list[Event]()
+    spent_s = {"training": 0.0}
+
+    def slow_at_first(*arguments: Any, **options: Any) -> Any:
+        spent_s["importing"] = 1000.0
+        return mixtures(*arguments, **options)
+
+    monkeypatch.setattr(Judge, "mixtures", slow_at_first)
+    config = CodistillationConfig(burn_in_steps=0)
+    teacher = Codistiller(nn.Linear(3, 2), config, exchange=board.exchange("b", ""), teachers=[])
+    teacher.step()
+    teacher.publish()
+    site = Codistiller(
+        model,
+        config,
+        exchange=board.exchange("a", "b", on_event=events.append),
+        teachers=[{"b": 1.0}],
+        validate=lambda model: nn.functional.cross_entropy(model(inputs), labels),
+        clock=lambda: sum(spent_s.values()),
+    )
+    while not site.teacher_versions:
+        site.context.link.sync(0)
+    for _ in range(70):
+        spent_s["training"] += 1
+        site.loss(model(inputs), inputs, labels)
+        site.step()
+    fits = [event.step for event in events if isinstance(event, TeachersWeighed)]
+    assert fits[0] == 1 and len(fits) >= 3

@@ -6,10 +6,8 @@ Those of the student belong to other weights. Judged with them, a good mean look
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections.abc import Iterator
 
-import torch
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.distributed.meeting import has_any_failed
@@ -17,6 +15,7 @@ from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.batch import Batch, KeptBatch
 from p2pcodistill.core.teachers.copying import leaving_no_trace, same_random_numbers
 from p2pcodistill.core.teachers.sharding import reshard
+from p2pcodistill.core.teachers.stance import compiler_stance
 
 _MIN_ROWS, _MAX_BATCHES = 128, 4
 """The noise of fewer rows can raise the loss of the student above that of a worse mean."""
@@ -87,8 +86,5 @@ class FreshStatistics:
 
 
 def _uncompiled() -> contextlib.AbstractContextManager[object]:
-    """Each momentum would cost a compiled part one of the eight graphs that Dynamo keeps. Importing that takes seconds."""
-    if "torch._dynamo" not in sys.modules:
-        return contextlib.nullcontext()
-    stance: contextlib.AbstractContextManager[object] = torch.compiler.set_stance("force_eager")
-    return stance
+    """Each momentum would cost a compiled part one of the eight graphs that Dynamo keeps."""
+    return compiler_stance("force_eager")
