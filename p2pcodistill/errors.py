@@ -187,6 +187,10 @@ class SchemaMismatchError(RefusedError):
     reason = "wrong-schema"
 
 
+class OtherArchitectureError(SchemaMismatchError):
+    """The names or shapes of the model's own tensors differ."""
+
+
 class OtherColumnsError(SchemaMismatchError):
     """A model of a table reads other columns than this site's, which a person at one of the two has to correct."""
 

@@ -23,7 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.distributed.shards import full_tensor, is_sharded, to_local
-from p2pcodistill.errors import ConfigError, OtherColumnsError, SchemaMismatchError
+from p2pcodistill.errors import ConfigError, OtherArchitectureError, OtherColumnsError, SchemaMismatchError
 
 START = "p2pcodistill.start"
 """Name of the tensor that tells what the model started from (see `checkpoint.initial_weights`). It is no part of the
@@ -138,14 +138,16 @@ class Schema:
                     needed += self._propose_local(theirs) or ", or keep their heads at home with local="
                 raise SchemaMismatchError(f"all sites must {needed}")
             needed = "train the same architecture" + self._propose_local(theirs)
+            error: type[SchemaMismatchError] = OtherArchitectureError
             if there is None or here is None:
                 needed = "train the same architecture, and keep the same tensors local"
             elif there[1] == here[1]:
                 there, here, needed = (there[0],), (here[0],), "keep their weights in the same dtype"
-            raise SchemaMismatchError(
+                error = SchemaMismatchError
+            raise error(
                 f"the tensor {name!r} is {_describe(there)} there and {_describe(here)} here: all sites must {needed}"
             )
-        raise SchemaMismatchError(
+        raise OtherArchitectureError(
             "the tensors' ties differ from this site's model: all sites must train the same architecture"
         )
 

@@ -32,7 +32,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherSwapped,
     TrainingRefused,
 )
-from p2pcodistill.errors import RefusedError, SecondTrainingError
+from p2pcodistill.errors import OtherArchitectureError, RefusedError, SecondTrainingError
 
 
 class TeacherRounds:
@@ -219,8 +219,14 @@ class TeacherRounds:
                 self._exchange.forget(offer.teacher)
             refusal = candidate.refusal or RefusedError("another rank refused it")
             reason = refusal.reason if isinstance(refusal, RefusedError) else "unreadable"
+            why = str(refusal)
+            if isinstance(refusal, OtherArchitectureError):
+                why += (
+                    f'; or pass join teacher_models={{"{offer.teacher}": its model}} (without a script: set task in its '
+                    "[[peers]])"
+                )
             self._exchange.report(
-                TeacherRefused(step, offer.teacher, offer.incarnation, offer.step, reason, str(refusal))
+                TeacherRefused(step, offer.teacher, offer.incarnation, offer.step, reason, why)
             )
 
     def _load(self, candidate: Candidate, step: int) -> None:

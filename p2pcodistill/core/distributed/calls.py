@@ -25,7 +25,12 @@ _MIN_ATTACHED_BYTES = 1 << 16
 _MARKED: dict[str, Any] = {}
 _NAMES: dict[object, str] = {}
 _COLLECTIONS: dict[str, Callable[[Any], object]] = {"list": list, "tuple": tuple, "frozenset": frozenset}
-_PASSED_ON: list[type[Exception]] = [MemoryError, errors.RefusedError, *errors.RefusedError.__subclasses__()]
+_PASSED_ON: list[type[Exception]] = [
+    MemoryError,
+    errors.RefusedError,
+    *errors.RefusedError.__subclasses__(),
+    errors.OtherArchitectureError,
+]
 _ERRORS = {kind.__name__: kind for kind in _PASSED_ON}
 _DTYPES = {str(dtype): dtype for dtype in (torch.float32, torch.float16, torch.int8)}
 

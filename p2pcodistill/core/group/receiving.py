@@ -31,7 +31,13 @@ from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.core.group.link_messages import ChainBroken, CopyWanted, ReferenceReady
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
 from p2pcodistill.core.series.teachers import TeacherFollower, TeacherFragments
-from p2pcodistill.errors import MalformedError, OversizedError, RefusedError, SchemaMismatchError
+from p2pcodistill.errors import (
+    MalformedError,
+    OtherArchitectureError,
+    OversizedError,
+    RefusedError,
+    SchemaMismatchError,
+)
 
 _BLOCK_BYTES = 1 << 20
 
@@ -209,7 +215,7 @@ class FrameReceiver:
 
     def _advance(self, offer: Offer) -> Reference:
         if offer.is_series:
-            raise SchemaMismatchError(
+            raise OtherArchitectureError(
                 "its model is larger, and comes in fragments: all sites must train the same architecture"
             )
         cuts = {} if offer.teacher in self._schemas else self._cuts

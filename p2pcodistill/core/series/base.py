@@ -28,7 +28,12 @@ from p2pcodistill.core.checkpoint.snapshot import START, Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.rpc import RankRpc
-from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError, SchemaMismatchError
+from p2pcodistill.errors import (
+    ChecksumError,
+    MalformedError,
+    NonFiniteError,
+    OtherArchitectureError,
+)
 
 CHECKSUMS = "p2pcodistill.fragments"
 """Name of the tensor by which a record names the versions of its fragments."""
@@ -384,7 +389,7 @@ class FragmentFollower(Follower, Generic[D]):
                 self._record, self.version = self._decode_record(header, frame), version
                 return
             if (index := self._fragment_of.get(names[0])) is None:
-                raise SchemaMismatchError(
+                raise OtherArchitectureError(
                     f"the tensor {names[0]!r} is missing here: all sites must train the same architecture"
                 )
             if self._fragments is None:
@@ -408,7 +413,7 @@ class FragmentFollower(Follower, Generic[D]):
         record, fragments = self._last_record(), self._fragments
         found = [] if fragments is None else self._rpc.each(fragments.checksums)
         if fragments is None or sum(map(len, found)) < len(self._rank_of):
-            raise SchemaMismatchError(
+            raise OtherArchitectureError(
                 "some tensors are missing there: all sites must train the same architecture"
             )
         try:

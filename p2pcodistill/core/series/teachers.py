@@ -50,7 +50,7 @@ from p2pcodistill.core.series.base import (
     record_of,
     require_named,
 )
-from p2pcodistill.errors import MalformedError, SchemaMismatchError
+from p2pcodistill.errors import MalformedError, OtherArchitectureError
 
 _SHIPPED_BYTES = 8 << 20
 """So much of a tensor goes from rank 0 to its owner at a time."""
@@ -418,7 +418,7 @@ class TeacherFollower(FragmentFollower[_Decoders]):
         theirs, own = header.schema.tensors, self._layout.schema.tensors
         Schema({name: own[name] for name in theirs if name in own}, {}).check(Schema(theirs, {}))
         if theirs.keys() != {*self._layout.fragments[index]}:
-            raise SchemaMismatchError(
+            raise OtherArchitectureError(
                 "its model has other tensors: all sites must train the same architecture"
             )
         self._wire_dtypes |= {entry.name: dtype_name(entry.wire_dtype) for entry in header.entries}

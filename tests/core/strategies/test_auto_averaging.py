@@ -23,6 +23,7 @@ from p2pcodistill.core.teachers.batch import Batch
 from p2pcodistill.core.teachers.schedule import in_turn
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
+    TeacherRefused,
     WeightsAdopted,
     WeightsAveraged,
     WeightsKept,
@@ -415,3 +416,10 @@ def test_candidates_cost_a_compiled_part_no_graphs() -> None:
     with torch.no_grad(), statistics.measured():
         assert site.model[0]._orig_mod[1].num_batches_tracked == 5
     assert len(graphs) == num_graphs
+
+
+def test_the_refusal_of_another_architecture_says_how_it_can_teach() -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", "b"), Site(board, "b", "a", model=network(width=8))
+    train(25, site, other)
+    assert 'teacher_models={"b": ' in site.told(TeacherRefused)[0].why
