@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from types import MappingProxyType
@@ -38,7 +38,7 @@ from p2pcodistill.core.teachers.criterion import Criterion
 from p2pcodistill.core.teachers.judge import Validate, check_validate
 from p2pcodistill.core.teachers.local import patterns_of
 from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
-from p2pcodistill.core.teachers.part import ModelPart, Published
+from p2pcodistill.core.teachers.part import ModelPart, Published, feature_names
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.training_events import RowsCounted, WorkerWarned
 from p2pcodistill.federated.codistiller import Codistiller
@@ -83,6 +83,7 @@ def join(
     make_teacher: Callable[[], nn.Module] | None = None,
     write: Write | None = None,
     classes: Sequence[str] | None = None,
+    features: Iterable[str] | None = None,
     vocabulary: Mapping[str, int] | None = None,
     strategies: Sequence[Strategy] = (),
     weight: float | None = None,
@@ -136,6 +137,8 @@ def join(
         write: `write(teacher, num_rows, num_tokens)` samples token ids of that shape, for
             `codistillation.written_text_weight`. Models of transformers need none.
         classes: The names of the classes. Weights are only taken from sites that were given the same.
+        features: The names of the input columns or channels, in the model's order, such as `frame.columns`. Weights are
+            only taken from sites that were given the same. Only a digest of them travels.
         vocabulary: A tokenizer's `get_vocab()`. Weights are only taken from sites that were given the same.
         strategies: Ways of learning of your own (see `Strategy`), besides those that the site's file selects.
         weight: The site's number of training examples, unless `[global_model]` gives one. Without either, it is 1.
@@ -186,6 +189,7 @@ def join(
         make_teacher=make_teacher,
         write=write,
         classes=classes,
+        features=features,
         vocabulary=vocabulary,
         num_steps=num_steps,
         num_tokens=num_tokens,
@@ -277,6 +281,7 @@ def make_codistiller(
     local: Sequence[str] = (),
     shared: Shared | None = None,
     classes: Sequence[str] | None = None,
+    features: Iterable[str] | None = None,
     vocabulary: Mapping[str, int] | None = None,
     site: str = "",
     global_model: GlobalModelConfig | None = None,
@@ -301,10 +306,15 @@ def make_codistiller(
             model, config, shared=predictions_of(model, shared, options.get("forward")), **options
         )
     published, patterns = options.get("published", "all"), (*patterns_of(local), *config.local)
-    part = ModelPart.of(model, published, patterns).meaning(classes=classes, vocabulary=vocabulary)
+    meaning: dict[str, Any] = {
+        "classes": classes,
+        "vocabulary": vocabulary,
+        "features": feature_names(features),
+    }
+    part = ModelPart.of(model, published, patterns).meaning(**meaning)
     if unlike := options.get("teacher_models"):
         options["teacher_models"] = {
-            name: part.of_teacher(other, published) for name, other in unlike.items()
+            name: part.of_teacher(other, published).meaning(**meaning) for name, other in unlike.items()
         }
     is_asked_for = global_model is not None and "own_model_share" in global_model.model_fields_set
     own_model_share = _own_model_share(global_model, part, is_asked_for=is_asked_for)

@@ -40,6 +40,8 @@ PREDICTIONS = "shared_predictions_"
 _DIGESTS = {
     PREDICTIONS: "exchange predictions on the same shared examples, in the same order and with the same classes",
     "classes_": "use the same classes, in the same order",
+    "feature_names_": "pass join the same names as features=, or keep their first layer at home with local=",
+    "feature_order_": "have their features in the same order: the names agree, so sort the columns alike",
     "columns_": "have the same columns, and the same task.categories and task.scales",
     FROZEN: "freeze the same weights of the same pretrained model, in the same revision and quantisation, "
     "and publish the same part of it",

@@ -9,7 +9,7 @@ import json
 import logging
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, TypeVar
@@ -35,7 +35,7 @@ from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.core.teachers.local import patterns_of
 from p2pcodistill.core.teachers.outputs import Outputs
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.teachers.part import ModelPart, feature_names
 from p2pcodistill.errors import BeginAgainError, ConfigError, GroupError, UserError, may_pass
 
 _FRAME_SLACK_BYTES = 16 << 20
@@ -71,6 +71,7 @@ def join(
     shared: Shared | None = None,
     teacher_models: Mapping[str, nn.Module] = MappingProxyType({}),
     classes: Sequence[str] | None = None,
+    features: Iterable[str] | None = None,
     vocabulary: Mapping[str, int] | None = None,
     num_steps: int | None = None,
     num_tokens: int | None = None,
@@ -83,13 +84,17 @@ def join(
     Optimizers.of(options.get("optimizer"))  # raises before the node is involved
     published = options.get("published", "all")
     patterns = patterns_of(local)
+    meaning: dict[str, Any] = {
+        "classes": classes,
+        "vocabulary": vocabulary,
+        "features": feature_names(features),
+    }
     if patterns and shared is not None:
         raise ConfigError("with shared=, no tensor leaves the site anyway: leave out local=")
 
     def parts_for(spec: CoreSpec | None) -> tuple[ModelPart, dict[str, ModelPart]]:
         """What travels of the model, and of the `teacher_models`."""
         of_file = () if spec is None else spec.codistillation.local
-        meaning: dict[str, Any] = {"classes": classes, "vocabulary": vocabulary}
         if predictions is None:
             own = ModelPart.of(model, published, (*patterns, *of_file)).meaning(**meaning)
         else:

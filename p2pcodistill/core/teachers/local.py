@@ -86,6 +86,14 @@ def has_local_tokens(module: nn.Module, local: Collection[str], num_tokens: int)
     return fewest is not None and all(name in local for name in rows if rows[name] == fewest)
 
 
+def has_local_inputs(module: nn.Module, local: Collection[str], num_features: int) -> bool:
+    """Whether the site has features of its own: the first matrix with a column for each is `local`, or else the first of
+    all."""
+    matrices, tensors = [*_rows_of_matrices(module)] if local else [], dict(own_tensors(module))
+    readers = [name for name in matrices if tensors[name].shape[1] == num_features] or matrices
+    return bool(readers) and readers[0] in local
+
+
 def _rows_of_matrices(module: nn.Module) -> dict[str, int]:
     tensors = own_tensors(module)
     return {name: each.shape[0] for name, each in tensors if isinstance(each, nn.Parameter) and each.ndim > 1}

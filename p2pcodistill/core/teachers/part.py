@@ -11,8 +11,10 @@ from __future__ import annotations
 import functools
 import glob
 import hashlib
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+import unicodedata
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from numbers import Integral
 from typing import Any, Literal, TypeAlias
 
 import msgpack
@@ -37,12 +39,31 @@ from p2pcodistill.core.checkpoint.snapshot import (
 from p2pcodistill.core.distributed.shards import Cut, cut_like, cut_of, full_tensor, to_local
 from p2pcodistill.core.teachers.copying import copy_frozen
 from p2pcodistill.core.teachers.frozen import describe_frozen
-from p2pcodistill.core.teachers.local import SMALL_BUFFER_BYTES, find_local, has_local_head, has_local_tokens
+from p2pcodistill.core.teachers.local import (
+    SMALL_BUFFER_BYTES,
+    find_local,
+    has_local_head,
+    has_local_inputs,
+    has_local_tokens,
+)
 from p2pcodistill.core.teachers.sharding import copy_sharded, has_shards, make_like, reshard
 from p2pcodistill.errors import ConfigError
 
 Published: TypeAlias = Literal["all", "trained"]
 """What of a model travels."""
+
+
+def feature_names(given: Iterable[str] | None) -> list[str]:
+    """The `features` of `join`, without what a file's encoding or padding adds to a name. Raises ConfigError."""
+    if given is None:
+        return []
+    is_list = isinstance(given, Iterable) and not isinstance(given, str | bytes | set | frozenset | Tensor)
+    names = [*given] if is_list else []
+    if not is_list or not all(isinstance(name, str | Integral | tuple) for name in names):
+        raise ConfigError(
+            "features= takes the names of the inputs, in their order: pass a list, such as list(frame.columns)"
+        )
+    return [unicodedata.normalize("NFC", str(name)).removeprefix("\ufeff").strip() for name in names]
 
 
 @dataclass(frozen=True)
@@ -116,14 +137,24 @@ class ModelPart:
         changing = {name for name, tensor in own_tensors(self.module) if not _is_frozen_weight(tensor)}
         return replace(self, names=self.names | (self.local & changing), local=self.local - changing)
 
-    def meaning(self, *, classes: Sequence[str] | None, vocabulary: Mapping[str, int] | None) -> ModelPart:
-        """The same part, whose schema also says what the model's classes and tokens are, as far as they are known,
-        and are not the site's own."""
+    def meaning(
+        self,
+        *,
+        classes: Sequence[str] | None,
+        vocabulary: Mapping[str, int] | None,
+        features: Sequence[str] = (),
+    ) -> ModelPart:
+        """The same part, whose schema also says what the model's classes, tokens and features are, as far as they are
+        known, and are not the site's own."""
         if classes and has_local_head(self.module, self.local, len(classes)):
             classes = None
         if vocabulary and has_local_tokens(self.module, self.local, len(vocabulary)):
             vocabulary = None
+        if features and has_local_inputs(self.module, self.local, len(features)):
+            features = ()
         known = {
+            "feature_names": sorted(features),
+            "feature_order": [*features],
             "classes": classes and [*map(str, classes)],
             "tokenizer": vocabulary and sorted(vocabulary.items()),
         }
