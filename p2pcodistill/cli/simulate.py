@@ -191,6 +191,8 @@ def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, An
         "arms": [{"name": kind, "kind": kind}, {"name": "alone", "kind": "alone"}],
     }
     waits = {} if "wait_s" in str(assigned.get("codistillation")) else {"wait_s": SUGGESTED_WAIT_S}
+    if kind == "codistilled":
+        table["arms"][0]["codistillation"] = waits
     averaged = {
         "name": "averaged",
         "kind": "codistilled",

@@ -492,3 +492,9 @@ def test_a_program_that_was_refused_withholds_the_verdict(mark: str, line: str, 
     report(scenario, RUN, stream := io.StringIO())
     assert programs.TRUST_VARIABLE in stream.getvalue()
     assert {way["verdict"] for way in json.loads((RUN / "summary.json").read_text())["ways"]} == {verdict}
+
+
+@pytest.mark.parametrize(("arguments", "wait_s"), [((), 600), (("--set", "codistillation.wait_s=0"), 0)])
+def test_sites_wait_in_both_ways_unless_told_otherwise(arguments: tuple[str, ...], wait_s: int) -> None:
+    scenario = prepared(*arguments)
+    assert [scenario.of_arm(arm).codistillation.wait_s for arm in scenario.arms] == [wait_s, wait_s, 0]

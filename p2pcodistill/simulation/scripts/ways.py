@@ -93,4 +93,6 @@ def advice(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult]
     if (table := scenario.of_arm(arm).codistillation).averaging_share == "auto":
         wait = f" --wait {table.wait_s:g}" if table.wait_s else ""
         best += f", which p2pcodistill node --average{wait} selects"
+    elif table.wait_s and not table.averaging_share:
+        best += f", which p2pcodistill node --wait {table.wait_s:g} selects"
     return [f"{best}{caveat}.", how]
