@@ -1,6 +1,6 @@
 # Every target sets up what it needs: the first call creates .venv, later ones start at once.
 #   PYTHON    the interpreter to use (3.11 to 3.14)
-#   PIP_ARGS  extra arguments for pip, for example to choose a CPU or CUDA build of torch (see README)
+#   PIP_ARGS  extra arguments for pip, for example to choose a CPU or CUDA build of torch (see CONTRIBUTING)
 #   WITH_UV   if set, uv installs all but torch: sooner, but from PyPI, whatever pip is told. If that fails, pip does
 PYTHON ?= $(shell for p in python3 python3.14 python3.13 python3.12 python3.11; do $$p -c $(SUPPORTED) 2>/dev/null && { echo $$p; break; }; done)
 SUPPORTED := 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))'

@@ -26,7 +26,7 @@ def validate(model):
 
 model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.2)
-codistiller = p2pcodistill.join(model, validate=validate, weight=len(train), num_steps=1000)  # 1
+codistiller = p2pcodistill.join(model, validate=validate, num_steps=1000)  # 1
 
 for _ in range(1000):
     inputs, targets = images[train] + 0.3 * torch.randn(len(train), 64), labels[train]

@@ -198,7 +198,7 @@ def test_the_pages_that_messages_and_comments_name_exist() -> None:
 
 def test_the_readme_quotes_the_stored_figures() -> None:
     readme = (ROOT / "README.md").read_text()
-    losses = re.findall(r"\b1\.\d{3}\b", readme.partition("## Labs that pre-train")[2].partition("\n## ")[0])
+    losses = re.findall(r"\b1\.\d{3}\b", readme.partition("## Other uses")[2].partition("\n## ")[0])
     measured = (ROOT / "benchmarks/RESULTS.md").read_text()
     assert losses and [loss for loss in losses if f"| {loss} ± " not in measured] == []
 

@@ -152,10 +152,20 @@ def test_new_writes_the_choice_of_thresholds_and_a_site_is_told_and_may_be_stric
         assert "how precise" in said
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/explanations/what-leaves-a-site.md"])
-def test_the_manual_promises_no_more_than_accept(page: str) -> None:
+@pytest.mark.parametrize(
+    ("page", "words"),
+    [
+        (
+            "README.md",
+            "totals can reveal a person, as when two runs differ by one row. Only differential privacy",
+        ),
+        ("docs/explanations/what-leaves-a-site.md", NO_GUARANTEE),
+    ],
+    ids=["readme", "manual"],
+)
+def test_the_manual_promises_no_more_than_accept(page: str, words: str) -> None:
     text = (Path(__file__).parents[4] / page).read_text()
-    assert NO_GUARANTEE in " ".join(re.sub(r"\*|\[|\]\(.*?\)", "", text).split())
+    assert words in " ".join(re.sub(r"\*|\[|\]\(.*?\)", "", text).split())
 
 
 def test_a_stricter_stage_stops_before_it_would_move_one_patient(
