@@ -293,8 +293,8 @@ def make_codistiller(
 ) -> Codistiller:
     """What `join` does without a node. `options` are its other keywords, and those of `Codistiller` about the exchange."""
     training = LocalTraining(**{field.name: options.pop(field.name, None) for field in fields(LocalTraining)})
-    features = _Features(model, training, options.get("strategies", ()), private)
-    options["collaboration"] = features.choose(
+    extension = _Features(model, training, options.get("strategies", ()), private)
+    options["collaboration"] = extension.choose(
         privacy, global_model, roster_of(site, options["teachers"], former), checkpoint_folder
     )
     options |= {
