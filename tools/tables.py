@@ -21,6 +21,7 @@ import p2pcodistill
 from p2pcodistill.assembly import config
 from p2pcodistill.assembly.config import tasks as task_configs
 from p2pcodistill.assembly.config.cards import CardsConfig
+from p2pcodistill.assembly.config.study import StudyConfig
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.core.config.strict import StrictModel
@@ -44,6 +45,7 @@ TABLES: dict[str, dict[str, type[StrictModel]]] = {
         "The site": config.NodeConfig,
         "`[[peers]]`": config.PeerConfig,
         "`[consortium]`": config.ConsortiumConfig,
+        "`[study]`": StudyConfig,
         "`[group]`": config.GroupConfig,
         "`[job]`": config.JobConfig,
         "`[task]`": task_configs.DataSource,

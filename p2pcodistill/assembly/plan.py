@@ -137,7 +137,9 @@ class SitePlan(CorePlan[NodeConfig]):
             digest = hashlib.sha256(digest + " ".join(sorted(revoked)).encode()).digest()
         if self._config.consortium is None:
             return digest
-        parts = (digest.hex(), self._config.consortium.agreed, *map(str, self.keys.values()))
+        parts = [digest.hex(), self._config.consortium.agreed, *map(str, self.keys.values())]
+        if (part := self._config.part_of_study) is not None:
+            parts += [self._config.run, part.digest]
         return hashlib.sha256(" ".join(parts).encode()).digest()
 
     @property

@@ -172,6 +172,11 @@ class MemberList(StrictModel):
         return tuple({one.name: one for one in self.retired if self.find(one.name) is None}.values())
 
     @property
+    def former_names(self) -> list[str]:
+        """The names of the revoked and the retired that nobody has taken again."""
+        return sorted({one.name for one in (*self.revoked, *self.retired) if self.find(one.name) is None})
+
+    @property
     def training_names(self) -> tuple[str, ...]:
         """The members that train, in the order in which topologies place them."""
         return tuple(member.name for member in self.members if not member.only_relays)

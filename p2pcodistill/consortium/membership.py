@@ -117,10 +117,10 @@ def require_fit(settings: Mapping[str, Any], listed: MemberList) -> None:
         raise ConfigError(
             f"a run with a global model can have at most {MAX_GLOBAL_MEMBERS} members, with those whose contribution is kept"
         )
-    build_topology(_topology_of(settings), listed.training_names)
+    build_topology(topology_of(settings), listed.training_names)
 
 
-def _topology_of(settings: Mapping[str, Any]) -> str:
+def topology_of(settings: Mapping[str, Any]) -> str:
     return str(settings.get("topology", NodeConfig.model_fields["topology"].default))
 
 
@@ -383,5 +383,5 @@ class MembershipState:
     def among_members(self, config: NodeConfig) -> NodeConfig:
         """`config` with the members of the list as its peers. Raises ConfigError if the site has no place in it."""
         require_place(config, self.identity, self.listed, self.statement.serial)
-        config = config.model_copy(update={"topology": _topology_of(self.run_file.settings)})
+        config = config.model_copy(update={"topology": topology_of(self.run_file.settings)})
         return with_members(config, self.listed, is_waiting=self.awaited is not None)

@@ -22,7 +22,7 @@ TABLES = ("task", "training", "codistillation", "global_model", "sums", "frames"
 """Those that the run's file may have."""
 SUPPLIED = "supplied_by_each_site"
 """The key that lists the keys of `[task]` for which each site needs its own copy of a file, such as `pretrained`."""
-_OF_THE_RUN = ("run", "topology", "last_day", SUPPLIED, *TABLES)
+_OF_THE_RUN = ("run", "topology", "last_day", "study", SUPPLIED, *TABLES)
 _OF_THE_LIST = ("peers", "members", "relays", "former_keys")
 _FILES_OF_THE_MODEL = ("pretrained", "architecture", "vocabulary", "tokenizer", "chat_template")
 """Keys of `[task]` that decide the model, and may name a file or folder."""
@@ -79,6 +79,8 @@ def check_settings(settings: Mapping[str, Any], *, source: str) -> NodeConfig:
     for key in ("shares_initial_weights", *Rollback.model_fields):
         if key in settings.get("global_model", {}):
             raise ConfigError(f"{source}: a run's file may not set global_model.{key}: remove it")
+    if "study" in settings and "task" in settings:
+        raise ConfigError(f"{source}: a study is for the sites' own scripts: remove the task, or the study")
     if files_of(config.topology):
         raise ConfigError(
             f"{source}: topology names a file, which a run's file may not: use a name such as ring"
@@ -166,7 +168,7 @@ def merge_settings(
                 value = {"allows_pair": False} | value
             if value or name in settings:
                 merged[name] = _overlaid(settings.get(name, {}), value)
-        elif name in ("run", "topology") and value != settings.get(name):
+        elif name in ("run", "topology", "study") and value != settings.get(name):
             raise _not_own(name, source, run_source)
         elif name == "last_day" and str(value) > str(settings.get(name, value)):
             raise ConfigError(

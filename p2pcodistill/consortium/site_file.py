@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 
 import tomli_w
 
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.strict import load_toml
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.encoding import decode
@@ -22,7 +24,7 @@ DEFAULT_PORT = 5600
 _HEAD = """\
 # What is {name}'s own in the run "{run}". Nothing in this file is sent to the lead, except its name and address.
 #   p2pcodistill node {name}.toml --check   lists all that would keep the site from starting
-#   p2pcodistill node {name}.toml           trains; Ctrl-C stops, and the same command resumes
+#   p2pcodistill node {name}.toml {flag:<9} trains; Ctrl-C stops, and the same command resumes
 """
 
 
@@ -42,10 +44,20 @@ def listen_for(address: str | None) -> str:
     return address if is_loopback(address) else f"tcp://{'[::]' if ':' in host else '0.0.0.0'}:{port}"
 
 
-def write_site_file(path: Path, table: Mapping[str, Any], *, run: str) -> None:
+def node_command(path: Path, config: NodeConfig) -> str:
+    """What to type to start the site whose file is at `path`."""
+    return f"p2pcodistill node {shlex.quote(str(path))}{' --follow' if config.study else ''}"
+
+
+def write_site_file(path: Path, table: Mapping[str, Any], *, run: str, follows: bool = False) -> None:
     """Write a new site's file. Raises OSError."""
     filled = {key: value for key, value in table.items() if value != {}}
-    write_durably(path, (_HEAD.format(name=table["name"], run=run) + tomli_w.dumps(filled)).encode())
+    write_durably(
+        path,
+        (
+            _HEAD.format(name=table["name"], run=run, flag="--follow" * follows) + tomli_w.dumps(filled)
+        ).encode(),
+    )
 
 
 def set_key(path: Path, dotted_key: str, value: str | float | None) -> None:

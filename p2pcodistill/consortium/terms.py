@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -29,11 +30,13 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
     for member in listed.absent:
         yield "former", f"{member.name}, whose contribution stays in the model"
     yield from _under(
-        "settings", _settings({key: value for key, value in run_file.settings.items() if key != "run"})
+        "settings",
+        _settings({key: value for key, value in run_file.settings.items() if key not in ("run", "study")}),
     )
+    yield from _under("study", _what_may_be_run(config))
     yield (
         "until",
-        "it has finished or is stopped"
+        ("it is stopped" if config.study else "it has finished or is stopped")
         if config.last_day is None
         else f"the end of {config.last_day} (UTC) at the latest",
     )
@@ -71,6 +74,21 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
     )
     if relays := [member.name for member in listed.members if member.only_relays]:
         yield from _under("relays", _what_relays_see(relays, config))
+
+
+def _what_may_be_run(config: NodeConfig) -> Iterator[str]:
+    if (study := config.study) is None:
+        return
+    yield f"up to {study.max_runs} runs, which the lead starts and cancels without asking, also among some of the members"
+    for name, parameter in study.parameters.items():
+        yield f"the lead chooses {name}: {parameter}"
+    if config.group.script_arguments:
+        yield f"the script gets these arguments, and no others: {shlex.join(config.group.script_arguments)}"
+    yield "all members and relays learn which runs this site is ready for, has finished, or has failed in"
+    if config.privacy is not None:
+        yield f"epsilon = {config.privacy.epsilon:g} covers all runs together, so more runs mean more noise in each"
+    elif not config.only_relays:
+        yield "each run sends what is listed below, and many runs can reveal more than one"
 
 
 def _what_relays_see(relays: Iterable[str], config: NodeConfig) -> Iterator[str]:

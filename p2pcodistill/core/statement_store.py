@@ -24,9 +24,9 @@ class StatementStore:
     def __init__(self, store_folder: Path) -> None:
         self._folder = store_folder / "statements"
 
-    def load(self) -> list[Statement]:
-        """All statements. A corrupted file is left out: peers send its statement again. Raises OSError."""
-        found = map(read_statement, sorted(self._folder.glob(f"*/*{_SUFFIX}")))
+    def load(self, topic: str = "*") -> list[Statement]:
+        """Those on this `topic`, or all. A corrupted file is left out: peers send its statement again. Raises OSError."""
+        found = map(read_statement, sorted(self._folder.glob(f"{topic}/*{_SUFFIX}")))
         return [statement for statement in found if statement is not None]
 
     def keep(self, statement: Statement) -> None:

@@ -11,12 +11,13 @@ from datetime import date
 from pathlib import Path
 from typing import ClassVar, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, PrivateAttr, model_validator
 
 from p2pcodistill.assembly.config.cards import FIGURES, CardsConfig
 from p2pcodistill.assembly.config.consortium import ConsortiumConfig
 from p2pcodistill.assembly.config.length import choose_passes
 from p2pcodistill.assembly.config.privacy import fit_to_privacy
+from p2pcodistill.assembly.config.study import PartOfStudy, StudyConfig
 from p2pcodistill.assembly.config.sums import check_sums, has_head
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.assembly.config.training import TrainingConfig as TrainingConfig
@@ -55,11 +56,14 @@ class NodeConfig(CoreConfig):
     training time."""
     cards: CardsConfig | None = None
     consortium: ConsortiumConfig | None = None
+    study: StudyConfig | None = None
     task: TaskConfig = LanguageModelConfig()
     training: TrainingConfig = TrainingConfig()
     global_model: GlobalModelConfig | None = None
     sums: SumsConfig | None = None
     privacy: PrivacyConfig | None = None
+
+    _part_of_study: PartOfStudy | None = PrivateAttr(None)
 
     _take_suggestions = model_validator(mode="after")(take_suggestions)
     _choose_passes = model_validator(mode="after")(choose_passes)
@@ -131,6 +135,34 @@ class NodeConfig(CoreConfig):
                 "list only progress, links and waiting"
             )
         return self
+
+    @model_validator(mode="after")
+    def _check_study(self) -> Self:
+        if self.study is not None and self.job.listen is not None:
+            raise ConfigError(
+                "in a study, the node launches each run itself: replace [job] with group.script"
+            )
+        if self.study is not None and self.sums is not None:
+            raise ConfigError(
+                "a study cannot have [sums], since the totals of two runs could give a site's part away: remove that table"
+            )
+        return self
+
+    @property
+    def part_of_study(self) -> PartOfStudy | None:
+        """None unless this is one run of a study."""
+        return self._part_of_study
+
+    def as_part(self, part: PartOfStudy, run_folder: Path, group: GroupConfig) -> Self:
+        """One run of this study. It is named like its folder."""
+        config = self.model_copy(update={"run": run_folder.name, "run_folder": run_folder, "group": group})
+        config._part_of_study = part
+        return config
+
+    @property
+    def hello_run(self) -> str:
+        """All runs of a study name the study."""
+        return self.run if self._part_of_study is None else self._part_of_study.study
 
     @property
     def restarting_keys(self) -> frozenset[str]:

@@ -28,7 +28,8 @@ from p2pcodistill.consortium.request import PREFIX, Request, terms_of
 from p2pcodistill.consortium.revocations import Revocations
 from p2pcodistill.consortium.run_file import SUFFIX, RunFile
 from p2pcodistill.consortium.settings import merge_settings
-from p2pcodistill.consortium.site_file import full_address, listen_for, set_key, write_site_file
+from p2pcodistill.consortium.site_file import full_address, listen_for, node_command, set_key, write_site_file
+from p2pcodistill.consortium.study.membership import why_unplaced
 from p2pcodistill.consortium.terms import changed_settings, describe_terms
 from p2pcodistill.core.config.strict import load_toml, override, parse_model
 from p2pcodistill.core.identity import Identity, check_site_name
@@ -47,6 +48,7 @@ OWN_FLAGS = (
     "label_column",
     "text_column",
     "script",
+    "arguments",
     "only_relays",
     "cards",
     "baseline",
@@ -77,7 +79,7 @@ def own_table(options: argparse.Namespace) -> dict[str, Any]:
         "cards": {"fields": fields},
         "consortium": {"address": address},
         "task": {key: getattr(options, key) for key in ("pretrained", "data", "label_column", "text_column")},
-        "group": {"script": options.script},
+        "group": {"script": options.script, "script_arguments": _words_of(options.arguments)},
     }
     if options.data_frame:  # private training needs validation rows of its own
         keys = ("data", "held_out") if is_private else ("data",)
@@ -93,6 +95,13 @@ def own_table(options: argparse.Namespace) -> dict[str, Any]:
     return {key: value for key, value in table.items() if value} | {"relays_may_read": False}
 
 
+def _words_of(arguments: str | None) -> list[str]:
+    try:
+        return shlex.split(arguments or "")
+    except ValueError as error:
+        raise ConfigError(f"--arguments cannot be split into words ({error}): check its quotes") from None
+
+
 def check_new_site(
     own: dict[str, Any], run_file: RunFile, folder: Path, *, source: str, run_source: str
 ) -> NodeConfig:
@@ -104,6 +113,8 @@ def check_new_site(
     require_own_part(config, run_file)
     if config.group.script is not None and not (folder / config.group.script).is_file():
         raise ConfigError(f"no such script: {folder / config.group.script}")
+    if why := why_unplaced(config):
+        tell(f"Warning: {why}.")
     if config.uses_task and DATA_FRAME not in config.task.data:
         require_own_data(config, folder)
         task = config.task.located_in(folder)
@@ -179,7 +190,7 @@ def accept(options: argparse.Namespace) -> None:
         )
     if agreement.has_new_settings and is_locked(run_folder_of(config, Path())):
         tell("Its node is running with the old settings: stop it.")
-    start = f"p2pcodistill node {shlex.quote(str(path))}"
+    start = node_command(path, config)
     if own in run_file.listed.members:
         tell(f"{config.name} is a member. To train: {start}")
     else:
@@ -210,7 +221,7 @@ def _first(options: argparse.Namespace, run_file: RunFile, path: Path) -> _Agree
             run_file.write(copy)
         if not key_path.exists():
             identity.save(key_path)
-        write_site_file(path, table, run=run_file.run)
+        write_site_file(path, table, run=run_file.run, follows=config.study is not None)
 
     return _Agreement(config, identity, revocations, [], record)
 

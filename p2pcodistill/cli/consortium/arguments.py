@@ -1,5 +1,5 @@
-"""The arguments of the commands of a run that one site leads: `new`, `accept`, `admit`, `revoke`, `invite`, `hand-over` and
-`members`."""
+"""The arguments of the commands of a run that one site leads: `new`, `accept`, `admit`, `revoke`, `invite`, `hand-over`,
+`members` and `submit`."""
 
 from __future__ import annotations
 
@@ -28,6 +28,12 @@ _HAND_OVER_EPILOG = """\
 examples:
   p2pcodistill hand-over berlin.toml --new-key /media/stick/lead.key
   p2pcodistill hand-over berlin.toml --to tokyo --key /media/stick/lead.key
+"""
+_SUBMIT_EPILOG = """\
+examples:
+  p2pcodistill submit berlin.toml fold=0,1,2,3,4 rate=0.003
+  p2pcodistill submit berlin.toml --repeat 2 --without tokyo
+  p2pcodistill submit berlin.toml --cancel 4 5
 """
 _CHANGE = (
     "The new list travels from node to node. Each node restarts its workers from their last training checkpoint, with the "
@@ -84,6 +90,7 @@ def add_consortium(commands: Commands) -> None:
     add_lead_file(invite)
     invite.set_defaults(call=_calling("invite", "invite"))
 
+    _add_submit(commands)
     _add_continue(commands)
     _add_hand_over(commands)
 
@@ -99,6 +106,39 @@ def add_consortium(commands: Commands) -> None:
     )
     pin.add_argument("--unpin", action="store_true", help="accept the lead's changes again")
     members.set_defaults(call=_calling("members", "show_members"))
+
+
+def _add_submit(commands: Commands) -> None:
+    submit = commands.add_parser(
+        "submit",
+        help="as the lead of a study, queue, repeat or cancel runs",
+        description="Queue a run for each combination of the values. Sites that were started with 'node --follow' train "
+        "these runs one after the other.",
+        epilog=_SUBMIT_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add_lead_file(submit, "the lead's own file")
+    submit.add_argument(
+        "values", metavar="NAME=VALUES", nargs="*", help="for each parameter, a value or several with commas"
+    )
+    for flag, metavar, help_text in (
+        (
+            "--repeat",
+            "RUN",
+            "queue these runs again, and cancel those of them that are not over; RUN is a number, a name, 'incomplete', "
+            "or 'open' for all that are queued or under way",
+        ),
+        ("--without", "SITE", "leave these sites out of the new runs"),
+        ("--cancel", "RUN", "stop these runs, or take them off the queue"),
+    ):
+        submit.add_argument(flag, metavar=metavar, nargs="+", action="extend", default=[], help=help_text)
+    submit.add_argument(
+        "--wait",
+        action="store_true",
+        help="return when the new runs are over, with status 2 unless all are complete",
+    )
+    submit.add_argument("--json", action="store_true", help="print the new runs as one JSON object")
+    submit.set_defaults(call=_calling("submit", "submit"), if_unknown="; put the values right after FILE")
 
 
 def _add_continue(commands: Commands) -> None:
@@ -199,6 +239,20 @@ def _add_new(commands: Commands) -> None:
         action="store_true",
         help="let each site keep a model of its own and learn by codistillation, although all start from the same weights",
     )
+    run.add_argument(
+        "--max-runs",
+        metavar="COUNT",
+        type=int,
+        help="make it a study, in which the lead may submit this many runs",
+    )
+    run.add_argument(
+        "--parameter",
+        metavar="NAME=VALUES",
+        action="append",
+        default=[],
+        help="what the lead may set in a study's runs, such as fold=0..4, rate=0.0001..0.1 or optimizer=adam,sgd; may be "
+        "repeated",
+    )
     _add_own(
         new.add_argument_group("the lead's site, with --lead"),
         "the model to fine-tune: its name on the hub, or a folder",
@@ -264,6 +318,11 @@ def _add_own(parser: argparse._ActionsContainer, pretrained_help: str) -> None:
         "--script", metavar="FILE", help="this site's training script, in a run without a built-in task"
     )
     parser.add_argument(
+        "--arguments",
+        metavar="WORDS",
+        help="the script's arguments, in quotes; in a study, such as '--fold {fold}'",
+    )
+    parser.add_argument(
         "--only-relays", action="store_true", help="train nothing, and pass on what the others send"
     )
     parser.add_argument(
@@ -279,9 +338,11 @@ def _add_own(parser: argparse._ActionsContainer, pretrained_help: str) -> None:
     add_set(parser, "set any other key, such as group.device=cuda")
 
 
-def add_lead_file(parser: argparse.ArgumentParser) -> None:
+def add_lead_file(
+    parser: argparse.ArgumentParser, whose: str = "the run's file (with --key), or the lead's own file"
+) -> None:
     """Add `file` and `key` to the arguments of a command that signs: see `signing.signing`."""
-    _add_file(parser, "the run's file (with --key), or the lead's own file")
+    _add_file(parser, whose)
     parser.add_argument(
         "--key",
         metavar="KEY_FILE",

@@ -13,6 +13,7 @@ from typing import Any
 import tomli_w
 
 from p2pcodistill.assembly.config import NodeConfig, identity_file_of
+from p2pcodistill.assembly.config.study import read_value
 from p2pcodistill.assembly.config.sums import is_of_use, is_regression
 from p2pcodistill.assembly.config.tasks import TASKS
 from p2pcodistill.assembly.config.tasks.table import TableConfig
@@ -123,7 +124,18 @@ KINDS = tuple(_KINDS)
 """What the sites of a new run can train."""
 
 _OF_PRETRAINING = {"outer_optimizer": "orthogonal"}
-_WITH_A_LEAD = ("task", "classes", "steps", "topology", "last_day", "no_global_model", "address", *OWN_FLAGS)
+_WITH_A_LEAD = (
+    "task",
+    "classes",
+    "steps",
+    "topology",
+    "last_day",
+    "no_global_model",
+    "address",
+    "parameter",
+    "max_runs",
+    *OWN_FLAGS,
+)
 
 
 def new(options: argparse.Namespace) -> None:
@@ -193,7 +205,7 @@ def _write_run(options: argparse.Namespace) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     if not key_path.exists():
         identity.save(key_path)
-    write_site_file(path, _seen_from(folder, own, config), run=run)
+    write_site_file(path, _seen_from(folder, own, config), run=run, follows=config.study is not None)
     run_file.write(run_path)
     print(run_path)
     tell(
@@ -227,6 +239,8 @@ def _whole_table(options: argparse.Namespace, run: str) -> dict[str, Any]:
         table |= {} if options.steps else {"sums": {}}
     if options.last_day is not None:
         table["last_day"] = options.last_day
+    if options.parameter or options.max_runs is not None:
+        table["study"] = _study_of(options.parameter, options.max_runs)
     averaging = [AVERAGE, f"codistillation.wait_s={SUGGESTED_WAIT_S}"] if options.average else []
     table = override(table, [*averaging, *options.set])
     has_code = any(
@@ -244,6 +258,25 @@ def _whole_table(options: argparse.Namespace, run: str) -> dict[str, Any]:
             f"say what the sites train: --task with one of {names}; or --script, for code of their own"
         )
     return table
+
+
+def _study_of(declarations: Sequence[str], max_runs: int | None) -> dict[str, Any]:
+    """The table `[study]` for these values of `--parameter` and `--max-runs`."""
+    if max_runs is None:
+        raise ConfigError(
+            "the sites of a study agree to a largest number of runs: add --max-runs, such as 20"
+        )
+    parameters: dict[str, Any] = {}
+    for declaration in declarations:
+        name, _, text = declaration.partition("=")
+        values = [*map(read_value, text.split(".." if ".." in text else ","))]
+        is_range = len(values) == 2 and "..." not in text and not any(isinstance(one, str) for one in values)
+        if name in parameters or "" in values or (".." in text and not is_range):
+            raise ConfigError(
+                f"--parameter {declaration[:70]!r}: declare each once, as fold=0..4, rate=0.0001..0.1 or optimizer=adam,sgd"
+            )
+        parameters[name] = {"min": values[0], "max": values[1]} if ".." in text else {"choices": values}
+    return {"max_runs": max_runs, "parameters": parameters}
 
 
 def _seen_from(folder: Path, own: dict[str, Any], config: NodeConfig) -> dict[str, Any]:

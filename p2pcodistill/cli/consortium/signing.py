@@ -29,7 +29,7 @@ from p2pcodistill.consortium.membership import (
 from p2pcodistill.consortium.revocations import Revocations
 from p2pcodistill.consortium.run_file import RunFile, is_run_file
 from p2pcodistill.consortium.settings import check_settings, merge_settings
-from p2pcodistill.consortium.site_file import set_key
+from p2pcodistill.consortium.site_file import node_command, set_key
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.runfolder import is_locked
@@ -171,7 +171,7 @@ class Signing:
             return
         wanted = _known_to_both(membership.listed, self.former, config.name)
         if not wanted:
-            tell(f"The members get {what} when this site's node runs: p2pcodistill node {path}")
+            tell(f"The members get {what} when this site's node runs: {node_command(path, config)}")
             return
         try:
             config = membership.among_members(config)

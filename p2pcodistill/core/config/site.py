@@ -320,6 +320,12 @@ class CoreConfig(StrictModel):
     # --- what features may override ----------------------------------------------------------------------------------
 
     @property
+    def hello_run(self) -> str:
+        """The run that hellos name. Several runs can share it, and then exchange the statements that precede agreement, if
+        the digests of their topologies tell them apart."""
+        return self.run
+
+    @property
     def restarting_keys(self) -> frozenset[str]:
         """The node restarts if a reload changes one of these keys."""
         return frozenset()

@@ -90,7 +90,7 @@ class Gossip:
         self._site, self._teachers = site, tuple(teachers)
         self._members = members = dict(role.members)  # shared by all parts, because keys may be replaced
         self._handshake = Handshake(
-            run=run,
+            run=role.hello_run or run,
             members=members,
             topology_digest=role.topology_digest,
             model_digest=role.model_digest,

@@ -113,7 +113,9 @@ class RelayFilter:
         match message:
             case messages.Finished(member=member):
                 return member == self._site
-            case messages.Statement(topic=topic) if self._topics[topic].precedes_agreement:
+            case messages.Statement(topic=topic) if (
+                self._topics[topic].precedes_agreement and not self._topics[topic].follows_frames
+            ):
                 return True
             case messages.Statement(topic=topic, signer=signer) if (
                 self._topics[topic].follows_frames and signer == self._site

@@ -268,6 +268,7 @@ class CorePlan(Generic[ConfigT]):
             model_digest=self.model_digest,
             neighbours_of=flooded_neighbours(self.topology) if self.teachers else None,
             mismatch_advice=self.mismatch_advice,
+            hello_run=config.hello_run,
         )
 
     def exchange_spec(self) -> CoreSpec:

@@ -125,7 +125,7 @@ class Node(Generic[ConfigT, StateT]):
             config.listen,
             plan.endpoints,
             denied=plan.roster.refused,
-            run=config.run,
+            run=config.hello_run,
             proxy=plan.proxy,
             detours=plan.detours,
             max_streams=config.max_streams,
@@ -360,6 +360,8 @@ class Node(Generic[ConfigT, StateT]):
         if self.trust.has_stopped:
             self._next_config()  # which raises ConfigError if there can be no successor
             return RESTARTING
+        if not finished:  # a service has stopped it
+            return Outcome("stopped", 1)
         return Outcome("finished", UserError.exit_status if ending_of(self.state).is_fault else 0)
 
     async def _deliver(self) -> None:

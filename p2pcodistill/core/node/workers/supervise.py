@@ -42,8 +42,8 @@ class StopSwitch:
     system tell a node that its terminal has gone.
     """
 
-    def __init__(self, events: EventLog) -> None:
-        self._events: EventLog | None = events
+    def __init__(self, events: EventLog | None = None) -> None:
+        self._events = events
         self.requested = asyncio.Event()
         self.at_once = asyncio.Event()
         self.signal = signal.SIGTERM
