@@ -1,0 +1,126 @@
+"""Which weights a script ends with, which loss the node reports, and which weights the neighbours hold."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from p2pcodistill import CodistillationConfig, Codistiller
+from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import Evaluated
+from p2pcodistill.simulation.board import MemoryBoard
+
+WAYS: dict[str, dict[str, Any]] = {
+    "fitted": {},
+    "fixed": {"weight": 1.0},
+    "auto": {"averaging_share": "auto", "weight": 0.0},
+    "share": {"averaging_share": 0.5, "weight": 0.0},
+}
+
+
+class Site:
+    """Its one weight begins at 1, and its loss is 1 plus the distance from 4. It publishes at its second step."""
+
+    def __init__(
+        self, board: MemoryBoard, name: str, teachers: str, way: str = "auto", validate: str | None = "loss"
+    ) -> None:
+        self.model, self.events = nn.Linear(1, 1, bias=False), list[Event]()
+        self.put(1)
+        self.codistiller = Codistiller(
+            self.model,
+            CodistillationConfig(burn_in_steps=2, exchange_interval_steps=2, **WAYS[way]),
+            exchange=board.exchange(name, teachers, on_event=self.events.append),
+            teachers=[dict.fromkeys(teachers, 1.0)],
+            validate=validate and getattr(self, validate),
+            progress=Progress(2),
+            sleep=None if len(teachers) > 1 else lambda _: None,
+        )
+
+    def put(self, weight: float) -> None:
+        nn.init.constant_(self.model.weight, weight)
+
+    def loss(self, _: object = None) -> float:
+        return 1 + abs(self.model(torch.ones(1)).item() - 4)
+
+    def score(self, _: object = None) -> float:
+        return 1 / self.loss()
+
+    def do(self, script: str) -> Site:
+        """A number is an update that leads to this weight, and `=5` loads the weight 5."""
+        codistiller = self.codistiller
+        calls = {
+            "log": lambda: codistiller.log(val_loss=self.loss()),
+            "log-other": lambda: codistiller.log(val_loss=10 * self.loss()),
+            "finish-other": lambda: codistiller.finish(lambda: 10 * self.loss()),
+            "finish-score": lambda: codistiller.finish(self.score),
+            "changed": lambda: codistiller.publish(has_changed=True),
+        }
+        for word in script.split():
+            if word[-1].isdigit():
+                self.put(float(word.lstrip("=")))
+                if word[0] != "=":
+                    codistiller.step()
+            else:
+                (calls.get(word) or getattr(codistiller, word))()
+            for _ in range(3):
+                codistiller.poll()
+        return self
+
+    def told(self, kind: type[Any]) -> list[Any]:
+        return [event for event in self.events if isinstance(event, kind)]
+
+
+def play(way: str, validate: str | None, script: str) -> tuple[Site, MemoryBoard]:
+    """The neighbour's last weight, 2, arrives at the bar in the `script`."""
+    board, (training, ending) = MemoryBoard(), script.split("|")
+    other = Site(board, "b", "", way)
+    site = Site(board, "a", "b", way, validate).do(training)
+    other.do("1.5 2 changed")
+    return site.do(ending), board
+
+
+@pytest.mark.parametrize(
+    ("way", "validate", "script", "kept", "reported", "published"),
+    [
+        ("fitted", "loss", "5 6 | finish", 6, 3, 6),
+        ("fitted", "loss", "5 log-other 6 | finish", 6, 3, 6),
+        ("fitted", "loss", "5 6 log-other | finish", 6, 30, 6),
+        ("fitted", "loss", "5 log 6 log | =7 finish", 7, 4, 6),
+        ("fitted", None, "5 6 | finish", 6, None, 6),
+        ("fitted", None, "5 log 6 log | =5 finish", 5, 2, 6),
+        ("fitted", None, "5 log 6 log | =5 changed finish", 5, 2, 5),
+        ("fitted", None, "5 log 6 log | finish =5 close", 5, 2, 6),
+        ("fitted", None, "5 log 6 log | =7 finish", 7, "outdated", 6),
+        ("fixed", "loss", "5 6 | finish", 6, None, 6),
+        ("auto", "loss", "5 6 | finish", 4, 1, 6),
+        ("auto", "loss", "5 4 | finish", 4, 1, 4),
+        ("auto", "loss", "5 12 | finish", 2, 3, 12),
+        ("auto", "loss", "5 6 log | finish", 4, 1, 6),
+        ("auto", "loss", "5 6 log-other | finish", 6, 30, 6),
+        ("auto", "loss", "5 4 log-other | finish", 4, 10, 4),
+        ("auto", "loss", "5 6 log-other | finish-other", 4, 10, 6),
+        ("auto", "loss", "5 6 | finish log-other", 4, 10, 6),
+        ("auto", "loss", "5 6 | finish-score", 4, 1, 6),
+        ("auto", "loss", "5 log 6 log | =5 finish", 3.5, 1.5, 5),
+        ("auto", "score", "5 6 | finish", 6, 1 / 3, 6),
+        ("auto", None, "5 6 log | finish", 6, 3, 6),
+        ("auto", None, "5 6 | finish-other", 4, 10, 6),
+        ("auto", None, "5 6 | finish-score", 6, None, 6),
+        ("share", "loss", "5 6 | finish", 6, None, 6),
+        ("share", None, "5 6 | finish-other", 4, 10, 6),
+    ],
+)
+def test_how_a_script_ends(
+    way: str, validate: str | None, script: str, kept: float, reported: float | str | None, published: float
+) -> None:
+    site, board = play(way, validate, script)
+    last = [None, *site.told(Evaluated)][-1]
+    assert (
+        site.model.weight.item(),
+        last and ("outdated" if last.is_outdated else last.val_loss),
+        board.newest["a"].tensors["weight"].item(),
+    ) == pytest.approx((kept, reported, published), abs=0.06)
