@@ -638,7 +638,7 @@ class CoreCodistiller:
             self.poll()
         judge, is_done = self.context.judge, self.is_connected and not self.stop_requested
         if is_done and self._calls_validate:
-            judge.check_function()
+            judge.directions.check_function()
         if is_done and (self._endings or self.is_compared):
             evaluate = self._checked(evaluate)
         logs = is_done and self._has_validate and self._calls_validate and self._lacks_final_loss()
@@ -667,7 +667,11 @@ class CoreCodistiller:
 
     def _checked(self, evaluate: Evaluate) -> Evaluate:
         """`unmeasured` in place of a score."""
-        return unmeasured if evaluate is unmeasured else self.context.judge.checked(evaluate) or unmeasured
+        return (
+            unmeasured
+            if evaluate is unmeasured
+            else self.context.judge.directions.checked(evaluate) or unmeasured
+        )
 
     def _figure(self) -> float | None:
         with self.context.judge.asking("report"):
@@ -694,7 +698,7 @@ class CoreCodistiller:
         if kept is None or self.stop_requested or (event := kept.validation(self._num_steps)) is None:
             return
         if event.is_loss is None:
-            event = replace(event, is_loss=self.context.judge.is_loss(event.val_loss))
+            event = replace(event, is_loss=self.context.judge.directions.is_loss(event.val_loss))
         if event != kept.last and self._exchange is not None:
             kept.last = event
             self._exchange.report(event)
@@ -846,7 +850,7 @@ class CoreCodistiller:
             event: One of `telemetry.training_events`.
         """
         if isinstance(event, Evaluated) and self._logs_validations:
-            event = replace(event, is_loss=self.context.judge.is_loss(event.val_loss))
+            event = replace(event, is_loss=self.context.judge.directions.is_loss(event.val_loss))
             if self.kept_model is not None:
                 self.kept_model.note(event)
         if self._exchange is not None:
@@ -889,7 +893,7 @@ class CoreCodistiller:
             )
 
     def _note_validation(self, figure: float) -> None:
-        loss = figure if self.context.judge.note_logged(figure, self._num_steps) else None
+        loss = figure if self.context.judge.directions.note_logged(figure, self._num_steps) else None
         if self.context.gate.criterion is None:
             self._collaboration.note_held_out_loss(loss)
         if self.context.fit is not None:

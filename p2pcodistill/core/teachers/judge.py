@@ -28,7 +28,7 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.teachers.bank import Forward, TeacherBank, forward_stateless
 from p2pcodistill.core.teachers.batch import Batch, KeptBatch
 from p2pcodistill.core.teachers.copying import in_eval_mode, same_random_numbers
-from p2pcodistill.core.teachers.direction import SAME_FIGURE, Direction, guessing
+from p2pcodistill.core.teachers.direction import Directions
 from p2pcodistill.core.teachers.ensemble import Ensemble, changes_outputs
 from p2pcodistill.core.teachers.ensemble import UnusableError as UnusableError
 from p2pcodistill.core.teachers.gate import Gate
@@ -39,7 +39,6 @@ from p2pcodistill.core.teachers.replay import Replay, ReplayCheck
 from p2pcodistill.core.teachers.sharding import reshard
 from p2pcodistill.core.teachers.shown_batches import ShownBatches
 from p2pcodistill.core.teachers.time_budget import TimeBudget
-from p2pcodistill.core.teachers.trend import MAX_SCORE, falls
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
@@ -55,11 +54,6 @@ _RETRY_STEPS = 100
 """What has failed is tried again after twice the steps so far, and so many more."""
 _OTHER_LOSS = 0.1
 """A logged validation loss that differs from the default loss by this share is another kind of loss."""
-_FIRST_CHECK_STEP = 10
-"""From then on, it is checked ever more rarely whether the function gives a loss."""
-_CHECK_TIME_SHARES = {True: 0.01, False: 0.01, None: 1 / 3}
-"""By what is known of that."""
-_SCORE_ADVICE = "a loss, such as 1 minus the score"
 _ADVICE = "pass join validate=, a function from a model to your validation loss"
 
 
@@ -72,13 +66,6 @@ def check_validate(validate: Validate | None) -> None:
         raise ConfigError(
             f"validate= cannot be called with a model alone ({error}): pass a function that takes one, and returns its loss"
         ) from None
-
-
-def _noted(direction: Direction, figure: Any) -> Any:
-    """Ranks other than 0 may return anything."""
-    if isinstance(figure, float | Tensor):
-        direction.note(float(figure.detach() if isinstance(figure, Tensor) else figure))
-    return figure
 
 
 class Judge:
@@ -99,7 +86,8 @@ class Judge:
         self.bank, self.gate, self.ranks = bank, gate, ranks
         self._model, self.forward, self.report = bank.student.module, forward, report
         self._validate = validate
-        self._is_scripts = validate is not None
+        self.is_scripts = validate is not None
+        """Whether the function is the `validate` of `join`, and not a trainer's."""
         self.draw: Draw | None = None
         """Only the reference loop has one."""
         self.advice = _ADVICE
@@ -127,13 +115,7 @@ class Judge:
         self._trusts_criterion = True
         self._has_mixed = False
         self._told: set[str] = set()
-        self._function, self._evaluation = Direction(), Direction()  # of `validate`, and of `finish`
-        self._first_step: int | None = None
-        self._direction_step = _FIRST_CHECK_STEP
-        self._mixed_step = -1  # when mixtures were last asked for, other than on trial
-        self._of_trainer: Direction | None = None  # of what a trainer logs and evaluates
-        self._logged: list[float] = []
-        self._logs_plain_loss: bool | None = None
+        self.directions = Directions(self)
 
     # --- what a training loop supplies -----------------------------------------------------------------------------------
 
@@ -145,11 +127,9 @@ class Judge:
         `is_loss` is False if the trainer does not know what it validates and logs."""
         self.advice, self.draw = advice, draw
         self.has_been_served |= validate is not None or draw is not None
-        if not self._is_scripts:
-            self._validate, self._function = validate, Direction(is_certain=is_loss)
-            self._of_trainer = self._function
-        else:
-            self._of_trainer = Direction(is_certain=is_loss)
+        if not self.is_scripts:
+            self._validate = validate
+        self.directions.serve(is_loss=is_loss)
 
     def show(self, batch: Batch, step: int, *, is_trainers: bool) -> None:
         """On any rank: take a validation batch. Those of one step are one validation, which replaces the last."""
@@ -183,7 +163,7 @@ class Judge:
 
     def check_forward(self, inputs: Any) -> None:
         """On every rank, with the first training batch: see whether `forward` does what a function's mixtures lack."""
-        if self._is_scripts and self.forward is not forward_stateless and self.gate.outputs.kind != "none":
+        if self.is_scripts and self.forward is not forward_stateless and self.gate.outputs.kind != "none":
             with same_random_numbers(self.bank.device):
                 found = [
                     changes_outputs(self.bank, name, inputs, self.gate.outputs) for name in self.bank.kinds
@@ -199,16 +179,7 @@ class Judge:
             self.shown_step = step
         elif may_agree:
             self._agree_on_batches()
-        if self._first_step is None:
-            self._first_step = step
-        if may_agree and step >= self._direction_step and self._may_be_score:
-            is_loss = self._function.is_loss
-            is_due = self._function.step < 0 or (is_loss is False and "score" not in self._told)
-            is_due |= self._function.step < self._mixed_step
-            if is_due or self.has_time(step, "direction", _CHECK_TIME_SHARES[is_loss]):
-                self.check_function(is_last=False)
-                wait_steps = max(_FIRST_CHECK_STEP, step - self._first_step)
-                self._direction_step = step + wait_steps * (3 if self._function.is_loss else 1)
+        self.directions.after_update(step, may_agree=may_agree)
 
     def _agree_on_batches(self) -> None:
         """The newest validation counts, with the worst finding of any rank."""
@@ -233,7 +204,7 @@ class Judge:
 
     def check_logged_loss(self, loss: float, step: int) -> None:
         """Warn if the script logs another kind of validation loss than that by which its batches are judged."""
-        plain, is_same = self._compare_with_shown(loss, step)
+        plain, is_same = self.compare_with_shown(loss, step)
         if is_same is False and self._validate is None and self.gate.criterion is None:
             self.warn(
                 "other loss",
@@ -241,7 +212,7 @@ class Judge:
                 f"on the labels, which is {plain:.3g}, so teachers may make yours worse: {self.advice}",
             )
 
-    def _compare_with_shown(self, loss: float, step: int) -> tuple[float, bool | None]:
+    def compare_with_shown(self, loss: float, step: int) -> tuple[float, bool | None]:
         """The loss of the batches that were shown at this step, and whether `loss` is the same; None without any."""
         losses = self.shown.losses() if step == self.shown.step else []
         if not losses:
@@ -258,126 +229,6 @@ class Judge:
                 "compute it from logits.float()",
             )
 
-    # --- losses and scores -----------------------------------------------------------------------------------------------
-
-    @property
-    def has_score(self) -> bool:
-        """Whether higher seems to be better for the function, which is therefore not asked."""
-        return self._function.is_loss is False
-
-    @property
-    def _may_be_score(self) -> bool:
-        return self._can_call and not (self._function.is_certain or self._only_shows)
-
-    def confirm_function(self) -> None:
-        """On every rank, before the function chooses weights: check it again if the steps have doubled since. Noise can
-        beat the F1 of a model that has learnt little, which then passes for a loss."""
-        last = self._function.step
-        if last < 0 or self._step >= last + max(last, _FIRST_CHECK_STEP):
-            self.check_function(is_last=False)
-
-    def check_function(self, *, is_last: bool = True) -> None:
-        """On every rank: find out whether the function gives a loss, and the same one twice. An early score may be
-        chance, so the node is told when it is found again, or if this check `is_last`."""
-        if not self._may_be_score:
-            return
-        with self.asking("direction"):
-            guessed = self._while_guessing(
-                lambda: self._mean_of_given(self._figure_of(self._validate_in_eval_mode))
-            )
-            if (own := self._call_plainly()) is None or guessed is None:
-                return
-            is_first = self._function.step < 0
-            if (
-                is_first
-                and not is_last
-                and abs((again := self.candidate_loss()) - own) > SAME_FIGURE * abs(own)
-            ):
-                self.warn(
-                    "repeat",
-                    f"the validation gives one model {own:.5g} and {again:.5g}, so neighbours are judged partly by chance: "
-                    "let it read the same rows with the same masks or crops, as a loader does without persistent_workers",
-                )
-        was_score = self.has_score
-        self._function.check(own, guessed, self._step)
-        if self.has_score and (was_score or is_last):
-            self._tell_score("validate" if self._is_scripts else "the validation", own, guessed)
-        elif was_score and self._function.is_loss and "score" in self._told:
-            self.warn("no score", f"the validation now gives {own:.3g}, and counts as a loss after all")
-
-    def checked(self, evaluate: Callable[[], float]) -> Callable[[], float] | None:
-        """On every rank: the `evaluate` that ends a training, or None if it gives a score."""
-        found = self._of_trainer or self._evaluation
-
-        def measure() -> float:
-            figure: float | None = self.ranks.broadcast_object(self._figure_of(evaluate))
-            return math.nan if figure is None else figure
-
-        if self._of_trainer is None and found.step != self._step and not self.bank.student.is_sharded:
-            with self.asking("direction"):
-                guessed, own = self._while_guessing(measure), measure()
-            assert guessed is not None, "it always gives a number"
-            found.check(own, guessed, self._step)
-            if found.is_loss is False:
-                self._tell_score("evaluate", own, guessed)
-        return None if found.is_loss is False else lambda: _noted(found, evaluate())
-
-    def _while_guessing(self, measure: Callable[[], float | None]) -> float | None:
-        """The higher figure of two opposite guesses, as one may be unlucky on few rows. A sharded model does not guess: a
-        failure at one rank would end the job."""
-        if self.bank.student.is_sharded:
-            return math.nan
-        with guessing(self._model, 1, self.check_precision):
-            first = measure()
-        if first is None or not first <= MAX_SCORE:
-            return first
-        with guessing(self._model, -1, self.check_precision):
-            return max(first, measure() or first)
-
-    def _figure_of(self, function: Callable[[], float | Tensor | None]) -> float | None:
-        """This rank's; NaN if the function fails."""
-        figure: float | None = math.nan
-        with contextlib.suppress(UnusableError), self._running(may_fail=True):
-            try:
-                figure = None if (result := function()) is None else float(result)
-            except OverflowError:  # a perplexity
-                figure = math.inf
-        return figure
-
-    def _tell_score(self, name: str, own: float, guessed: float) -> None:
-        found = f"gives the model {own:.3g}, and random predictions {guessed:.3g}"
-        found = found if guessed < own else f"has risen to {own:.3g} in training"
-        self.warn(
-            "score",
-            f"{name} {found}, so higher is better, and it decides nothing: let it give {_SCORE_ADVICE}",
-        )
-
-    def note_logged(self, figure: float, step: int) -> bool:
-        """On any rank: the script has logged this `val_loss`. Returns whether it may count as a loss."""
-        if math.isfinite(figure):  # `falls` only needs the ends and the extremes
-            first, *later = *self._logged, figure
-            self._logged = [first, *([min(later), max(later), figure] if len(later) > 1 else later)]
-        if (is_same := self._compare_with_shown(figure, step)[1]) is not None:
-            self._logs_plain_loss = is_same and self._logs_plain_loss is not False
-        if (is_loss := self.is_loss(figure)) is not None:
-            return is_loss
-        if falls(self._logged) is not False:
-            return not (self.has_score and falls(self._logged) is None)
-        if len(self._logged) > 2 and self._validate is None:
-            self.warn(
-                "logged score",
-                f"the logged val_loss has risen from {self._logged[0]:.3g} to {figure:.3g}, so it decides nothing: if "
-                f"higher is better, log {_SCORE_ADVICE}; if the model overfits, also log it before the first step",
-            )
-        return False
-
-    def is_loss(self, figure: float) -> bool | None:
-        """Whether this figure of the site's log is known to be a loss, or to be a score."""
-        for each in (self._function, self._evaluation):
-            if each.has_given(figure):
-                return each.is_loss
-        return (self._logs_plain_loss or None) if self._of_trainer is None else self._of_trainer.is_loss
-
     # --- what strategies ask ---------------------------------------------------------------------------------------------
 
     @property
@@ -391,6 +242,16 @@ class Judge:
     def has_function(self) -> bool:
         """Whether the validation is a function, which may take any time."""
         return self._can_call and not self.has_score
+
+    @property
+    def has_score(self) -> bool:
+        """Whether higher seems to be better for the function, which is therefore not asked."""
+        return self.directions.of_function.is_loss is False
+
+    @property
+    def gives_figure(self) -> bool:
+        """Whether there is a function that gives a loss or a score, and does not only show batches."""
+        return self._can_call and not self._only_shows
 
     @property
     def _can_call(self) -> bool:
@@ -422,14 +283,14 @@ class Judge:
     def loss(self) -> float:
         """The validation loss of the student's weights as they are now. It is NaN if they are ruined, or if the
         validation has failed, which is then no longer available. Raises what the script's own function raises."""
-        if self.has_function and (loss := self._call_plainly()) is not None:
+        if self.has_function and (loss := self.call_plainly()) is not None:
             return loss
         return self._loss_on_batches()
 
     def figure(self) -> float | None:
         """For the log: `loss`, or the function's score. None if there is no validation."""
         if self.has_score and self._can_call:
-            return self._call_plainly()
+            return self.call_plainly()
         loss = self.loss()
         return loss if self.is_available else None
 
@@ -467,10 +328,11 @@ class Judge:
     ) -> tuple[MixtureLoss, str]:
         """Within `asking`: the loss of the student's mixtures with these teachers, and what `TeachersWeighed` calls its
         source. This and the result raise UnusableError, of which the node has then been warned."""
-        self._mixed_step = self._mixed_step if is_trial else self._step
+        if not is_trial:
+            self.directions.mixed_step = self._step
         if self._has_mixed:
             return self._mixtures_by_function(num_classes, None, is_trial=False), "own validation"
-        loss = self._call_plainly() if self.has_function else None
+        loss = self.call_plainly() if self.has_function else None
         if is_trial and loss is not None and not math.isfinite(loss):
             raise UnusableError("a score may be undefined for an untrained model")
         if loss is not None and self._works("mixing") and not self._do_batches_explain(loss):
@@ -487,16 +349,16 @@ class Judge:
 
     # --- a function ------------------------------------------------------------------------------------------------------
 
-    def _call_plainly(self) -> float | None:
-        """None if the function fails, or only shows batches."""
+    def call_plainly(self) -> float | None:
+        """The function's figure for the student. None if it fails, or only shows batches."""
         self.wants_batches = self.shown.step != self._step
         try:
-            loss = self._call(may_fail=not self._is_scripts)
+            loss = self._call(may_fail=not self.is_scripts)
             self._only_shows = loss is None
             self._agree_on_batches()
             if loss is None and not (self._has_batches and self.shown_step == self._step):
                 raise UnusableError("it gives no loss")
-            return None if loss is None else self._function.note(loss)
+            return None if loss is None else self.directions.of_function.note(loss)
         except UnusableError as error:
             self._give_up("function", "the validation", error, self.advice)
             return None
@@ -516,6 +378,25 @@ class Judge:
         if isinstance(result, Tensor):
             self.check_precision(result)
         return self._mean_of_given(None if result is None else total)
+
+    def try_function(self) -> float | None:
+        """The function's figure; NaN if it fails, which is not held against it."""
+        return self._mean_of_given(self._figure_of(self._validate_in_eval_mode))
+
+    def try_evaluate(self, evaluate: Callable[[], float]) -> float:
+        """The same for the `evaluate` that ends a training, whose figure on rank 0 counts."""
+        figure: float | None = self.ranks.broadcast_object(self._figure_of(evaluate))
+        return math.nan if figure is None else figure
+
+    def _figure_of(self, function: Callable[[], float | Tensor | None]) -> float | None:
+        """This rank's; NaN if the function fails."""
+        figure: float | None = math.nan
+        with contextlib.suppress(UnusableError), self._running(may_fail=True):
+            try:
+                figure = None if (result := function()) is None else float(result)
+            except OverflowError:  # a perplexity
+                figure = math.inf
+        return figure
 
     def _mean_of_given(self, figure: float | None) -> float | None:
         share = mean_of_ranks(self.ranks, figure is not None)

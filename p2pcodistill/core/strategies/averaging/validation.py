@@ -28,7 +28,7 @@ class MoveValidation:
     @property
     def is_available(self) -> bool:
         """Whether the site has a validation that gives a loss."""
-        self._judge.confirm_function()
+        self._judge.directions.confirm_function()
         return self._judge.is_available
 
     def has_time(self, teacher: str, step: int) -> bool:
