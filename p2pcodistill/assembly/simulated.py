@@ -6,7 +6,6 @@ from __future__ import annotations
 import atexit
 import hashlib
 import logging
-import os
 import time
 from collections.abc import Callable
 from typing import Any
@@ -17,12 +16,12 @@ from torch import Tensor
 from p2pcodistill.assembly.this_site import Simulation, read_simulation
 from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.codistill.codistiller import POLL_S
-from p2pcodistill.core.codistill.kept_model import KeptModel
 from p2pcodistill.core.codistill.training_log import Number
+from p2pcodistill.core.codistill.validations import Validations
 from p2pcodistill.core.strategies.base import Evaluate, unmeasured
 from p2pcodistill.core.teachers.bank import map_tensors
 from p2pcodistill.core.teachers.head_logits import HeadLogits
-from p2pcodistill.core.telemetry.training_events import Evaluated, WorkerWarned
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.own_model.events import (
@@ -49,7 +48,7 @@ class SimulatedCodistiller(Codistiller):
             time.sleep(POLL_S)
         self._is_at_real_site = simulation.start_file is None
         super().__init__(*arguments, **options)
-        self.is_compared = True
+        self.ending.is_compared = True
         self._joined_weights = self._fingerprint_weights()
         self._first_weights: str | None = None
         self._final_weights: tuple[torch.dtype, str | None] | None = None
@@ -92,8 +91,8 @@ class SimulatedCodistiller(Codistiller):
 
     def _report_start(self) -> None:
         self._inputs.pop(False, None)
-        if self._has_validate:
-            self._validation_loss()
+        if self.context.judge.is_scripts:
+            self.ending.validation_loss()
         if self._hook is not None:
             self._hook.remove()
         is_seeded = torch.initial_seed() <= _MAX_CHOSEN_SEED
@@ -128,10 +127,9 @@ class SimulatedCodistiller(Codistiller):
 
     def close(self) -> None:
         """See `Codistiller`."""
-        kept = self.kept_model
+        if not self.validations.is_closed:
+            atexit.register(_tell_late_restoring, self.validations)
         super().close()
-        if kept is not None:
-            atexit.register(_tell_late_restoring, kept, kept.last)
 
     @property
     def _dtype(self) -> torch.dtype:
@@ -144,9 +142,10 @@ class SimulatedCodistiller(Codistiller):
         return _fingerprint(trained[:4] + trained[-4:])
 
 
-def _tell_late_restoring(kept: KeptModel, judged: Evaluated | None) -> None:
+def _tell_late_restoring(validations: Validations) -> None:
     """The log is closed by now, so `simulate` finds this line in the script's output."""
-    found = kept.validation(judged.step) if judged and kept.pid == os.getpid() else None
+    judged = validations.last
+    found = judged and validations.of_kept_model(judged.step)
     if judged and found and abs(found.val_loss - judged.val_loss) > 0:  # which NaN is not
         logging.getLogger("p2pcodistill").warning(RESTORED_LATE)
 

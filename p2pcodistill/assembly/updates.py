@@ -29,6 +29,7 @@ class Updates:
     def __init__(self, codistiller: Codistiller, step: int, num_steps: int | None) -> None:
         self._codistiller, self._step = codistiller, step
         codistiller.plan_steps(num_steps if num_steps and num_steps > 0 else None)
+        codistiller.ending.has_trainer = True
         codistiller.wait()
         published = codistiller.skip_published_steps() if codistiller.has_global_model else 0
         if codistiller.has_budget:
@@ -56,6 +57,18 @@ class Updates:
         if self._is_repeating:
             self._drop_progress()
         self._codistiller.finish(*(() if evaluate is None else (evaluate,)))
+
+    def lacks_final_loss(self) -> bool:
+        """After `finish`, on every rank: whether the trainer should validate its model, and log that."""
+        codistiller = self._codistiller
+        if codistiller.stop_requested or not codistiller.is_connected:
+            return False
+        return codistiller.ending.has_changed or not codistiller.validations.is_current(codistiller.num_steps)
+
+    def conclude(self, *, has_changed: bool = False) -> None:
+        """The trainer has saved the kept model, which is in the module; see `Ending.conclude`."""
+        self._codistiller.ending.conclude(has_changed=has_changed)
+        self._codistiller.wait()
 
     def _drop_progress(self) -> None:
         """As after any restart, the global model replaces the weights."""

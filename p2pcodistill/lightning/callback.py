@@ -18,7 +18,6 @@ from p2pcodistill.assembly.joining import check_options, join
 from p2pcodistill.assembly.simulated import check_trial
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.assembly.updates import Updates, describe_site
-from p2pcodistill.core.codistill.kept_model import Sample
 from p2pcodistill.core.codistill.setup_checks import sample_of
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.teachers.part import Published
@@ -27,6 +26,7 @@ from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.own_model.events import OTHER_MODEL_TESTED
 from p2pcodistill.lightning.budget import Budget
+from p2pcodistill.lightning.checkpoints import Checkpoints
 from p2pcodistill.lightning.ending import (
     end_training,
     idle_codistiller,
@@ -45,6 +45,9 @@ class Codistillation(Callback):  # type: ignore[misc]
     `last.ckpt`. To correct for label shift, pass `class_counts`, and compute the loss from `codistiller.correct(logits)`.
     The site's own model is then codistilled from it, and saved as `own-model.ckpt`, beside a `recommendation.json`.
     A moving average of the weights does not replace the global model.
+
+    Otherwise, each `ModelCheckpoint` is offered the final weights, such as a last mean, like those of an epoch. The node
+    reports, and neighbours get, what `ckpt_path="best"` loads.
 
     With a budget of tokens (`global_model.num_tokens`, or `num_tokens=`), the trainer trains until that is spent. Its
     `max_steps` or `max_epochs` then only give the schedule its shape. Calls of `codistiller.loss` count the tokens.
@@ -80,9 +83,8 @@ class Codistillation(Callback):  # type: ignore[misc]
         self._budget: Budget | None = None
         self._validation: ValidationLoss | None = None
         self._step = 0
-        self._best: tuple[tuple[str, float], Sample] | None = (
-            None  # a checkpoint's path and score, and its weights
-        )
+        self._checkpoints: Checkpoints | None = None
+        self._can_validate = self._has_new_weights = False
         self._global_samples: dict[str, Tensor] = {}
         self._hidden = _hide_single_rank()
 
@@ -139,6 +141,7 @@ class Codistillation(Callback):  # type: ignore[misc]
 
     def _begin(self, trainer: Trainer, codistiller: Codistiller) -> None:
         self._step = trainer.global_step
+        self._checkpoints = Checkpoints(trainer, codistiller, self)
         if codistiller.has_global_model:
             describe_site(codistiller, _site_of(trainer), self._options)
             module = trainer.lightning_module
@@ -207,8 +210,13 @@ class Codistillation(Callback):  # type: ignore[misc]
             self._codistiller is not None
         ):  # resumed from the last step, Lightning skips training and its hooks
             self._begin(trainer, self._codistiller)
-            self._finish(trainer, pl_module, can_validate=False)
+            has_own_model = self._codistiller.is_connected and not self._codistiller.has_global_model
+            if has_own_model:
+                trainer.strategy.model_to_device()  # it has been torn down
+            self._finish(trainer, pl_module, can_validate=has_own_model and trainer.enable_validation)
             self._save(trainer, pl_module)
+            if has_own_model:
+                pl_module.cpu()
         elif self._bracket is not None:  # the module's own hook comes after all callbacks
             self._bracket.restore(self._warn)
 
@@ -218,40 +226,39 @@ class Codistillation(Callback):  # type: ignore[misc]
         # With a correction, the validation loss is for the classes of all sites, and would blame members for theirs.
         is_fair = can_validate and codistiller.logit_shift is None
         self._updates.finish((lambda: validate(trainer)) if is_fair else None)
-        if can_validate and read_simulation() is not None and not codistiller.stop_requested:
-            validate(trainer)  # a simulation compares the final models
-            self.on_validation_end(trainer, pl_module)
+        self._can_validate = can_validate and not codistiller.stop_requested
+        self._has_new_weights = (
+            self._updates.lacks_final_loss() if can_validate else codistiller.ending.has_changed
+        )
+        if self._has_new_weights or read_simulation() is not None:  # which compares the final models
+            self._log_validation(trainer, pl_module)
         self._saved = codistiller.state_dict()  # for checkpoints that are written after the end
         if self._bracket is not None and not codistiller.stop_requested:
             self._bracket.keep(codistiller.context.teachers.student, self._warn)
 
+    def _log_validation(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if self._can_validate:
+            validate(trainer)
+            self.on_validation_end(trainer, pl_module)
+
     def _save(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        assert self._updates is not None and self._checkpoints is not None, "training has begun"
         if self._bracket is not None:
             self._bracket.restore(self._warn)
-        save_results(trainer, pl_module)
+        if not pl_module.codistiller.stop_requested:
+            self._checkpoints.offer_final_weights(are_new=self._has_new_weights)
+            save_results(trainer, pl_module)
+            with self._checkpoints.kept_in_module(
+                lambda: self._log_validation(trainer, pl_module)
+            ) as is_other:
+                self._updates.conclude(has_changed=is_other)
         if pl_module.codistiller.global_model is not None:
             self._global_samples = _samples_of(pl_module)
-        self._judge_best_checkpoint(pl_module.codistiller)
         self._end(pl_module)
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: Any) -> None:
-        saver, kept = trainer.checkpoint_callback, self._codistiller and self._codistiller.kept_model
-        if kept and getattr(saver, "monitor", None) and (score := saver.best_model_score) is not None:
-            best = saver.best_model_path, float(score)
-            is_new = self._best is None or self._best[0] != best
-            if is_new and score is saver.current_score:  # or else it is from before a restart
-                self._best = best, kept.sample()
-
-    def _judge_best_checkpoint(self, codistiller: Codistiller) -> None:
-        """Whoever lets Lightning keep the best checkpoint goes on with that, and not with the last weights."""
-        best, self._best, kept = self._best, None, codistiller.kept_model
-        if best and kept and kept.last and codistiller.is_compared:
-            kept.saved = best[1]
-            found = kept.validation(codistiller.num_steps)
-            if found and found.val_loss != kept.last.val_loss:
-                self._warn(
-                    "the verdict is about the best checkpoint, which ModelCheckpoint keeps, and not the last weights"
-                )
+        if self._checkpoints is not None:
+            self._checkpoints.note_saving()
 
     def on_test_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self._global_samples and self._codistiller is None:
@@ -277,7 +284,7 @@ class Codistillation(Callback):  # type: ignore[misc]
     def _end(self, pl_module: LightningModule) -> None:
         pl_module.codistiller.close()
         del pl_module.codistiller
-        self._codistiller = self._updates = None
+        self._codistiller = self._updates = self._checkpoints = None
 
     def state_dict(self) -> dict[str, Any]:
         """What Lightning keeps of the codistiller in its checkpoints."""

@@ -59,9 +59,21 @@ def _paired(arms: Sequence[ArmResult], baseline: str | None) -> dict[tuple[str, 
 
 
 def _losses(site: str, pairs: _Pairs) -> list[tuple[float, float]]:
-    return [
-        (one.sites[site].evaluations[-1][1], other.sites[site].evaluations[-1][1]) for one, other in pairs
-    ]
+    return [_like_losses(one.sites[site], other.sites[site]) for one, other in pairs]
+
+
+def _like_losses(one: SiteHistory, other: SiteHistory) -> tuple[float, float]:
+    """The last losses of two runs. If only one is the script's own, which may be of another kind, those of `validate`."""
+    ours, theirs = one.last_evaluation, other.last_evaluation
+    if (
+        ours
+        and theirs
+        and ours.is_logged != theirs.is_logged
+        and ours.validate_loss is not None
+        and theirs.validate_loss is not None
+    ):
+        return ours.validate_loss, theirs.validate_loss
+    return one.evaluations[-1][1], other.evaluations[-1][1]
 
 
 def _compare(site: str, pairs: _Pairs) -> dict[str, Any]:
@@ -77,8 +89,8 @@ def _compare(site: str, pairs: _Pairs) -> dict[str, Any]:
         "verdict": "unknown" if why else outcome,
         "why": why,
         "num_seeds": len(runs),
-        "together": _means([ours for ours, _ in runs]),
-        "alone": _means([alone for _, alone in runs]),
+        "together": _means([ours for ours, _ in runs], [ours for ours, _ in losses]),
+        "alone": _means([alone for _, alone in runs], [alone for _, alone in losses]),
     }
 
 
@@ -112,9 +124,9 @@ def verdict(losses: Sequence[tuple[float, float]]) -> str:
     return "tie"
 
 
-def _means(histories: Sequence[SiteHistory]) -> dict[str, float]:
+def _means(histories: Sequence[SiteHistory], losses: Sequence[float]) -> dict[str, float]:
     """The last logged figures, without those that are not finite under every seed."""
-    finals = [{"val_loss": history.evaluations[-1][1], **history.final_metrics} for history in histories]
+    finals = [{"val_loss": loss, **run.final_metrics} for run, loss in zip(histories, losses, strict=True)]
     means = {name: fmean(of.get(name, math.nan) for of in finals) for final in finals[:1] for name in final}
     return {name: mean for name, mean in means.items() if math.isfinite(mean) and name != ROWS_METRIC}
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
+import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -27,13 +28,14 @@ from p2pcodistill.federated.own_model.own_training import (
 from p2pcodistill.federated.own_model.recommendation import forget, forget_unless_for
 from p2pcodistill.transformers.logits import fit_to_copy
 
-OWN_MODEL_FOLDER, GLOBAL_MODEL_FOLDER = "own-model", "global-model"
+OWN_MODEL_FOLDER, GLOBAL_MODEL_FOLDER, FINAL_MODEL_FOLDER = "own-model", "global-model", "final-model"
 
 
 def end_training(trainer: Any) -> None:
     """On every rank of a `trainer` that `codistil` has prepared: end with the global model or, if sites average, with the
     mean of their last weights if that is better."""
     codistiller, can_evaluate = trainer.codistiller, trainer.eval_dataset is not None
+    updates = trainer.codistilled_updates
 
     def evaluate() -> float:
         return float(trainer.evaluate().get(f"{trainer.evaluation_prefix}loss", math.inf))
@@ -43,14 +45,53 @@ def end_training(trainer: Any) -> None:
     # Outside of training, some evaluations leave the model in half precision.
     trainer.is_in_train = trainer.is_trying_weights = True
     try:
-        trainer.codistilled_updates.finish(evaluate if can_evaluate else None)
+        updates.finish(evaluate if can_evaluate else None)
         trainer.is_trying_weights = False
-        if codistiller.has_global_model and not codistiller.stop_requested:
+        if codistiller.stop_requested:
+            return
+        if codistiller.has_global_model:
             _end_at_home(trainer, evaluate() if can_evaluate else math.nan)
-        elif can_evaluate and read_simulation() is not None and not codistiller.stop_requested:
-            evaluate()  # a simulation compares the final models
+        else:
+            has_evaluated = codistiller.ending.has_changed or trainer.args.eval_strategy != "no"
+            if codistiller.ending.has_changed:
+                _save_final_weights(trainer)
+            # A simulation compares the final models.
+            if can_evaluate and (
+                read_simulation() is not None or (has_evaluated and updates.lacks_final_loss())
+            ):
+                evaluate()
+        trainer.is_trying_weights = True  # what follows may evaluate other models
+        updates.conclude()
     finally:
         trainer.is_in_train = trainer.is_trying_weights = False
+
+
+def _save_final_weights(trainer: Any) -> None:
+    """Put them into the checkpoint that has the weights from before the ending, which is the one that users load. If that
+    cannot be, they get a folder of their own. A trainer that writes no checkpoints leaves saving to the script."""
+    args, best, context = trainer.args, trainer.state.best_model_checkpoint, trainer.codistiller.context
+    if args.save_strategy == "no":
+        return
+    last = Path(args.output_dir, f"checkpoint-{trainer.state.global_step}")
+    checkpoint = Path(best) if args.load_best_model_at_end and best else last
+    # The mean was chosen by the loss, and may be worse by another metric.
+    is_by_loss = (
+        f"eval_{str(args.metric_for_best_model).removeprefix('eval_')}" == f"{trainer.evaluation_prefix}loss"
+    )
+    may_replace = (is_by_loss or not best or Path(best) != checkpoint) and not trainer.is_fsdp_enabled
+    folder = last.with_name(f"{'_' if args.push_to_hub else ''}{FINAL_MODEL_FOLDER}")
+    _save_as(trainer, folder)
+    if not (may_replace and checkpoint.is_dir()):
+        context.judge.warn(
+            "checkpoint", f"no checkpoint has the final weights: load {folder}, or call trainer.save_model()"
+        )
+    elif args.should_save:
+        for file in sorted(each for each in folder.rglob("*") if each.is_file()):
+            os.renames(
+                file, checkpoint / file.relative_to(folder)
+            )  # which removes the folder with its last file
+        if last.is_dir():
+            trainer.save_codistiller(last)  # a restart from there takes no second mean
 
 
 def _end_at_home(trainer: Any, global_loss: float) -> None:

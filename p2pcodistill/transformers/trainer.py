@@ -329,9 +329,9 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         if finished is not None and not _internal_call and self.args.should_save:
             describe_global_model(Path(output_dir or self.args.output_dir), finished)
         if _internal_call and output_dir is not None:
-            self._save_codistiller(Path(output_dir))
+            self.save_codistiller(Path(output_dir))
 
-    def _save_codistiller(self, checkpoint: Path) -> None:
+    def save_codistiller(self, checkpoint: Path) -> None:
         """Where each rank saves its shards of the model, it also saves its fragments of the global model."""
         is_split = (
             self._saves_shards and self.codistiller.has_global_model and not self.args.save_on_each_node

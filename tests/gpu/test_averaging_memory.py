@@ -41,7 +41,7 @@ def test_student_teacher_and_one_copy_are_all_that_is_on_the_device(gpu: Machine
         peer.step(is_last=step == 8)
         site.step(is_last=step == 8)
     losses = itertools.count(100, -1)
-    while (has_changed := site._try_endings(lambda: next(losses))) is None:
+    while (has_changed := site.ending.combine(lambda: next(losses), 8)) is None:
         pass
     assert has_changed and any(isinstance(event, WeightsAveraged) for event in events)
     assert 3 * num_bytes <= gpu.peak_bytes["cuda:0"] < 3.5 * num_bytes

@@ -25,7 +25,7 @@ from p2pcodistill.core.codistill.training_log import TrainingLog
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.node_events import TrafficMeasured
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.core.telemetry.training_events import Evaluated, WorkerWarned
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.simulation import run_record
 from p2pcodistill.simulation.processes.run import simulate
@@ -255,7 +255,8 @@ def test_a_script_that_still_runs_is_not_finished(runs: dict[str, Path], tmp_pat
     events.write(TrafficMeasured(100_000, 100_000, {}, {}))
     log = TrainingLog(nn.Linear(3, 4), events.write)
     for step in (0, 100):  # a script may not log anything else
-        log.add(step, loss=None, distillation_loss=None, exchange_s=0.0, val_loss=2.5, metrics={})
+        log.begin()
+        events.write(Evaluated(step, 2.5, 0.0))
         shown = " ".join(told(folder).split())
         assert f"The held-out loss of berlin is 2.500 as logged at step {step}." in shown
         assert f"berlin: not finished, at step {step}" in shown and f"{step} of" not in shown

@@ -627,7 +627,7 @@ def test_sites_that_average_try_the_mean_of_their_last_weights(site: Site, tmp_p
     integration.codistil(trainer)
     trainer.train()
     (tried,) = site.all(FinalMeanTried)
-    own, mean = (record["eval_loss"] for record in trainer.state.log_history if "eval_loss" in record)
+    own, mean, *_ = (record["eval_loss"] for record in trainer.state.log_history if "eval_loss" in record)
     assert (tried.own_loss, tried.loss) == pytest.approx((own, mean))
 
 

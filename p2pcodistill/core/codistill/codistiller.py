@@ -14,7 +14,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
-import math
 import os
 import sys
 import time
@@ -31,9 +30,8 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.codistill.calling import needs_targets
 from p2pcodistill.core.codistill.collaboration import Collaboration
-from p2pcodistill.core.codistill.curve import ValidationCurve
+from p2pcodistill.core.codistill.ending import Ending
 from p2pcodistill.core.codistill.exchange import Exchange
-from p2pcodistill.core.codistill.kept_model import KeptModel
 from p2pcodistill.core.codistill.late_weights import LateWeights
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.saved_state import pack, unpack
@@ -41,6 +39,7 @@ from p2pcodistill.core.codistill.schedule import PeakRates, Schedule, follower_o
 from p2pcodistill.core.codistill.selection import Predictions, with_added
 from p2pcodistill.core.codistill.setup_checks import SetupChecks
 from p2pcodistill.core.codistill.training_log import Number, TrainingLog, to_float
+from p2pcodistill.core.codistill.validations import Validations
 from p2pcodistill.core.codistill.with_teachers import WithTeachers
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed import preemption
@@ -107,16 +106,7 @@ class CoreCodistiller:
         optimizer: GivenOptimizers | None = None,
     ) -> None:
         check_validate(validate)
-        self._has_validate = validate is not None and shared is None
-        self._averages_by_validation = config.averaging_share == "auto"
-        self._logged: tuple[int, float] | None = None  # the script's last `val_loss`, and its step
-        self._logs_validations = False
-        self.is_compared = False
-        """Whether a verdict will rest on the last validation."""
-        self.kept_model: KeptModel | None = None
-        """On rank 0, once the script has logged a `val_loss`. A global model has none: that is the result."""
         self._finished_in: int | None = None  # the process that has called `finish`
-        self._validate = validate
         self._exchange = exchange
         self._run = run
         self._sleep = sleep
@@ -169,7 +159,6 @@ class CoreCodistiller:
         self._stop_vote = StopVote(self._ranks, self.hears_stop, config.agreement_interval_steps, clock)
         collaboration.stop_vote = self._stop_vote
         self._log = TrainingLog(student, self.report, clock=clock)
-        self._curve = ValidationCurve()
         self.tells_progress = False
         """Whether `step` tells the node the step, the speed and the loss of `validate`. `join` switches that on, and a
         loop that reports all of this itself switches it off."""
@@ -226,10 +215,17 @@ class CoreCodistiller:
             )
         )
 
-        self._endings = [*collaboration.endings]
-        self._endings += [strategy.finish for strategy in strategies if strategy.has_ending]
-        self._finishing: Evaluate | None = None
-        self._has_ending_changed = False
+        self.validations = Validations(self.context, collaboration, self._report_validation)
+        """For trainers: the record of the site's validations."""
+        self.ending = Ending(
+            self.context,
+            collaboration,
+            strategies,
+            self.validations,
+            self._publish,
+            is_connected=self.is_connected,
+        )
+        """For trainers: what `finish` goes through."""
 
     def __deepcopy__(self, memo: Any) -> Self:
         """A module may hold its codistiller and be copied: a copy is not trained, and an exchange cannot be copied."""
@@ -315,7 +311,7 @@ class CoreCodistiller:
     @property
     def is_held(self) -> bool:
         """Whether the site has to wait for other sites. `step` and `finish` do that by themselves."""
-        return (self._collaboration.is_held or self._finishing is not None) and not self.stop_requested
+        return (self._collaboration.is_held or self.ending.is_running) and not self.stop_requested
 
     @property
     def teacher_versions(self) -> dict[str, Version]:
@@ -500,12 +496,15 @@ class CoreCodistiller:
             self._log.begin(self._planned_steps, is_counted=True)
 
     def _extend_curve(self) -> None:
-        judge, step = self.context.judge, self._num_steps
+        judge = self.context.judge
         # If the model is sharded, a function that fails ends the job, so it must be one that runs anyway.
-        if self._has_validate and (self._calls_validate or not judge.bank.student.is_sharded):
-            loss = self._curve.measure(judge, step, self._planned_steps, script_logs=self._logs_validations)
-            if loss is not None:
-                self.report(Evaluated(step, loss, 0.0, is_logged=False))
+        if judge.is_scripts and (self.ending.needs_validate or not judge.bank.student.is_sharded):
+            self.validations.extend_curve(self._num_steps, self._planned_steps)
+
+    def _report_validation(self, event: Evaluated) -> None:
+        self._begin_log()
+        self._log.begin()
+        self.report(event)
 
     def _stop_watching(self) -> LateWeights | None:
         late, self._late = self._late, None
@@ -580,10 +579,8 @@ class CoreCodistiller:
 
     def poll(self) -> None:
         """While the site `is_held`, on every rank: look for what it waits for, once."""
-        if self._finishing is not None:
-            if self._try_endings(self._finishing) is not None:
-                self._finishing = None
-                self._collaboration.after_finish()
+        if self.ending.is_running:
+            self.ending.poll()
         elif self._collaboration.is_held:
             if self._late is not None and not self._collaboration.has_start:
                 self._collaboration.fix_start(
@@ -622,10 +619,9 @@ class CoreCodistiller:
         site's final model in the model. Save it afterwards.
 
         A member of a global model waits for the others, and calls `eval` of a schedule-free optimizer. A site that averages
-        does `try_final_mean`, given `evaluate` or the share `"auto"`. Nothing waits if training was stopped early.
+        does `try_final_mean` and publishes the result, or says why it cannot. Nothing waits if training was stopped early.
 
-        In a simulation, and at a site that judges its neighbours by the `validate` of `join`, its result for the final model
-        is logged, unless the script logs another final `val_loss`. The share `"auto"` needs that, or `evaluate`.
+        The final model's loss is logged, unless the script has logged one for these weights, or `validate` has never run.
         If the script does not call `close`, that happens when it exits.
 
         Args:
@@ -636,86 +632,18 @@ class CoreCodistiller:
         self._check_call("finish")
         if not self._collaboration.has_start:  # there has been no update
             self.poll()
-        judge, is_done = self.context.judge, self.is_connected and not self.stop_requested
-        if is_done and self._calls_validate:
-            judge.directions.check_function()
-        if is_done and (self._endings or self.is_compared):
-            evaluate = self._checked(evaluate)
-        logs = is_done and self._has_validate and self._calls_validate and self._lacks_final_loss()
-        if logs and evaluate is unmeasured and self._averages_by_validation and judge.is_available:
-            evaluate = self._validation_loss
-        self._report_kept_model()
-        self._collaboration.before_finish()
-        self.publish()
-        if self._collaboration.endings or evaluate is not unmeasured:
-            self._finishing = evaluate
-            self.wait()
-        if logs and not (self.is_held or self.stop_requested) and (figure := self._figure()) is not None:
-            with self._log.measuring():
-                self.log(val_loss=figure)
+        self.ending.begin(evaluate, self._num_steps)
+        self.wait()
         self._finished_in = os.getpid()
-
-    @property
-    def _calls_validate(self) -> bool:
-        """A function that has never run must not get the chance to fail just before the script saves its model."""
-        return (
-            self.context.fit is not None
-            or self._averages_by_validation
-            or self.is_compared
-            or self._curve.is_drawn
-        )
-
-    def _checked(self, evaluate: Evaluate) -> Evaluate:
-        """`unmeasured` in place of a score."""
-        return (
-            unmeasured
-            if evaluate is unmeasured
-            else self.context.judge.directions.checked(evaluate) or unmeasured
-        )
-
-    def _figure(self) -> float | None:
-        with self.context.judge.asking("report"):
-            return self.context.judge.figure()
-
-    def _validation_loss(self) -> float:
-        with self.context.judge.asking("report"):
-            return self.context.judge.loss()
-
-    def _lacks_final_loss(self) -> bool:
-        """A loss that the script has logged after its last update stands, unless it is that of `validate`, and the
-        weights may still change."""
-        self._report_kept_model()
-        logged = self._ranks.broadcast_object(self._logged)
-        if logged is None or logged[0] != self._num_steps:
-            return True
-        figure = self._figure() if self._endings or self.is_compared else None  # the judge then knows it
-        self._log.logs_validate = figure is not None and math.isclose(logged[1], figure, rel_tol=1e-4)
-        return bool(self._endings) and self._log.logs_validate
-
-    def _report_kept_model(self) -> None:
-        """Let the last validation in the log be that of the model as it is now, or say that it is of other weights."""
-        kept = self.kept_model
-        if kept is None or self.stop_requested or (event := kept.validation(self._num_steps)) is None:
-            return
-        if event.is_loss is None:
-            event = replace(event, is_loss=self.context.judge.directions.is_loss(event.val_loss))
-        if event != kept.last and self._exchange is not None:
-            kept.last = event
-            self._exchange.report(event)
-            self._logged = (
-                None if event.is_outdated or not self._logged else (self._logged[0], event.val_loss)
-            )
 
     def close_at_exit(self) -> None:
         """For `atexit`: `close`, if the script has called `finish`, and has not failed since."""
-        if (
-            self.kept_model is not None
-            and self.kept_model.pid == os.getpid()
-            and not hasattr(sys, "last_value")
-        ):
-            self._report_kept_model()
-        if self._finished_in == os.getpid() and not hasattr(sys, "last_value"):
+        if hasattr(sys, "last_value"):
+            return
+        if self._finished_in == os.getpid():
             self.close()
+        elif not self.stop_requested:
+            self.validations.settle(self._num_steps)
 
     def start_from_teacher(self, *, last_step: int) -> int | None:
         """Before the first update, on every rank: give the student the weights of a teacher's newest checkpoint; of several
@@ -789,14 +717,17 @@ class CoreCodistiller:
         Args:
             has_changed: Publish in any case, because the model has other weights since then, such as the best ones.
         """
-        if has_changed and self.kept_model is not None:
-            self.kept_model.has_changed = True
+        if has_changed:
+            self.validations.note_change()
+        self._publish(has_changed)
+
+    def _publish(self, has_changed: bool) -> None:
         self.exchange_s += self._collaboration.publish_last(self._num_steps, has_changed=has_changed)
 
     @property
     def may_take_final_mean(self) -> bool:
         """Whether `try_final_mean` may still change the student."""
-        return bool(self._endings) and not self.stop_requested
+        return self.ending.may_combine
 
     def try_final_mean(self, evaluate: Callable[[], float]) -> bool | None:
         """After the last update and `publish`, on every rank: give the student the mean of its own and its teachers' last
@@ -812,17 +743,10 @@ class CoreCodistiller:
             student has changed: it has the mean, a harmful mean of the last steps was undone, or a strategy of your own has
             changed it.
         """
-        return self._try_endings(self._checked(evaluate) if self.may_take_final_mean else evaluate)
-
-    def _try_endings(self, evaluate: Evaluate) -> bool | None:
-        while self.may_take_final_mean:
-            has_changed = self._endings[0](evaluate, self._num_steps)
-            if has_changed is None:
-                self._stop_vote.poll()
-                return None
-            del self._endings[0]
-            self._has_ending_changed |= has_changed
-        has_changed, self._has_ending_changed = self._has_ending_changed, False
+        checked = self.ending.checked(evaluate) if self.may_take_final_mean else evaluate
+        has_changed = self.ending.combine(checked, self._num_steps)
+        if has_changed and self.is_connected:
+            self.ending.record_by(evaluate, self._num_steps)
         return has_changed
 
     def hears_stop(self) -> bool:
@@ -849,10 +773,6 @@ class CoreCodistiller:
         Args:
             event: One of `telemetry.training_events`.
         """
-        if isinstance(event, Evaluated) and self._logs_validations:
-            event = replace(event, is_loss=self.context.judge.directions.is_loss(event.val_loss))
-            if self.kept_model is not None:
-                self.kept_model.note(event)
         if self._exchange is not None:
             self._exchange.report(event)
 
@@ -878,8 +798,6 @@ class CoreCodistiller:
             )
         if self.context.judge.is_asking:
             return
-        if val_loss is not None and self.is_connected:
-            self._note_validation(to_float(val_loss))
         if self._exchange is not None and self._ranks.rank == 0:
             self._begin_log()
             self._log.add(
@@ -887,21 +805,11 @@ class CoreCodistiller:
                 loss=loss,
                 distillation_loss=self._teaching.last_loss,
                 exchange_s=self.exchange_s,
-                val_loss=val_loss,
-                metrics=metrics,
                 num_tokens=self.num_tokens if self.counts_tokens else None,
             )
-
-    def _note_validation(self, figure: float) -> None:
-        loss = figure if self.context.judge.directions.note_logged(figure, self._num_steps) else None
-        if self.context.gate.criterion is None:
-            self._collaboration.note_held_out_loss(loss)
-        if self.context.fit is not None:
-            self.context.fit.note_logged_loss(loss, self._num_steps)
-        if self._ranks.rank == 0:
-            if not (self._logs_validations or self._collaboration.endings):
-                self.kept_model = KeptModel(self.context.model)
-            self._logged, self._logs_validations = (self._num_steps, figure), True
+        if val_loss is not None and self.is_connected:
+            named = {name: to_float(value) for name, value in metrics.items() if self._ranks.rank == 0}
+            self.validations.add(Evaluated(self._num_steps, to_float(val_loss), 0.0, named))
 
     def state_dict(self, *, sharded: bool = False) -> dict[str, Any]:
         """This rank's part of a training checkpoint, for `torch.save` or `torch.distributed.checkpoint`.
@@ -927,6 +835,8 @@ class CoreCodistiller:
             **self._further_entries(),
             **{each.name: state for each in self._strategies if (state := each.state_dict()) is not None},
         }
+        if self.ending.ended_step is not None:
+            entries["ended_step"] = self.ending.ended_step
         return pack(entries, self._ranks.rank, [each.name for each in self._own_strategies])
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -948,6 +858,7 @@ class CoreCodistiller:
         self._count_from(state["num_steps"])
         self._tell_of_state()
         is_same_run = state.get("run", self._run) == self._run
+        self.ending.ended_step = state.get("ended_step") if is_same_run else None
         self._load_further_entries(state if is_same_run else {})
         for strategy in self._strategies:
             if (saved := state.get(strategy.name)) is not None and (
@@ -979,9 +890,9 @@ class CoreCodistiller:
         """
         atexit.unregister(self.close_at_exit)
         self._stop_watching()
-        if sys.exception() is None:
-            self._report_kept_model()
-        self.kept_model = None
+        if sys.exception() is None and not self.stop_requested:
+            self.validations.settle(self._num_steps)
+        self.validations.is_closed = True
         self._collaboration.close()
         if self._exchange is not None:
             is_finished = not self.stop_requested and sys.exception() is None

@@ -111,6 +111,10 @@ class Collaboration:
         """Publish at the end of training; see `Codistiller.publish`. Returns the seconds that count as exchange."""
         return 0.0
 
+    def has_changed_since_publishing(self, step: int) -> bool:
+        """Whether this rank has published the student after `step` updates, and can tell that it has other weights now."""
+        return False
+
     def before_finish(self) -> None:
         """`Codistiller.finish` is about to publish."""
 

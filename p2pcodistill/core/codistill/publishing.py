@@ -16,6 +16,7 @@ from p2pcodistill.core.checkpoint.position import Position
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state
 from p2pcodistill.core.codistill.ema import MovingAverage
 from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
+from p2pcodistill.core.codistill.weight_sample import Sample, Sampler, are_alike
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
@@ -59,6 +60,8 @@ class Publisher:
         self._start, self._tells_start = start, tells_start
         self.on_device, self._is_rank_zero = on_device, is_rank_zero
         self._schema = model.schema()
+        self._sampler = Sampler(model.module)
+        self._published: Sample = {}
         self._average: MovingAverage | None = None
         if config.published_average_decay > 0 and is_rank_zero:
             self._average = MovingAverage(model, config.published_average_decay)
@@ -92,6 +95,13 @@ class Publisher:
                 part.help_with_snapshot()
         self.last_step, self.has_told_last = num_steps, is_last
 
+    def has_changed_since(self, num_steps: int) -> bool:
+        """Whether the model was published after `num_steps` updates, with other weights than it has now."""
+        if not self._published or (self.last_step or 0) < num_steps:
+            return False
+        with in_training_mode(self._model.module):
+            return not are_alike(self._published, self._sampler.take())
+
     def _is_due(self, num_steps: int) -> bool:
         if self.last_step is not None and self.last_step >= num_steps:
             return False
@@ -111,9 +121,11 @@ class Publisher:
     def _source(self) -> Iterator[ModelPart]:
         """What is published."""
         if self._average is not None and self._average.has_begun:
+            self._published = {}
             yield self._average.part()
             return
         with in_training_mode(self._model.module):
+            self._published = self._sampler.take()
             yield self._model
 
     def _marked(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:

@@ -68,6 +68,8 @@ class TeacherRounds:
         """The newest version of each teacher, as the last round knew it."""
         self.held_out_loss: float | None = None
         """The student's last held-out loss, as far as this rank knows."""
+        self.held: frozenset[str] = frozenset()
+        """The teachers whose newer checkpoints are left aside."""
         self.is_impatient = True
         """Whether the next step is to be followed by a round in any case: it is the first, or the ranks have agreed that
         their steps are slow."""
@@ -163,6 +165,7 @@ class TeacherRounds:
             self._exchange.report(self._bank.event_of(verdict, step))
         self._gate.held_out_loss = bulletin.held_out_loss
         votes = dict(zip(self._bank.teachers, map(Vote, decision.votes), strict=True))
+        votes |= dict.fromkeys(self.held, Vote.WAIT)
         for candidate, vote in self._candidates.conclude(votes):
             self._settle(candidate, vote, step)
         self._candidates.take_up(bulletin.offers, self._exchange)

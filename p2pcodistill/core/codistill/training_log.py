@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 
 import torch.distributed as dist
 from torch import Tensor, nn
 
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
 from p2pcodistill.core.telemetry.training_events import (
-    Evaluated,
     StepMeasured,
     StepsCounted,
     TrainingEnded,
@@ -61,10 +58,6 @@ class TrainingLog:
         self._first_exchange_s = self._last_exchange_s = exchange_s
         self._last_num_tokens = num_tokens
         self._has_begun = False
-        self._is_logged = True
-        self._num_logged_rows: int | None = None
-        self.logs_validate = False
-        """Whether the script's last `val_loss` is known to be that of `validate`, and so tells its number of rows."""
         self._counts: deque[tuple[int, float, float]] = deque(
             maxlen=NUM_SPEED_INTERVALS
         )  # step, time, exchange
@@ -82,15 +75,6 @@ class TrainingLog:
             self._report(StepsCounted(step, speed, exchange_s - last_exchange_s, now_s - last_s))
         self._counts.append((step, now_s, exchange_s))
 
-    @contextlib.contextmanager
-    def measuring(self) -> Iterator[None]:
-        """Within this context, a `val_loss` is one that the codistiller has measured by itself."""
-        self._is_logged = False
-        try:
-            yield
-        finally:
-            self._is_logged = True
-
     def add(
         self,
         step: int,
@@ -98,8 +82,6 @@ class TrainingLog:
         loss: Number | None,
         distillation_loss: Number | None,
         exchange_s: float,
-        val_loss: Number | None,
-        metrics: Mapping[str, Number],
         num_tokens: int | None = None,
     ) -> None:
         """Report what is known after `step` updates. The exchange has taken `exchange_s` seconds in total, and the
@@ -122,13 +104,6 @@ class TrainingLog:
             )
             self._last_num_tokens = num_tokens or 0
             self._last_step, self._last_s, self._last_exchange_s = step, now_s, exchange_s
-        if val_loss is not None:
-            named = {name: to_float(value) for name, value in metrics.items()}
-            if self._is_logged:
-                rows = named.get(ROWS_METRIC, 0.0)
-                self._num_logged_rows, self.logs_validate = int(rows) if 0 < rows < math.inf else None, False
-            num_rows = self._num_logged_rows if self.logs_validate else None
-            self._report(Evaluated(step, to_float(val_loss), 0.0, named, num_rows, is_logged=self._is_logged))
 
     def end(self, step: int, *, is_finished: bool, exchange_s: float) -> None:
         """Report the end of training, unless nothing has been logged before."""

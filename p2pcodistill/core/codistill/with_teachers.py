@@ -190,6 +190,10 @@ class WithTeachers(Collaboration):
         names = [name for name in self._waiting.training() if name in teachers]
         return self._waiting.poll(step, names, is_end=True)
 
+    def hold(self, teachers: Collection[str]) -> None:
+        """See `Link`."""
+        self.rounds.held = frozenset(teachers)
+
     def optimizers(self) -> Optimizers:
         """See `Link`."""
         return self._optimizers()
@@ -299,6 +303,10 @@ class WithTeachers(Collaboration):
             strategy.restart(first_step, teacher=name)
         self._exchange.report(StartTaken(name, *version))
         return first_step
+
+    def has_changed_since_publishing(self, step: int) -> bool:
+        """See `Collaboration`."""
+        return self._publisher is not None and self._publisher.has_changed_since(step)
 
     def publish_last(self, step: int, *, has_changed: bool) -> float:
         """Publish the student at the end of training. Returns the seconds that it took."""

@@ -85,6 +85,9 @@ class Link(Protocol):
             step: The steps that the student has made.
         """
 
+    def hold(self, teachers: Collection[str]) -> None:
+        """On every rank: load no newer checkpoints of these `teachers`, until the next call."""
+
     def awaits_last(self, step: int, teachers: Collection[str]) -> bool:
         """On every rank, after `sync`: wait by `codistillation.wait_s` for the last weights of some teachers.
 

@@ -123,6 +123,8 @@ class Evaluated(Event):
     """Whether the script has since given its model other weights, which it has not validated."""
     is_logged: bool = True
     """False if the codistiller has measured it by itself, with a function that the training loop gave it."""
+    validate_loss: float | None = None
+    """At the end: the figure of `validate` for the same weights. A script may log another kind."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -305,6 +307,8 @@ class FinalMeanTried(Event):
     own_loss: float | None
     is_kept: bool
     why: str = ""
+    is_skipped: bool = False
+    """Whether `why` is about the site itself, which could not have judged any mean."""
 
 
 @dataclass(frozen=True, slots=True)

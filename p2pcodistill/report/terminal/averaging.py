@@ -57,7 +57,8 @@ def final_mean_in_words(tried: FinalMeanTried) -> str:
     """Whether a site ended with the mean of several sites' weights, and why."""
     if tried.loss is None or tried.own_loss is None:
         why = printable(tried.why) or "no teacher's weights could be averaged with them"
-        return f"did not average its weights after the last step: {'site ' if tried.why else ''}{why}"
+        is_of_teacher = tried.why and not tried.is_skipped
+        return f"did not average its weights after the last step: {'site ' if is_of_teacher else ''}{why}"
     how = f"with {', '.join(map(named, tried.teachers))} after the last step"
     losses = f"from {tried.own_loss:.3f} to {tried.loss:.3f}"
     if tried.is_kept:

@@ -116,6 +116,7 @@ class Training:
         )
         self._codistiller = self._join(join)
         self._codistiller.tells_progress = False
+        self._codistiller.ending.has_trainer = True
         serve_validation(self.learner, self._codistiller)
         seed_random_states(spec.training.seed, reader)
         exchanging = self._codistiller.exchanging

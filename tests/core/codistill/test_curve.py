@@ -7,10 +7,10 @@ from collections.abc import Callable
 import pytest
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, linear
 
-from p2pcodistill.core.codistill.curve import TIME_SHARE
 from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.validations import TIME_SHARE
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.training_events import Evaluated, StateKept
+from p2pcodistill.core.telemetry.training_events import StateKept
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.report.history import SiteHistory
 
@@ -92,24 +92,6 @@ def test_the_curve_stays_if_the_script_logs_the_same_loss_at_the_end() -> None:
     script.codistiller.finish()
     script.codistiller.log(val_loss=1 / 500, accuracy=0.9)
     assert len(script.history.evaluations) == 50 and script.history.final_metrics == {"accuracy": 0.9}
-
-
-@pytest.mark.parametrize(("logged_step", "num_rows"), [(3, 80), (2, None)])
-def test_the_final_loss_has_the_rows_of_a_log_that_is_known_to_be_of_validate(
-    logged_step: int, num_rows: int | None
-) -> None:
-    exchange = ScriptedExchange()
-    config = EACH_STEP.model_copy(update={"averaging_share": "auto", "final_average_wait_s": 1e-6})
-    codistiller = Codistiller(
-        linear(0), config, exchange=exchange, teachers=[{"tokyo": 1.0}], validate=lambda _: 0.5
-    )
-    for step in (1, 2, 3):
-        codistiller.step()
-        if step == logged_step:
-            codistiller.log(val_loss=0.5, num_rows=80)
-    codistiller.finish()
-    last = [event for event in exchange.events if isinstance(event, Evaluated)][-1]
-    assert (last.step, last.is_logged, last.num_rows) == (3, False, num_rows)
 
 
 def test_the_node_is_told_once_that_a_script_keeps_its_state() -> None:

@@ -11,7 +11,11 @@ from torch import nn
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import Evaluated
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import Evaluated, FinalMeanTried, WorkerWarned
+from p2pcodistill.report.against_alone import against_alone
+from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.simulation.board import MemoryBoard
 
 WAYS: dict[str, dict[str, Any]] = {
@@ -53,8 +57,8 @@ class Site:
         """A number is an update that leads to this weight, and `=5` loads the weight 5."""
         codistiller = self.codistiller
         calls = {
-            "log": lambda: codistiller.log(val_loss=self.loss()),
-            "log-other": lambda: codistiller.log(val_loss=10 * self.loss()),
+            "log": lambda: codistiller.log(val_loss=self.loss(), num_rows=80),
+            "log-other": lambda: codistiller.log(val_loss=10 * self.loss(), num_rows=80),
             "finish-other": lambda: codistiller.finish(lambda: 10 * self.loss()),
             "finish-score": lambda: codistiller.finish(self.score),
             "changed": lambda: codistiller.publish(has_changed=True),
@@ -89,29 +93,29 @@ def play(way: str, validate: str | None, script: str) -> tuple[Site, MemoryBoard
         ("fitted", "loss", "5 6 | finish", 6, 3, 6),
         ("fitted", "loss", "5 log-other 6 | finish", 6, 3, 6),
         ("fitted", "loss", "5 6 log-other | finish", 6, 30, 6),
-        ("fitted", "loss", "5 log 6 log | =7 finish", 7, 4, 6),
+        ("fitted", "loss", "5 log 6 log | =7 finish", 7, 4, 7),
         ("fitted", None, "5 6 | finish", 6, None, 6),
-        ("fitted", None, "5 log 6 log | =5 finish", 5, 2, 6),
+        ("fitted", None, "5 log 6 log | =5 finish", 5, 2, 5),
         ("fitted", None, "5 log 6 log | =5 changed finish", 5, 2, 5),
         ("fitted", None, "5 log 6 log | finish =5 close", 5, 2, 6),
-        ("fitted", None, "5 log 6 log | =7 finish", 7, "outdated", 6),
+        ("fitted", None, "5 log 6 log | =7 finish", 7, "outdated", 7),
         ("fixed", "loss", "5 6 | finish", 6, None, 6),
-        ("auto", "loss", "5 6 | finish", 4, 1, 6),
+        ("auto", "loss", "5 6 | finish", 4, 1, 4),
         ("auto", "loss", "5 4 | finish", 4, 1, 4),
-        ("auto", "loss", "5 12 | finish", 2, 3, 12),
-        ("auto", "loss", "5 6 log | finish", 4, 1, 6),
-        ("auto", "loss", "5 6 log-other | finish", 6, 30, 6),
+        ("auto", "loss", "5 12 | finish", 2, 3, 2),
+        ("auto", "loss", "5 6 log | finish", 4, 1, 4),
+        ("auto", "loss", "5 6 log-other | finish", 4, 1, 4),
         ("auto", "loss", "5 4 log-other | finish", 4, 10, 4),
-        ("auto", "loss", "5 6 log-other | finish-other", 4, 10, 6),
-        ("auto", "loss", "5 6 | finish log-other", 4, 10, 6),
-        ("auto", "loss", "5 6 | finish-score", 4, 1, 6),
-        ("auto", "loss", "5 log 6 log | =5 finish", 3.5, 1.5, 5),
+        ("auto", "loss", "5 6 log-other | finish-other", 4, 10, 4),
+        ("auto", "loss", "5 6 | finish log-other", 4, 10, 4),
+        ("auto", "loss", "5 6 | finish-score", 4, 1, 4),
+        ("auto", "loss", "5 log 6 log | =5 finish", 3.5, 1.5, 3.5),
         ("auto", "score", "5 6 | finish", 6, 1 / 3, 6),
         ("auto", None, "5 6 log | finish", 6, 3, 6),
-        ("auto", None, "5 6 | finish-other", 4, 10, 6),
+        ("auto", None, "5 6 | finish-other", 4, 10, 4),
         ("auto", None, "5 6 | finish-score", 6, None, 6),
         ("share", "loss", "5 6 | finish", 6, None, 6),
-        ("share", None, "5 6 | finish-other", 4, 10, 6),
+        ("share", None, "5 6 | finish-other", 4, 10, 4),
     ],
 )
 def test_how_a_script_ends(
@@ -124,3 +128,74 @@ def test_how_a_script_ends(
         last and ("outdated" if last.is_outdated else last.val_loss),
         board.newest["a"].tensors["weight"].item(),
     ) == pytest.approx((kept, reported, published), abs=0.06)
+
+
+@pytest.mark.parametrize(
+    ("way", "validate", "ending", "advice"),
+    [
+        ("auto", None, "finish", "validate="),
+        ("auto", "score", "finish", "score"),
+        ("auto", None, "finish-score", "score"),
+        ("share", "loss", "finish", "pass finish"),
+    ],
+)
+def test_a_site_says_why_it_tries_no_mean(way: str, validate: str | None, ending: str, advice: str) -> None:
+    (tried,) = play(way, validate, f"5 6 | {ending}")[0].told(FinalMeanTried)
+    assert tried.is_skipped and advice in tried.why
+
+
+@pytest.mark.parametrize(
+    ("training", "num_rows"), [("5 6 log", 80), ("5 log 6", None), ("5 6 log-other", None)]
+)
+def test_the_final_loss_has_the_rows_of_a_log_that_is_known_to_be_of_validate(
+    training: str, num_rows: int | None
+) -> None:
+    last = play("auto", "loss", f"{training} | finish")[0].told(Evaluated)[-1]
+    assert (last.step, last.is_logged, last.num_rows) == (2, False, num_rows)
+
+
+def verdict_of(together: Site, alone: Site) -> dict[str, Any]:
+    arms = [
+        ArmResult(kind, kind, 0, {"a": SiteHistory.of(map(to_record, site.do("close").events))})
+        for kind, site in (("codistilled", together), ("alone", alone))
+    ]
+    return against_alone(arms, "alone")[0]
+
+
+def test_a_verdict_does_not_set_the_loss_of_validate_against_another_that_is_logged() -> None:
+    together, alone = (
+        play("auto", "loss", "5 12 log-other | finish")[0],
+        Site(MemoryBoard(), "a", "", "fitted"),
+    )
+    alone.codistiller.ending.is_compared = True
+    entry = verdict_of(together, alone.do("4 5 log-other finish"))
+    assert (entry["verdict"], entry["alone"]["val_loss"]) == ("worse", 2)
+    assert any("after finish()" in each.why for each in together.told(WorkerWarned))
+
+
+def test_the_mean_that_a_neighbour_has_kept_enters_no_further_mean() -> None:
+    board = MemoryBoard()
+    middle, left, right = Site(board, "b", "ac"), Site(board, "a", "b"), Site(board, "c", "")
+    for site, weight in ((middle, 2), (left, 7)):
+        board.newest.clear()
+        site.do(f"1.5 {weight}")
+    left.do("publish")
+    middle.do("finish")
+    left.do("finish")
+    assert board.newest["a"].tensors["weight"].item() == pytest.approx(4.5, abs=0.06)
+    assert middle.do("poll").codistiller.is_held
+    right.do("2 3.3 changed")
+    middle.do("poll")
+    assert middle.model.weight.item() == pytest.approx((2 + 7 + 3.3) / 3, abs=0.06)
+
+
+def test_a_restart_from_the_final_weights_takes_no_second_mean_and_goes_on_with_them() -> None:
+    first, board = play("auto", "loss", "5 9 | finish")
+    again, seen = Site(board, "a", "b"), []
+    again.model.load_state_dict(first.model.state_dict())
+    again.codistiller.load_state_dict(first.codistiller.state_dict())
+    again.codistiller.ending.afterwards.append(
+        lambda: seen.append(again.model.weight.item()) or len(seen) == 2
+    )
+    again.do("finish finish")
+    assert seen == [first.model.weight.item()] * 2 == [pytest.approx(5.5, abs=0.06)] * 2

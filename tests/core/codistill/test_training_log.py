@@ -10,7 +10,6 @@ from p2pcodistill.core.codistill.training_log import TrainingLog
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import (
-    Evaluated,
     StepMeasured,
     TrainingEnded,
     TrainingStarted,
@@ -27,8 +26,8 @@ class Told:
         )
 
     def add(self, step: int, **told: float | torch.Tensor | None) -> None:
-        given = {"loss": None, "val_loss": None, "distillation_loss": None, **told}
-        self.log.add(step, exchange_s=step / 100, metrics={"accuracy": torch.tensor(0.5)}, **given)
+        given = {"loss": None, "distillation_loss": None, **told}
+        self.log.add(step, exchange_s=step / 100, **given)
 
 
 def test_a_loop_is_measured_between_the_calls_that_bring_a_loss() -> None:
@@ -36,17 +35,16 @@ def test_a_loop_is_measured_between_the_calls_that_bring_a_loss() -> None:
     told.now_s += 10
     told.add(100, loss=torch.tensor(2.0), distillation_loss=torch.tensor(0.25))
     told.now_s += 3
-    told.add(110, val_loss=1.5)
+    told.add(110)
     told.now_s += 2
     told.add(120, loss=1.0)
     told.log.end(120, is_finished=True, exchange_s=1.2)
-    started, first, evaluated, second, ended = told.events
+    started, first, second, ended = told.events
     assert isinstance(started, TrainingStarted) and isinstance(first, StepMeasured)
     assert (started.start_step, started.num_parameters, started.device) == (50, 16, "cpu")
     assert (first.step, first.loss, first.distillation_loss, first.steps_per_s) == (100, 2.0, 0.25, 5.0)
     assert first.exchange_s == 0.5
     assert isinstance(second, StepMeasured) and (second.steps_per_s, second.duration_s) == (4.0, 5.0)
-    assert evaluated == Evaluated(110, 1.5, 0.0, {"accuracy": 0.5})
     assert ended == TrainingEnded(120, True, pytest.approx(0.7), 15.0)
     history = SiteHistory.of(to_record(event) for event in told.events)
     assert history.finished and history.losses == [(100, 2.0), (120, 1.0)] and history.num_steps == 120

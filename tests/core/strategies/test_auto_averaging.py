@@ -341,7 +341,10 @@ def test_finish_keeps_the_best_of_three(best: float) -> None:
     other.codistiller.publish()
     wanted = site.model[0].weight.detach().lerp(other.model[0].weight.detach(), best)
     while (
-        site.codistiller._try_endings(lambda: float((site.model[0].weight.detach() - wanted).norm())) is None
+        site.codistiller.ending.combine(
+            lambda: float((site.model[0].weight.detach() - wanted).norm()), site.num_steps
+        )
+        is None
     ):
         pass
     torch.testing.assert_close(site.model[0].weight, wanted, rtol=0, atol=5e-4)

@@ -124,7 +124,9 @@ class Site:
         """The mean of both sites seems best."""
         wanted = (self.model.head.weight + other.model.head.weight).detach() / 2
         while (
-            self.codistiller._try_endings(lambda: float((self.model.head.weight.detach() - wanted).norm()))
+            self.codistiller.ending.combine(
+                lambda: float((self.model.head.weight.detach() - wanted).norm()), self.codistiller.num_steps
+            )
             is None
         ):
             pass

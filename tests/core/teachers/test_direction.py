@@ -12,7 +12,7 @@ from sklearn.metrics import roc_auc_score
 from torch.nn import functional
 
 from p2pcodistill.core.strategies.base import Strategy, unmeasured
-from p2pcodistill.core.teachers.direction import guessing
+from p2pcodistill.core.teachers.guessing import guessing
 from p2pcodistill.core.teachers.trend import falls
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TeachersWeighed, WorkerWarned

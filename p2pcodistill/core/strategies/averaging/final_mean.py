@@ -22,7 +22,6 @@ from p2pcodistill.core.strategies.base import Context, Evaluate
 from p2pcodistill.core.teachers.copying import in_training_mode, on_host
 from p2pcodistill.core.teachers.gate import MEAN
 from p2pcodistill.core.telemetry.training_events import (
-    Evaluated,
     FinalMeanAwaited,
     FinalMeanTried,
     WeightsAdopted,
@@ -54,18 +53,19 @@ class FinalMean:
 
         `evaluate` returns the student's loss on held-out data, as it is then; the value on rank 0 counts.
         """
+        # What a teacher publishes after its last weights is its own final mean, which must not enter another.
+        self._link.hold([name for name in self._bank.teachers if self._has_ended(name)])
         self._link.sync(self._num_steps)
+        self._link.hold(())
         if self._waits() and not self._link.stop_requested:
             return None
         reasons = {name: self._why_not(name) for name in self._bank.teachers}
         names = [name for name, why in reasons.items() if not why]
-        best_loss = self._choose(names, evaluate) if names or self._trials.recent is not None else None
+        has_changed = (bool(names) or self._trials.recent is not None) and self._choose(names, evaluate)
         if not names:
             why = "; ".join(f"{name} {why}" for name, why in reasons.items())
             self._report(FinalMeanTried(self._num_steps, [], None, None, False, why))
-        if best_loss is not None:  # what the script has logged is of other weights
-            self._report(Evaluated(self._num_steps, best_loss, 0.0, {}, is_logged=False))
-        return best_loss is not None
+        return has_changed
 
     def _waits(self) -> bool:
         versions = self._bank.versions
@@ -106,8 +106,8 @@ class FinalMean:
         is_early &= not self._has_ended(name)
         return self._why_never(name) or (f"was only at step {version.step}" if is_early else "")
 
-    def _choose(self, names: list[str], evaluate: Evaluate) -> float | None:
-        """Leave the best candidate in the student. Returns its loss, or None if the student stays as it was."""
+    def _choose(self, names: list[str], evaluate: Evaluate) -> bool:
+        """Leave the best candidate in the student. Returns whether the student has changed."""
         step, recent = self._num_steps, self._trials.recent
         first = own = self._copy_to_host()
         first_loss = own_loss = self._loss(evaluate)
@@ -144,13 +144,13 @@ class FinalMean:
             self._report(FinalMeanTried(step, names, loss, own_loss, best is not None and best[0] == 0))
         best_loss = own_loss if best is None else losses[best]
         if not best_loss < first_loss:
-            return None
+            return False
         with torch.no_grad(), in_training_mode(self._student.module):
             state = floats_of(self._student)
             self._link.note_move(
                 Move({name: state[name] for name in first}, Origin(first), 1.0).amounts(state)
             )
-        return best_loss
+        return True
 
     def _loss(self, evaluate: Evaluate) -> float:
         """As rank 0 sees it."""

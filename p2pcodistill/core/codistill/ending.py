@@ -1,0 +1,229 @@
+"""What happens after a script's last update, in one sequence that all ranks go through together:
+
+choose the evaluator, publish, wait for the others, combine, record the loss, (a trainer saves), publish what is kept
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Literal, TypeAlias
+
+from p2pcodistill.core.codistill.collaboration import Collaboration
+from p2pcodistill.core.codistill.validations import Validations
+from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy, unmeasured
+from p2pcodistill.core.teachers.direction import SAME_FIGURE
+from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
+from p2pcodistill.core.telemetry.training_events import Evaluated, FinalMeanTried
+
+Gives: TypeAlias = Literal["loss", "score", "nothing"]
+
+
+def choose_evaluator(
+    evaluate: Gives, validate: Gives, *, is_auto: bool, advice: str
+) -> tuple[Literal["evaluate", "validate"] | None, str]:
+    """Which function chooses the final weights: that of `finish`, or that of `join`. If neither, this says why."""
+    if evaluate == "loss":
+        return "evaluate", ""
+    if validate == "loss" and is_auto:
+        return "validate", ""
+    if "score" in (evaluate, validate):
+        return None, "its validation gives a score: let it give a loss, such as 1 minus the score"
+    if not is_auto:
+        return None, "with a fixed averaging_share, pass finish a function that returns the validation loss"
+    return None, f"there is no validation to choose by: {advice}"
+
+
+class Ending:
+    """Decides which model the student of `context` ends with. `publish(has_changed)` hands it to the neighbours."""
+
+    def __init__(
+        self,
+        context: Context,
+        collaboration: Collaboration,
+        strategies: Sequence[Strategy],
+        validations: Validations,
+        publish: Callable[[bool], None],
+        *,
+        is_connected: bool,
+    ) -> None:
+        self._context, self._judge, self._collaboration = context, context.judge, collaboration
+        self._validations, self._publish, self._is_connected = validations, publish, is_connected
+        self._is_auto = context.config.averaging_share == "auto"
+        self._combiners = [*collaboration.endings, *(each.finish for each in strategies if each.has_ending)]
+        self._averages = any(each.has_ending and each.tries_weights for each in strategies)
+        self._running: Iterator[None] | None = None
+        self._is_unpublished = False
+        self.is_compared = False
+        """Whether a verdict will rest on the last validation."""
+        self.has_trainer = False
+        """Whether a trainer logs and saves the final model, and only then calls `conclude`."""
+        self.has_changed = False
+        """Whether the ending has given the model other weights."""
+        self.ended_step: int | None = None
+        """The step after which the final weights were chosen. A restart from them does not choose again."""
+        self.afterwards: list[Callable[[], bool]] = []
+        """What is done with the kept model, which is then in the module, unless training was stopped. Each is called
+        on every rank until it returns True on all."""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether there is more to `poll` for."""
+        return self._running is not None
+
+    @property
+    def may_combine(self) -> bool:
+        """Whether `combine` may still change the student."""
+        return bool(self._combiners) and not self._collaboration.stop_requested
+
+    @property
+    def needs_validate(self) -> bool:
+        """Whether the `validate` of `join` runs in any case. A function that has never run must not get the chance to
+        fail just before the script saves its model."""
+        return (
+            self._context.fit is not None or self._is_auto or self.is_compared or self._validations.has_curve
+        )
+
+    def begin(self, evaluate: Evaluate, step: int) -> None:
+        """End after `step` updates; see `Codistiller.finish`. `poll` does the work."""
+        self._running = self._sequence(evaluate, step)
+
+    def conclude(self, *, has_changed: bool = False) -> None:
+        """A trainer has saved the kept model, and `has_changed` the module if that was another. `poll` does the rest."""
+        self._is_unpublished |= has_changed
+        self._running = self._conclusion()
+
+    def poll(self) -> None:
+        """Go on until the ending has to wait for other sites."""
+        if self._running is not None and next(self._running, True):
+            self._running = None
+
+    def _sequence(self, given: Evaluate, step: int) -> Iterator[None]:
+        collaboration = self._collaboration
+        if self.ended_step == step and not collaboration.endings:
+            self._combiners.clear()
+        evaluate, logged = given, None
+        if is_judged := self._is_connected and not collaboration.stop_requested:
+            evaluate = self._choose_evaluator(given, step)
+            logged = self._logged_at_end(step)
+        collaboration.before_finish()
+        self._publish(collaboration.has_changed_since_publishing(step))
+        has_changed: bool | None = False
+        if collaboration.endings or evaluate is not unmeasured:
+            while (has_changed := self.combine(evaluate, step)) is None:
+                yield
+            collaboration.after_finish()
+        if collaboration.stop_requested:
+            return
+        if not collaboration.endings and (has_changed or (self._averages and evaluate is not unmeasured)):
+            self.ended_step, self._is_unpublished = step, bool(has_changed)
+        if is_judged and (has_changed or logged is None):
+            self._record(given if has_changed else unmeasured, logged, step)
+        if not self.has_trainer:
+            yield from self._conclusion()
+
+    def _conclusion(self) -> Iterator[None]:
+        if self._is_unpublished and not self._collaboration.stop_requested:
+            self._is_unpublished = False
+            self._publish(True)
+        while self.afterwards and not self._collaboration.stop_requested:
+            if self.afterwards[0]():
+                del self.afterwards[0]
+            else:
+                self._collaboration.stop_vote.poll()
+                yield
+
+    def _choose_evaluator(self, given: Evaluate, step: int) -> Evaluate:
+        judge = self._judge
+        if self.needs_validate:
+            judge.directions.check_function()
+        evaluate = self.checked(given) if self._combiners or self.is_compared else given
+        choice, why = choose_evaluator(
+            "nothing" if given is unmeasured else "score" if evaluate is unmeasured else "loss",
+            "loss" if judge.is_scripts and judge.is_available else "score" if judge.has_score else "nothing",
+            is_auto=self._is_auto,
+            advice=judge.advice,
+        )
+        if choice is None and self._averages and self._combiners:
+            self._context.report(FinalMeanTried(step, [], None, None, False, why, is_skipped=True))
+        return self.validation_loss if choice == "validate" else evaluate
+
+    def checked(self, evaluate: Evaluate) -> Evaluate:
+        """`evaluate`, or `unmeasured` in place of a score."""
+        return (
+            unmeasured if evaluate is unmeasured else self._judge.directions.checked(evaluate) or unmeasured
+        )
+
+    def validation_loss(self) -> float:
+        """What the site's validation gives the model as it is now."""
+        with self._judge.asking("report"):
+            return self._judge.loss()
+
+    def combine(self, evaluate: Evaluate, step: int) -> bool | None:
+        """Take the global model or try the final mean, and run the endings of the script's strategies. Returns whether
+        these have changed the model, or None while they wait."""
+        if not self._combiners:
+            return False
+        while self.may_combine:
+            if (has_changed := self._combiners[0](evaluate, step)) is None:
+                self._collaboration.stop_vote.poll()
+                return None
+            del self._combiners[0]
+            self.has_changed |= has_changed
+        if self.has_changed:
+            self._validations.note_change()
+        return self.has_changed
+
+    # --- the final loss ----------------------------------------------------------------------------------------------
+
+    def _figure_of_validate(self) -> float | None:
+        if not (self._judge.is_scripts and self.needs_validate):
+            return None
+        with self._judge.asking("report"):
+            return self._judge.figure()
+
+    def _logged_at_end(self, step: int) -> Evaluated | None:
+        """What the script has logged for the weights as they are now, beside the figure of `validate` if that matters."""
+        own = self._validations.settle(step)
+        loss = self._context.ranks.broadcast_object(own.val_loss if own and own.is_logged else None)
+        if loss is None:
+            return None
+        figure = self._figure_of_validate() if self._combiners or self.is_compared else None
+        logged = replace(own or Evaluated(step, loss, 0.0), validate_loss=figure)
+        if self.is_compared and figure is not None and not _is_of_validate(logged):
+            self._validations.add(logged)  # the other run may end with a figure of `validate`
+        return logged
+
+    def _record(self, given: Evaluate, logged: Evaluated | None, step: int) -> None:
+        """Validate the final weights: by `validate`, unless the `given` function is more like what the script has
+        `logged` before they changed."""
+        is_other_kind = logged is not None and not _is_of_validate(logged)
+        figure = None if is_other_kind and given is not unmeasured else self._figure_of_validate()
+        if figure is None:
+            self.record_by(given, step)
+            return
+        rows = logged.metrics.get(ROWS_METRIC, 0) if logged and not is_other_kind else 0
+        num_rows = int(rows) if 0 < rows < math.inf else None
+        self._validations.add(
+            Evaluated(step, figure, 0.0, {}, num_rows, is_logged=False, validate_loss=figure)
+        )
+        if is_other_kind and not (self.has_trainer or self._collaboration.endings):
+            self._judge.warn(
+                "logged before finish",
+                "finish() has changed the weights since the script logged its val_loss, so the final loss is that of "
+                "validate=: save the model after finish(), and log your own figures there",
+            )
+
+    def record_by(self, evaluate: Evaluate, step: int) -> None:
+        """Record what `evaluate` gives the final weights, unless a trainer is about to."""
+        if evaluate is not unmeasured and not self.has_trainer:
+            with self._judge.asking("report"):
+                figure = self._judge.try_evaluate(evaluate)
+            if not math.isnan(figure):
+                self._validations.add(Evaluated(step, figure, 0.0, is_logged=False))
+
+
+def _is_of_validate(logged: Evaluated) -> bool:
+    figure = logged.validate_loss
+    return figure is not None and math.isclose(logged.val_loss, figure, rel_tol=SAME_FIGURE)

@@ -1,0 +1,143 @@
+"""The one record of a script's validations, and the only source of its `Evaluated` events.
+
+Each entry has a sample of the weights. So the last validation in the log can be made that of the model which the script
+keeps, such as its restored best epoch. A script that logs none gets a learning curve from the `validate` of `join`.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+from typing import NamedTuple
+
+from p2pcodistill.core.codistill.collaboration import Collaboration
+from p2pcodistill.core.codistill.weight_sample import Sample, Sampler, are_alike
+from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.teachers.copying import on_host
+from p2pcodistill.core.telemetry.training_events import Evaluated
+
+TIME_SHARE = 0.03
+"""Of the time spent on training, for the curve."""
+NUM_POINTS = 50
+"""A curve has about so many, if there is time. A long run has more at its start."""
+_MAX_VALIDATIONS = 4096
+
+
+class Validation(NamedTuple):
+    """The `event` has the step, the figures and their source."""
+
+    event: Evaluated
+    weights: Sample
+
+
+class Validations:
+    """Those of the student of `context`. Only rank 0 keeps them, and passes them to `report`."""
+
+    def __init__(
+        self, context: Context, collaboration: Collaboration, report: Callable[[Evaluated], None]
+    ) -> None:
+        self._context, self._judge, self._collaboration = context, context.judge, collaboration
+        self._report, self._sampler, self._pid = report, Sampler(context.model), os.getpid()
+        self._entries: deque[Validation] = deque(maxlen=_MAX_VALIDATIONS)
+        self._saved: Validation | None = None
+        self._has_changed = False
+        self._curve_step: float = 0
+        self.last: Evaluated | None = None
+        """The last validation in the log."""
+        self.is_closed = False
+        """Whether the log has ended."""
+        self.has_curve = False
+        """Whether the function has given a loss, and the script has logged none; the same on every rank."""
+
+    def add(self, event: Evaluated) -> None:
+        """On any rank: the weights as they are now have been validated. The gate and the fit hear of it, too."""
+        context = self._context
+        loss = event.val_loss if self._judge.directions.note_logged(event.val_loss, event.step) else None
+        if context.gate.criterion is None:
+            self._collaboration.note_held_out_loss(loss)
+        if context.fit is not None:
+            context.fit.note_logged_loss(loss, event.step)
+        self._record(event)
+
+    def _record(self, event: Evaluated) -> None:
+        if self._context.ranks.rank == 0:
+            self.last = event = self._with_direction(event)
+            self._entries.append(Validation(event, on_host(self._sampler.take())))
+            self._has_changed = False
+            self._report(event)
+
+    def _with_direction(self, event: Evaluated) -> Evaluated:
+        return replace(event, is_loss=self._judge.directions.is_loss(event.val_loss))
+
+    def extend_curve(self, step: int, planned_steps: int) -> None:
+        """On every rank: validate after `step` of the `planned_steps` (0 if unknown), if a point is due. The ending
+        measures the last one.
+
+        The curve ends for good once the script logs its own losses. A function that fails costs its point, and not the
+        training.
+        """
+        judge = self._judge
+        interval_steps = min(max(10, step // 10), planned_steps / NUM_POINTS or math.inf)
+        if step < self._curve_step + interval_steps or step == planned_steps:
+            return
+        if judge.ranks.broadcast_object(self.last is not None and self.last.is_logged):
+            self._curve_step, self.has_curve = math.inf, False
+            return
+        self._curve_step = step
+        if judge.has_function and judge.has_time(step, "curve", TIME_SHARE):
+            with judge.asking("curve"):
+                loss = judge.candidate_loss()
+            self.has_curve |= math.isfinite(loss)
+            if self.has_curve:
+                self._record(Evaluated(step, loss, 0.0, is_logged=False))
+
+    # --- the kept model ----------------------------------------------------------------------------------------------
+
+    def note_change(self) -> None:
+        """The model has other weights than at the last validation, which no sample shows if it is sharded."""
+        self._has_changed = True
+
+    @property
+    def newest(self) -> Validation | None:
+        """The last entry."""
+        return self._entries[-1] if self._entries else None
+
+    def find(self) -> Validation | None:
+        """The last entry of the weights as they are now."""
+        sample = on_host(self._sampler.take())
+        return next((each for each in reversed(self._entries) if are_alike(each.weights, sample)), None)
+
+    def keep_saved(self, validation: Validation | None) -> None:
+        """The kept model is a file, whatever the module holds later. Its `validation` is None if that is unknown."""
+        self._saved = validation or (self.last and Validation(replace(self.last, is_outdated=True), {}))
+
+    def is_current(self, step: int) -> bool:
+        """On every rank: whether the weights after `step` updates have been validated. This also `settle`s the log."""
+        return bool(self._context.ranks.broadcast_object(self.settle(step) is not None))
+
+    def of_kept_model(self, step: int) -> Evaluated | None:
+        """What should be the `last` validation after `step` updates: that of the kept weights, if they have had one.
+
+        A global model is the result, whatever the script does to its copy. A forked process has no say."""
+        if self.last is None or self._collaboration.endings or self._pid != os.getpid():
+            return self.last
+        if (found := self._saved or self.find()) is not None:
+            return replace(found.event, step=self.last.step if found is self.newest else step)
+        # Updates since the last validation explain other weights, too.
+        is_replaced = self.last.step == step and bool(self._sampler.take())
+        return replace(self.last, is_outdated=self._has_changed or is_replaced)
+
+    def settle(self, step: int) -> Evaluated | None:
+        """Let the last validation in the log be that of the kept model, or say that it is of other weights. Returns it,
+        if it is of the weights after all `step` updates."""
+        if self.is_closed or self._pid != os.getpid() or (event := self.of_kept_model(step)) is None:
+            return None
+        if event.is_loss is None:
+            event = self._with_direction(event)
+        if event != self.last:
+            self.last = event
+            self._report(event)
+        return event if event.step == step and not event.is_outdated else None

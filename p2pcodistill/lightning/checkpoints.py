@@ -1,0 +1,128 @@
+"""Lightning's users go on with a checkpoint, and not with the module. So the final weights are offered to each
+`ModelCheckpoint`, and the site's result is the one that `ckpt_path="best"` loads."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import torch
+from lightning.pytorch import Callback, Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
+from torch import Tensor
+
+from p2pcodistill.core.codistill.validations import Validation
+from p2pcodistill.core.teachers.copying import copy_into, on_host
+from p2pcodistill.federated.codistiller import Codistiller
+
+
+class Checkpoints:
+    """Those that `trainer` writes of the student of `codistiller`. All ranks make the same calls."""
+
+    def __init__(self, trainer: Trainer, codistiller: Codistiller, own: Callback) -> None:
+        self._trainer, self._codistiller = trainer, codistiller
+        savers = [each for each in trainer.checkpoint_callbacks if isinstance(each, ModelCheckpoint)]
+        self._savers = savers if codistiller.is_connected and not trainer.fast_dev_run else []
+        # A moving average may take the place of the weights in a checkpoint, which their score then does not describe.
+        self._may_be_edited = any(
+            each is not own and type(each).on_save_checkpoint is not Callback.on_save_checkpoint
+            for each in trainer.callbacks
+        )
+        self._best: tuple[str, float] | None = None
+        self._of_best: Validation | None = None
+
+    def note_saving(self) -> None:
+        """A checkpoint is being written: remember its validation if it is the best."""
+        saver = self._savers[0] if self._savers else None
+        if saver is None or (score := saver.best_model_score) is None or score is not saver.current_score:
+            return  # after a restart, the best score is not the current one
+        if self._best != (best := (saver.best_model_path, float(score))):
+            self._best, self._of_best = best, self._codistiller.validations.newest
+
+    def offer_final_weights(self, *, are_new: bool) -> None:
+        """Let each callback treat them as those of the last epoch. They `are_new` if no callback has seen them."""
+        trainer, is_global = self._trainer, self._codistiller.has_global_model
+        for saver in self._savers:
+            is_behind = saver.monitor is None and saver._last_global_step_saved != trainer.global_step
+            if not (are_new or is_behind):
+                continue
+            figures = saver._monitor_candidates(trainer) | {
+                "epoch": torch.tensor(max(0, trainer.current_epoch - 1))
+            }
+            can_rank = saver.monitor is None or (saver.monitor in figures and not self._may_be_edited)
+            if trainer.strategy.broadcast(can_rank and bool(saver.best_model_path)):
+                saver._save_topk_checkpoint(trainer, figures)
+            if not is_global:  # which is saved there in any case
+                saver._save_last_checkpoint(trainer, figures)
+
+    @contextlib.contextmanager
+    def kept_in_module(self, validate: Callable[[], object]) -> Iterator[bool]:
+        """Within this context, the module has the weights of the kept checkpoint. Yields whether these are other ones
+        than the final weights. `validate` logs their loss, if that is not known."""
+        codistiller, validations = self._codistiller, self._codistiller.validations
+        saver = self._savers[0] if self._savers else None
+        if (
+            saver
+            and saver.monitor
+            and codistiller.has_global_model
+            and self._of_best is not validations.newest
+        ):
+            why = "the global model is in last.ckpt: the best checkpoint of ModelCheckpoint has earlier weights of this site"
+            codistiller.context.judge.warn("checkpoint", why)
+        if saver is None or codistiller.has_global_model or not (saver.monitor or self._may_be_edited):
+            yield False
+            return
+        path = self._trainer.strategy.broadcast(saver.best_model_path or saver.last_model_path)
+        state = self._trainer.lightning_module.state_dict()
+        other = None if codistiller.context.teachers.student.is_sharded else _other_tensors(path, state)
+        lowest, _ = codistiller.context.ranks.min_max(-1 if other is None else int(bool(other)))
+        if other is None or lowest < 1:
+            if (
+                lowest < 0
+                and saver.monitor
+                and saver.best_model_path
+                and self._of_best is not validations.newest
+            ):
+                validations.keep_saved(self._of_best)
+                self._tell(
+                    path, ". It cannot be read back here, so neighbours and test= get the last weights"
+                )
+            yield False
+            return
+        final = on_host({name: state[name] for name in other})
+        figures = dict(self._trainer.callback_metrics)
+        copy_into(state, other)
+        try:
+            validations.note_change()
+            if not validations.is_current(codistiller.num_steps):
+                validate()
+            validations.keep_saved(validations.find())
+            if codistiller.ending.is_compared or codistiller.ending.has_changed:
+                self._tell(path)
+            yield True
+        finally:
+            copy_into(state, final)
+            self._trainer.callback_metrics.update(figures)
+
+    def _tell(self, path: str, more: str = "") -> None:
+        self._codistiller.context.judge.warn(
+            "checkpoint",
+            f"the final loss and any verdict are about {Path(path).name}, the best checkpoint that ModelCheckpoint "
+            f"keeps, and not about the last weights, which the module has{more}",
+        )
+
+
+def _other_tensors(path: str, state: dict[str, Tensor]) -> dict[str, Tensor] | None:
+    """Those of the checkpoint that differ from `state`. None if it is elsewhere, or holds objects that need pickle."""
+    try:
+        saved = torch.load(path, map_location="cpu", weights_only=True, mmap=True)["state_dict"]
+    except Exception:  # a plugin may have written any format
+        return None
+    return {
+        name: each
+        for name, each in saved.items()
+        if isinstance(own := state.get(name), Tensor)
+        and own.shape == each.shape
+        and not each.equal(own.to(each))
+    }
