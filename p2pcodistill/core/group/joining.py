@@ -9,6 +9,7 @@ import json
 import logging
 import os
 import sys
+import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
@@ -36,6 +37,7 @@ from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.core.teachers.local import patterns_of
 from p2pcodistill.core.teachers.outputs import Outputs
 from p2pcodistill.core.teachers.part import ModelPart, feature_names
+from p2pcodistill.core.telemetry.training_events import StepsCounted
 from p2pcodistill.errors import BeginAgainError, ConfigError, GroupError, UserError, may_pass
 
 _FRAME_SLACK_BYTES = 16 << 20
@@ -153,7 +155,17 @@ def join(
     codistiller.tells_progress = True
     preemption.listen()
     atexit.register(codistiller.close_at_exit)
+    sys.excepthook = functools.partial(_tell_last_step, weakref.ref(codistiller), sys.excepthook)
     return codistiller
+
+
+def _tell_last_step(
+    joined: Callable[[], CoreCodistiller | None], show: Callable[..., Any], *error: Any
+) -> None:
+    """Handle an uncaught exception. Steps are only counted now and then, so the node does not know of the last ones."""
+    show(*error)
+    if (codistiller := joined()) is not None:
+        codistiller.report(StepsCounted(codistiller.num_steps, 0.0, 0.0, 0.0))
 
 
 def _prepare(model: nn.Module, launch: LaunchSpec | None) -> None:

@@ -29,6 +29,7 @@ class NodeStarted(Event):
     has_global_model: bool = False
     distant_members: list[str] = field(default_factory=list)
     """Members that train and are no neighbours; the first of them, if there are many."""
+    script_digest: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -417,6 +418,8 @@ class GroupExited(Event):
     last_line: str = ""
     signal: str | None = None
     were_starting: bool = False
+    exception: str | None = None
+    """The type of the one that has ended them, without its message."""
 
     @property
     def how(self) -> str:

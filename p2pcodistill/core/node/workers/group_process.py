@@ -26,6 +26,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, RUN_FOLDER_VARIABLE, LaunchSpec
+from p2pcodistill.core.node.workers.traceback_type import exception_in
 from p2pcodistill.errors import GroupError, MachineError
 
 MAX_RESTART_DELAY_S = 60.0
@@ -141,6 +142,12 @@ class Group:
     def last_words(self) -> str:
         """The last lines that this launch's ranks wrote, for the message about a failed group."""
         return log_tail(self._log_path, from_bytes=self._log_offset_bytes)
+
+    def exception(self) -> str | None:
+        """The type of the exception with which this launch's log ends, if any."""
+        return exception_in(
+            log_tail(self._log_path, max_lines=_LOG_TAIL_BYTES, from_bytes=self._log_offset_bytes)
+        )
 
     def fatal_signal(self, status: int) -> str | None:
         """The name of the signal that ended a worker, given the exit status of the group; None if none did."""

@@ -52,6 +52,7 @@ class StopSwitch:
         self.has_successor = False
         """Whether the switch will `serve` another node. The handlers then stay, and the loop keeps signals until then."""
         self._pressed_s = 0.0
+        self._reload: Callable[[], None] | None = None
         self._had_terminal = _has_terminal()
         self._outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
 
@@ -82,7 +83,17 @@ class StopSwitch:
 
         A SIGHUP that was ignored before, as under nohup, never presses it.
         """
-        loop = asyncio.get_running_loop()
+        self._reload = reload
+        self.listen()
+        try:
+            yield
+        finally:
+            if not self.has_successor:
+                self.release()
+
+    def listen(self) -> None:
+        """Take the signals, also back from another switch."""
+        loop, reload = asyncio.get_running_loop(), self._reload
 
         def hang_up() -> None:
             if not self._outlives_terminal and (
@@ -97,11 +108,6 @@ class StopSwitch:
                 loop.add_signal_handler(number, hang_up)
             else:
                 loop.add_signal_handler(number, self.press, number)
-        try:
-            yield
-        finally:
-            if not self.has_successor:
-                self.release()
 
     def release(self) -> None:
         """Give the signals their default effect again. A SIGHUP that was ignored before is ignored again."""
@@ -127,6 +133,7 @@ class GroupEnd(NamedTuple):
     last_words: str
     signal: str | None = None
     were_starting: bool = False
+    exception: str | None = None
 
 
 class Supervisor:
@@ -179,7 +186,9 @@ class Supervisor:
             if status != 0 and spec.error_path.exists():  # another launch would fail in the same way
                 # The file is empty if the disk was full.
                 why = spec.error_path.read_text(encoding="utf-8").strip() or last_words
-                self._events.write(GroupExited(status, None, why.rpartition("\n")[2]))
+                self._events.write(
+                    GroupExited(status, None, why.rpartition("\n")[2], exception=end.exception)
+                )
                 raise GroupError(why)
             if self._stop.requested.is_set() or status == 0:
                 self._events.write(GroupExited(status, None, were_starting=end.were_starting))
@@ -187,7 +196,7 @@ class Supervisor:
             if time.monotonic() - begun_s - (self._silent_s or 0.0) >= STEADY_S:
                 num_restarts = 0
             if num_restarts >= self._config.max_restarts:
-                exited = GroupExited(status, None, signal=end.signal)
+                exited = GroupExited(status, None, signal=end.signal, exception=end.exception)
                 self._events.write(exited)
                 if spec.machine_error_path.exists():
                     why = spec.machine_error_path.read_text(encoding="utf-8").strip()
@@ -199,7 +208,8 @@ class Supervisor:
                     f"{self._log_path} ends with:\n{last_words}"
                 )
             delay_s = restart_delay_s(self._config.restart_delay_s, num_restarts)
-            self._events.write(GroupExited(status, delay_s, last_words.rpartition("\n")[2], end.signal))
+            last_line = last_words.rpartition("\n")[2]
+            self._events.write(GroupExited(status, delay_s, last_line, end.signal, exception=end.exception))
             await first_of(self._stop.requested, timeout_s=delay_s)
             if self._stop.requested.is_set():
                 return False
@@ -226,7 +236,10 @@ class Supervisor:
                 # The status tells nothing then: a script that has stopped in order ends with 0, and torchrun with 1.
                 status = 0 if self._stop.requested.is_set() else 128 + signal.SIGTERM
             fatal_signal = group.fatal_signal(status) if ended_by_itself else None
-            return GroupEnd(status, group.last_words(), fatal_signal, were_starting)
+            # A rank that fails may abort on its way out. Before any other signal, a traceback was only logged.
+            has_raised = ended_by_itself and status != 0 and fatal_signal in (None, "SIGABRT")
+            exception = group.exception() if has_raised else None
+            return GroupEnd(status, group.last_words(), fatal_signal, were_starting, exception)
         finally:
             await group.kill()
             await ended
