@@ -17,11 +17,12 @@ import asyncio
 import contextlib
 import functools
 import os
+import signal
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
 
 from p2pcodistill.core.checkpoint.store import room
 from p2pcodistill.core.checkpoint.store.store import FrameStore
@@ -51,6 +52,7 @@ from p2pcodistill.core.node.workers.supervise import StopSwitch, first_of
 from p2pcodistill.core.node.world import World
 from p2pcodistill.core.runfolder import is_full_disk
 from p2pcodistill.core.statement_store import StatementStore
+from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.node_events import (
     AdmissionAwaited,
@@ -69,6 +71,8 @@ from p2pcodistill.errors import MachineError, RunFolderError, UnansweredError, U
 
 P = ParamSpec("P")
 T = TypeVar("T")
+Afterwards: TypeAlias = Callable[[Callable[[Event], None]], Awaitable[int]]
+"""Is given what writes the site's log. May handle signals itself, and returns 128 + the one that has stopped it, or 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +116,8 @@ class Node(Generic[ConfigT, StateT]):
         `subscriber` receives every event as a record. `reload` reads the configuration again on SIGHUP; without it, SIGHUP
         stops the node. A site that `has_trained` launches nothing. A successor gets the `stop` of the node before it."""
         self._features = features
+        self.afterwards: Afterwards | None = None
+        """See `run`; None once that is done."""
         self._services: list[Service[ConfigT, StateT]] = []
         for make_service in features.services:
             if (service := make_service(config, base_folder)) is not None:
@@ -245,13 +251,15 @@ class Node(Generic[ConfigT, StateT]):
     def _page(self) -> str | None:
         return next(filter(None, (service.page(self) for service in self._services)), None)
 
-    async def run(self) -> Outcome:
-        """Train and exchange checkpoints until the run is finished or stopped.
+    async def run(self, afterwards: Afterwards | None = None) -> Outcome:
+        """Train and exchange checkpoints until the run is finished or stopped. A run that has finished well is followed by
+        `afterwards`, while the node goes on serving its peers.
 
         Raises UserError, for example if the port is in use, the disk is full or the workers keep crashing, and MachineError
         for other failures of the system.
         """
         keep_freed_buffers()
+        self.afterwards = afterwards
         outcome = Outcome("failed", 1)
         with self._stop.on_signals(self.trust.reload_requested.set if self.trust.reload else None):
             try:
@@ -341,6 +349,7 @@ class Node(Generic[ConfigT, StateT]):
             finished = await self._workers.run()
         except* UserError:  # the others may need this site's last part of a sum to come to the same refusal
             await self._deliver()
+            await self._leave(has_failed=True)
             raise
         site = self._site
         await _until(self._stop.at_once, site.signer.drained())
@@ -349,11 +358,13 @@ class Node(Generic[ConfigT, StateT]):
         if finished:
             self._has_trained = True
             await site.feed(gossip.TrainingFinished())
+            await self._work_afterwards()
             # Only its own frames count: it may relay those of others for as long as they train.
             delivered = functools.partial(site.uploads.delivered, self._config.name)
             lingering = linger(site.gossip, site.moved, linger_s=self._config.linger_s, delivered=delivered)
             await _until(self._stop.requested, lingering)
             await self._deliver()
+        await self._leave(has_failed=False)
         self._folder.job_finished.unlink(missing_ok=True)  # the next start is meant for another job
         if self._stop.is_pressed:
             return Outcome("stopped", 128 + self._stop.signal)
@@ -363,6 +374,20 @@ class Node(Generic[ConfigT, StateT]):
         if not finished:  # a service has stopped it
             return Outcome("stopped", 1)
         return Outcome("finished", UserError.exit_status if ending_of(self.state).is_fault else 0)
+
+    async def _work_afterwards(self) -> None:
+        if self.afterwards and not self._stop.requested.is_set() and not ending_of(self.state).is_fault:
+            status = await self.afterwards(self._events.write)
+            self._stop.listen()
+            if status:
+                self._stop.press(signal.Signals(status - 128))
+        self.afterwards = None
+
+    async def _leave(self, *, has_failed: bool) -> None:
+        for service in self._services:
+            await service.leave(self, has_failed=has_failed)
+        for service in self._services:
+            await _until(self._stop.requested, service.stay(self))
 
     async def _deliver(self) -> None:
         """Stay until the peers have what they need of the services."""

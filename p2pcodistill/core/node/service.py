@@ -88,6 +88,12 @@ class Service(Generic[ConfigT, StateT]):
         """Whether the peers have all that they need of this service. A finished node waits a while for this."""
         return True
 
+    async def leave(self, node: Node[ConfigT, StateT], *, has_failed: bool) -> None:
+        """The node has nothing left to do, however it has come to that. This is the time for a last statement."""
+
+    async def stay(self, node: Node[ConfigT, StateT]) -> None:
+        """After `leave`: keep the node on the network for a bounded time. A stop cancels this."""
+
     def page(self, node: Node[ConfigT, StateT]) -> str | None:
         """The HTML that the node serves at `/`, if this service provides it."""
         return None
