@@ -26,6 +26,7 @@ from p2pcodistill.assembly.config.sums import has_head
 from p2pcodistill.assembly.config.tasks import TaskConfig
 from p2pcodistill.assembly.config.tasks.language_model import KEYS_OF_THE_TEXT
 from p2pcodistill.assembly.model_digest import digest_model
+from p2pcodistill.assembly.script import digest_script, ignored_in_words
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.config.strict import StrictModel, defaults_of, parse_model
 from p2pcodistill.core.gossip.handshake import MismatchAdvice
@@ -89,6 +90,8 @@ class SitePlan(CorePlan[NodeConfig]):
 
     def __init__(self, config: NodeConfig, *, base_folder: Path) -> None:
         super().__init__(config, base_folder=base_folder)
+        self.script_digest = digest_script(self.script, config.group.module)
+        self.logged_at_start["script_digest"] = self.script_digest
         if config.global_model is not None:
             self.stage = config.global_model.stage
             self.logged_at_start["has_global_model"] = True
@@ -114,7 +117,8 @@ class SitePlan(CorePlan[NodeConfig]):
     def warning(self) -> str | None:
         """See `CorePlan`."""
         other = super().warning if self._config.global_model is None else self.revocation_warning
-        return ". ".join(filter(None, [self.burn_in_warning or other, self.averaging_warning])) or None
+        warnings = self.burn_in_warning or other, self.averaging_warning, ignored_in_words(self._config)
+        return ". ".join(filter(None, warnings)) or None
 
     @property
     def averaging_warning(self) -> str | None:

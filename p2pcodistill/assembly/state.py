@@ -7,9 +7,11 @@ from pathlib import Path
 from typing import ClassVar
 
 from p2pcodistill.assembly.events import EVENTS
+from p2pcodistill.assembly.script_status import ScriptStatus
 from p2pcodistill.assembly.simulation_status import SimulationStatus
 from p2pcodistill.core.telemetry.records import EventTypes
 from p2pcodistill.core.telemetry.state.saving import read_state_of
+from p2pcodistill.federated.cross_site.status import CrossSiteStatus
 from p2pcodistill.federated.global_model.status import GlobalModelStatus
 from p2pcodistill.federated.own_model.status import ComparisonStatus
 from p2pcodistill.federated.privacy.status import PrivacyStatus
@@ -17,7 +19,15 @@ from p2pcodistill.federated.sums.status import SumsStatus
 
 
 @dataclass
-class SiteState(ComparisonStatus, GlobalModelStatus, SumsStatus, PrivacyStatus, SimulationStatus):
+class SiteState(
+    ComparisonStatus,
+    GlobalModelStatus,
+    SumsStatus,
+    PrivacyStatus,
+    CrossSiteStatus,
+    ScriptStatus,
+    SimulationStatus,
+):
     """One site's state according to its records so far. Where two features override a method, the first one decides."""
 
     event_types: ClassVar[EventTypes] = EVENTS

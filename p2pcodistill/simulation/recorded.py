@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+from p2pcodistill.assembly.script import unread_by_scripts
 from p2pcodistill.core.runfolder import PREDICTIONS_FILE
 from p2pcodistill.errors import RunFolderError, UserError
 from p2pcodistill.report.recorded import (
@@ -110,4 +111,6 @@ def _settings(scenario: ScenarioConfig) -> dict[str, str]:
         arm.name: arm.model_dump(mode="json", exclude=_ARM_SETTINGS, exclude_unset=True)
         for arm in scenario.arms
     }
-    return settings_of(table)
+    settings = settings_of(table)
+    unread = unread_by_scripts(settings, is_private=False) if scenario.has_script else []
+    return {key: value for key, value in settings.items() if key not in unread}

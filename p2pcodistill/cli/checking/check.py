@@ -17,6 +17,7 @@ from p2pcodistill.assembly.config import NodeConfig, PeerConfig, identity_file_o
 from p2pcodistill.assembly.config.sums import fits_exactly
 from p2pcodistill.assembly.config.tasks.common_keys import pretrained_of, trains_adapters
 from p2pcodistill.assembly.plan import SitePlan
+from p2pcodistill.assembly.script import ignored_in_words
 from p2pcodistill.cli.checking import batch_sizes
 from p2pcodistill.cli.checking.memory import ModelSize, needed_bytes
 from p2pcodistill.consortium.last_day import require_not_over
@@ -220,7 +221,8 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         yield f"advice: {advice}"
     if not is_known and batch_sizes.hides_unlike_batches(config):
         yield f"advice: {batch_sizes.ADVICE}"
-    yield from (f"warning: {why}" for why in (plan.burn_in_warning, plan.averaging_warning) if why)
+    warnings = plan.burn_in_warning, plan.averaging_warning, ignored_in_words(config)
+    yield from (f"warning: {why}" for why in warnings if why)
     if unknown := [peer.name for peer in config.peers if peer.identity is None]:
         yield f"public identities still to be filled in: {', '.join(unknown)}"
     if mute := [name for name in plan.relays if plan.endpoints[name].address is None]:
@@ -245,6 +247,8 @@ def what_must_agree(config: NodeConfig, plan: SitePlan) -> str:
     """The line that has to be the same at every site."""
     what = "shared examples" if plan.task.exchanges_predictions else "model"
     model = "" if plan.model_digest == UNKNOWN_MODEL else f", {what} {plan.model_digest.hex()[:12]}"
+    if plan.script_digest is not None:
+        model += f"; and unless they differ on purpose, script {plan.script_digest}"
     members = plan.topology_digest.hex()[:12]
     return (
         f"the same at every site: {run_named(config.run, article='')}, members and topology {members}{model}"

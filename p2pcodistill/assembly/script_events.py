@@ -1,0 +1,47 @@
+"""What a node finds out about its own script's run, and from the cards of the other members."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from p2pcodistill.core.telemetry.event import Event
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptCompared(Event):
+    """The `verdict` on a script's run of `step` updates against its lone run, and the last validation figures of both.
+
+    If the verdict is `unknown`, the event says `why`. That never leaves the site."""
+
+    name: ClassVar[str] = "script-compared"
+    step: int
+    verdict: str
+    why: str | None = None
+    together: dict[str, float] = field(default_factory=dict)
+    alone: dict[str, float] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class CardNoticed(Event):
+    """What the user should know of the card of `member`. `kind` is `failure`, `script` or `withheld`. Empty `words` take
+    an earlier notice back."""
+
+    name: ClassVar[str] = "card-noticed"
+    member: str
+    kind: str
+    words: str
+
+
+@dataclass(frozen=True, slots=True)
+class FiguresAwaited(Event):
+    """The site has finished, and stays for at most `timeout_s`, until the cards of these `members` have their figures."""
+
+    name: ClassVar[str] = "figures-awaited"
+    members: list[str]
+    timeout_s: float
+
+    @property
+    def in_words(self) -> str:
+        """For the node's output."""
+        return f"stays up to {self.timeout_s:,.0f} s (linger_s) for the last figures of {', '.join(self.members)}"

@@ -1,0 +1,100 @@
+"""What a site's events say of the models that it has tested, and of the consensus model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, NodeStarted, NodeStopped
+from p2pcodistill.core.telemetry.state.site import CoreState, printable
+from p2pcodistill.core.words import counted
+from p2pcodistill.federated.cross_site.events import (
+    GLOBAL,
+    LONE,
+    MEMBER,
+    OWN,
+    ConsensusSaved,
+    KeptWeightsAwaited,
+    ModelNotTested,
+    ModelTested,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Cell:
+    """The `figures` of one model at one site. The fields are those of `ModelTested`; None is an undefined figure."""
+
+    kind: str
+    owner: str
+    digest: str
+    num_rows: int
+    figures: dict[str, float | None]
+
+
+@dataclass
+class CrossSiteStatus(CoreState):
+    """The part of a site's state that concerns `test=` and `cross_site`. Models go by `model_in_words`."""
+
+    tested: dict[str, Cell] = field(default_factory=dict)
+    untested: dict[str, ModelNotTested] = field(default_factory=dict)
+    consensus: ConsensusSaved | None = None
+    kept_awaited: KeptWeightsAwaited | None = None
+
+    def take(self, event: Event) -> None:
+        """See `CoreState`."""
+        super().take(event)
+        match event:
+            case GroupJoined():  # it will end with other models, or test them again
+                self.tested, self.untested, self.consensus = {}, {}, None
+            case ModelTested(kind, owner):
+                self.untested.pop(model := model_in_words(kind, owner), None)
+                self.tested[model] = Cell(kind, owner, event.digest, event.num_rows, {**event.figures})
+            case ModelNotTested(kind, owner):
+                self.tested.pop(model := model_in_words(kind, owner), None)
+                self.untested[model] = event
+            case ConsensusSaved():
+                self.consensus = event
+            case KeptWeightsAwaited():
+                self.kept_awaited = event if event.members else None
+            case GroupExited() | NodeStarted() | NodeStopped():
+                self.kept_awaited = None
+
+    @property
+    def own_test(self) -> Cell | None:
+        """Of the model with which the script has ended."""
+        return self.tested.get(model_in_words(OWN, "")) or self.tested.get(model_in_words(GLOBAL, ""))
+
+    def tests_in_words(self) -> Iterator[str]:
+        """A line for each model but those of other members, which are left to the table."""
+        yield from (cross_site_news(cell) for cell in self.tested.values() if cell.kind != MEMBER)
+        if self.consensus is not None:
+            yield cross_site_news(self.consensus)
+
+
+def model_in_words(kind: str, owner: str) -> str:
+    """As the site that tests it calls it."""
+    if kind == MEMBER:
+        return f"the model of {owner}"
+    return f"{'its' if kind in (OWN, LONE) else 'the'} {kind} model"
+
+
+def figure_in_words(value: float | None) -> str:
+    """With the four digits that a card has."""
+    return "undefined" if value is None else f"{value:#.4g}".rstrip(".")
+
+
+def cross_site_news(event: Cell | ModelTested | ModelNotTested | ConsensusSaved | KeptWeightsAwaited) -> str:
+    """What follows the site's name."""
+    match event:
+        case ModelNotTested():
+            told = f"could not test {model_in_words(event.kind, event.owner)}: {event.reason}"
+        case ConsensusSaved():
+            lacking = f", without {', '.join(event.missing)}" if event.missing else ""
+            told = f"the consensus model {event.digest} is in {event.path}: the mean of {', '.join(event.members)}{lacking}"
+        case KeptWeightsAwaited():
+            told = f"waits for the final weights of {', '.join(event.members)}"
+        case _:
+            figures = ", ".join(f"{name} {figure_in_words(value)}" for name, value in event.figures.items())
+            told = f"{model_in_words(event.kind, event.owner)} has {figures} on {counted(event.num_rows, 'test row')}"
+    return printable(told, max_characters=4000)
