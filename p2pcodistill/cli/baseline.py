@@ -7,7 +7,7 @@ import contextlib
 import os
 import shutil
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from p2pcodistill.assembly import this_site
@@ -17,13 +17,22 @@ from p2pcodistill.assembly.mirror.guard.sitecustomize import MODEL_SUFFIXES, has
 from p2pcodistill.assembly.mirror.originals import Originals, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles
 from p2pcodistill.assembly.plan import SitePlan
+from p2pcodistill.assembly.script_events import ScriptCompared
 from p2pcodistill.core.node import Node
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths, is_locked, lock_folder
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.errors import GroupError, RunFolderError, UserError, escaped
+from p2pcodistill.federated.own_model.events import BaselineAdvanced
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.script_result import OLD_FILES, pass_on_late_warning, require_result
-from p2pcodistill.report.site_baseline import baseline_lines, compare_with_baseline, mark_done
+from p2pcodistill.report.site_baseline import (
+    baseline_events,
+    baseline_lines,
+    compare_with_baseline,
+    mark_done,
+)
 from p2pcodistill.report.terminal.view import make_view
 from p2pcodistill.services.features import FEATURES
 
@@ -39,6 +48,8 @@ class ScriptBaseline:
         self._plan = SitePlan(config, base_folder=base_folder)
         self._run = RunPaths(self._plan.run_folder)
         self._folder = self._run.path / BASELINE_FOLDER
+        self._was_tried = False
+        self._report_progress: Callable[[Event], None] | None = None
 
     def is_all_that_is_left(self) -> bool:
         """Whether the run has finished well, and lacks its baseline. The script must not be started with peers then."""
@@ -60,22 +71,44 @@ class ScriptBaseline:
     async def conclude(self) -> int:
         """After the run: train the baseline if it is lacking, and print the verdict. Returns the exit status of a signal
         that has stopped it, or else 0, since the run has its model in any case."""
-        with lock_folder(self._run.path, "node"):
-            history = SiteHistory.read(self._run.events)
-            try:
-                if compare_with_baseline(self._run.path, history) is None:
-                    if status := await self._train(history):
-                        print(
-                            "The baseline was stopped: the same command begins it anew, and leaves the run as it is."
-                        )
-                        return status
-                    pass_on_late_warning(self._run.path)
-                    mark_done(self._run.path, history := SiteHistory.read(self._run.events))
-            except UserError as error:
-                print(f"p2pcodistill: the run has finished, but has no baseline: {error}", file=sys.stderr)
-                return 0
+        if not self._was_tried:
+            with lock_folder(self._run.path, "node"), contextlib.closing(EventLog(self._run.events)) as log:
+                if status := await self._measure(log.write):
+                    return status
+        history = SiteHistory.read(self._run.events)
         if (entry := compare_with_baseline(self._run.path, history)) is not None:
             print(*map(escaped, [*baseline_lines(entry), *self._name_models(entry["verdict"])]), sep="\n")
+        return 0
+
+    async def train_beside_node(self, report: Callable[[Event], None]) -> int:
+        """The `Afterwards` of the site's node, which is then still there to put the gain on its card."""
+        if self._was_tried:
+            return 0
+        print(
+            "The node stays while it trains the baseline, and up to linger_s longer, so that members hear who has gained."
+        )
+        self._report_progress = report
+        return await self._measure(report)
+
+    async def _measure(self, report: Callable[[Event], None]) -> int:
+        """Train the baseline if it is lacking, and `report` the verdict to the site's log. Returns as `conclude` does."""
+        self._was_tried, history = True, SiteHistory.read(self._run.events)
+        try:
+            if compare_with_baseline(self._run.path, history) is None:
+                if status := await self._train(history):
+                    print(
+                        "The baseline was stopped: the same command begins it anew, and leaves the run as it is."
+                    )
+                    return status
+                pass_on_late_warning(self._run.path)
+                mark_done(self._run.path, history := SiteHistory.read(self._run.events))
+        except UserError as error:
+            print(f"p2pcodistill: the run has finished, but has no baseline: {error}", file=sys.stderr)
+            report(ScriptCompared(history.state.step, "unknown", str(error).partition("\n")[0]))
+            return 0
+        if (entry := compare_with_baseline(self._run.path, history)) is not None:
+            for event in baseline_events(self._run.path, history, entry):
+                report(event)
         return 0
 
     async def _train(self, history: SiteHistory) -> int:
@@ -188,10 +221,13 @@ class ScriptBaseline:
                 features=FEATURES,
                 subscriber=lambda record: view.update("alone", config.name, record),
             )
-            running = asyncio.create_task(node.run())
+            running, step = asyncio.create_task(node.run()), None
             try:
                 while not (await asyncio.wait([running], timeout=_LEASES_INTERVAL_S))[0]:
                     originals.require_no_writer()
+                    if self._report_progress is not None and node.state.step != step:
+                        step = node.state.step
+                        self._report_progress(BaselineAdvanced(step, node.state.num_steps or 0))
             finally:
                 running.cancel()
                 await asyncio.wait([running])

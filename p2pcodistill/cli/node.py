@@ -8,7 +8,7 @@ import gc
 import os
 import shlex
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from p2pcodistill.assembly.config import NodeConfig
     from p2pcodistill.assembly.state import SiteState
     from p2pcodistill.core.config.strict import Flags
+    from p2pcodistill.core.telemetry.event import Event
 
 _NO_PLUGINS = "PYDANTIC_DISABLE_PLUGINS"
 _KEYS_OF_FLAGS: dict[str, tuple[str, ...]] = {
@@ -199,11 +200,21 @@ def _node(options: argparse.Namespace) -> int:
             )
             return asyncio.run(baseline.conclude())
 
+    tells_gain = baseline is not None and config.cards is not None and "gain" in config.cards.fields
+
     async def run() -> int:
-        with make_view(f"{config.run}: {config.name}", sys.stdout) as view:
+        with contextlib.ExitStack() as screen:
+            view = screen.enter_context(make_view(f"{config.run}: {config.name}", sys.stdout))
+
+            async def train_baseline(report: Callable[[Event], None]) -> int:
+                screen.close()  # the lone run has a view of its own
+                return await baseline.train_beside_node(report) if baseline else 0
+
             node = Node(
                 config,
-                base_folder=base_folder,
+                base_folder=base_folder.absolute()
+                if tells_gain
+                else base_folder,  # the lone run changes the folder
                 features=FEATURES,
                 subscriber=lambda record: view.update(config.run, config.name, record),
                 reload=(lambda: _node_config(options)[0]) if options.file else None,
@@ -215,7 +226,7 @@ def _node(options: argparse.Namespace) -> int:
             if config.peers and not options.evaluate and batch_sizes.hides_unlike_batches(config):
                 print(f"p2pcodistill: {batch_sizes.ADVICE}", file=sys.stderr)
             with advising_new_run(options.words, config, base_folder, lambda: node.state.is_refused):
-                while (outcome := await node.run()) is RESTARTING:
+                while (outcome := await node.run(train_baseline if tells_gain else None)) is RESTARTING:
                     node = node.successor()
         if outcome.reason == "finished" and options.evaluate:
             print_evaluation(node.run_folder)
@@ -231,6 +242,10 @@ def _node(options: argparse.Namespace) -> int:
                 *tell_lead(config.name, node.state),
             ):
                 print(told)
+            if node.state.tested or node.state.consensus:
+                from p2pcodistill.report.federation import result_lines
+
+                print(*result_lines(node.run_folder, node.state), sep="\n")
             for told in tell_endings(config.name, node.state):
                 print(f"p2pcodistill: {told}", file=sys.stderr)
             if (judged := node.state.convergence) is not None:

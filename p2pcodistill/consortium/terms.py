@@ -11,6 +11,7 @@ from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.cards import FIELDS, FIGURES
 from p2pcodistill.assembly.config.sums import is_exact
 from p2pcodistill.assembly.config.tasks.common_keys import pretrained_of
+from p2pcodistill.assembly.script import ignored_keys
 from p2pcodistill.consortium.members import fingerprint
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.sum_terms import what_is_defended, what_is_summed
@@ -64,6 +65,8 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
             )
     else:
         yield "runs", "its own training code, and none of the lead's"
+        if ignored := ignored_keys(config):
+            yield "warning", f"that code ignores {', '.join(ignored)}, which only built-in tasks read"
     yield from _under("sends", (*_what_leaves(config), *_what_is_served(config)))
     yield from _under("sums", what_is_summed(config))
     yield from _under("defence", what_is_defended(config))
@@ -120,8 +123,10 @@ def _on_its_card(config: NodeConfig) -> Iterator[str]:
     if config.cards is None or not config.cards.fields:
         yield "none: with --cards, the members could see its progress, and how good the model is here"
         return
-    least = f", if it has at least {config.cards.min_rows} validation rows"
     for name in dict.fromkeys(config.cards.fields):
+        least = (
+            f", if it has at least {config.cards.min_rows} {'test' if name == 'test' else 'validation'} rows"
+        )
         yield FIELDS[name] + (least if name in FIGURES else "")
 
 

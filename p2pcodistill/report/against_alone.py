@@ -91,7 +91,24 @@ def _compare(site: str, pairs: _Pairs) -> dict[str, Any]:
         "num_seeds": len(runs),
         "together": _means([ours for ours, _ in runs], [ours for ours, _ in losses]),
         "alone": _means([alone for _, alone in runs], [alone for _, alone in losses]),
+        **_tests(runs),
     }
+
+
+def _tests(runs: Sequence[tuple[SiteHistory, SiteHistory]]) -> dict[str, Any]:
+    """The means of the test figures that are defined in all `runs`, together and alone. They decide no verdict."""
+    values: dict[str, list[tuple[float, float]]] = {}
+    for together, alone in runs:
+        if (ours := together.state.own_test) and (lone := alone.state.own_test):
+            for name, value in ours.figures.items():
+                if value is not None and (other := lone.figures.get(name)) is not None:
+                    values.setdefault(name, []).append((value, other))
+    tests = {
+        name: {"together": fmean(pair[0] for pair in pairs), "alone": fmean(pair[1] for pair in pairs)}
+        for name, pairs in values.items()
+        if len(pairs) == len(runs)
+    }
+    return {"test": tests} if tests else {}
 
 
 def verdict(losses: Sequence[tuple[float, float]]) -> str:

@@ -15,7 +15,7 @@ from p2pcodistill.consortium.cards.overview import Overview
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, CONFIG_FILE, EVENTS_FILE, RunPaths
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.telemetry.state.site import printable
-from p2pcodistill.errors import RunFolderError
+from p2pcodistill.errors import RunFolderError, escaped
 from p2pcodistill.report.terminal.status import SiteStatus
 
 
@@ -49,8 +49,12 @@ def overview_lines(overview: Overview) -> Iterator[str]:
             "model": member.score,
             "gain": member.verdict and f"{member.verdict}: {member.evidence}",
             "links": ", ".join(linked),
+            "script": member.script,
         }
         yield from (f"  {heading:<9}{fact}" for heading, fact in facts.items() if fact)
+    if (table := overview.model_table) is not None:
+        yield from (*table.lines(), "")
+    yield from filter(None, [*overview.table_notes, overview.scripts])
     if overview.common_model:
         yield overview.common_model
     if overview.gains:
@@ -60,6 +64,16 @@ def overview_lines(overview: Overview) -> Iterator[str]:
     if overview.contributions:
         shares = (f"{of.name} {of.share:.0%} ({of.num_steps} steps)" for of in overview.contributions)
         yield f"Shares of the weight in the global model: {', '.join(shares)}."
+
+
+def result_lines(folder: Path, state: SiteState) -> Iterator[str]:
+    """What a node says at its end of the tested models and the consensus model."""
+    overview = read_overview(folder, state)
+    if (table := overview.model_table) is not None:
+        yield from (*table.lines(), "")
+    yield from overview.table_notes
+    if state.consensus is not None:
+        yield escaped(f"The consensus model is in {state.consensus.path}")
 
 
 def show_federation(folder: Path, *, as_json: bool, stream: TextIO) -> int:

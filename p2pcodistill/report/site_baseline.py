@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import math
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.assembly.script_events import ScriptCompared
+from p2pcodistill.assembly.state import read_state
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.federated.cross_site.events import LONE, ModelTested
 from p2pcodistill.report.against_alone import against_alone, verdict_lines
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
@@ -34,11 +40,28 @@ def compare_with_baseline(run_folder: Path, history: SiteHistory) -> dict[str, A
     return None
 
 
+def baseline_events(run_folder: Path, history: SiteHistory, entry: dict[str, Any]) -> Iterator[Event]:
+    """What the site's own log lacks of the baseline with this `entry`, for `status` and the site's card."""
+    state = history.state
+    lone = read_state(run_folder / BASELINE_FOLDER / EVENTS_FILE).own_test
+    if lone is not None and not entry["why"] and all(cell.kind != LONE for cell in state.tested.values()):
+        figures = {name: math.nan if value is None else value for name, value in lone.figures.items()}
+        yield ModelTested(LONE, state.site, lone.digest, lone.num_rows, figures)
+    compared = ScriptCompared(state.step, entry["verdict"], entry["why"], entry["together"], entry["alone"])
+    if compared != state.script_compared:
+        yield compared
+
+
 def baseline_lines(entry: dict[str, Any]) -> list[str]:
     """The verdict, and the figures behind it."""
     ours, alone = entry["together"], entry["alone"]
     figures = [f"{name} {ours[name]:#.4g} (alone {alone[name]:#.4g})" for name in ours if name in alone]
+    tests = [
+        f"{name} {of['together']:#.4g} (alone {of['alone']:#.4g})"
+        for name, of in entry.get("test", {}).items()
+    ]
     return [
+        *([f"On the test data, which have decided nothing: {', '.join(tests)}."] if tests else []),
         *([f"At the end: {', '.join(figures)}."] if figures else []),
         *verdict_lines([entry], "node"),
         *([] if entry["is_start_checked"] else [_UNCHECKED]),

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
-from typing import TextIO
+from typing import Any, TextIO
 
 from p2pcodistill.assembly.plan import RunDescription
+from p2pcodistill.assembly.script import unread_by_scripts
 from p2pcodistill.consortium.cards.overview import idle_teachers
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.runfolder import CONFIG_FILE, EVENTS_FILE, PREDICTIONS_FILE
@@ -23,6 +24,7 @@ from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.federation import overview_lines, read_overview
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.model_tables import write_tables
 from p2pcodistill.report.notes import step_in_words
 from p2pcodistill.report.outgoing import OUTGOING_FILE, Outgoing
 from p2pcodistill.report.recorded import (
@@ -63,7 +65,7 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
             f"this p2pcodistill cannot read {folder}, which another version has written, or which is damaged: {error}"
         ) from None
     history = SiteHistory.read(folder / EVENTS_FILE)
-    if described.group.script and not history.state.step and not history.evaluations:
+    if described.group.script and not (history.state.step or history.evaluations or history.state.tested):
         raise NoResultError(
             f"the training script has told of no step in {folder} yet: have it call codistiller.step() after each update"
         )
@@ -86,7 +88,13 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
     if history.state.is_exact:
         told = f"{described.name}: not finished"
     kind = "codistilled" if len(described.members) > 1 else "alone"
-    settings = settings_of(described.model_dump(mode="json", exclude={"name", "run", "members"}))
+    shown = described.model_dump(mode="json")
+    if described.group.script:
+        shown = _as_a_script_reads(shown, history.state.script_digest)
+        text = json.dumps(shown, indent=2, ensure_ascii=False)
+    settings = settings_of(
+        {key: value for key, value in shown.items() if key not in ("name", "run", "members")}
+    )
     return RecordedRun(
         name=name,
         folder=folder,
@@ -116,6 +124,14 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
         configuration_text=text,
         examples="rows" if described.group.script else described.task.examples_name,
     )
+
+
+def _as_a_script_reads(described: dict[str, Any], digest: str | None) -> dict[str, Any]:
+    """Without the keys that only built-in tasks read, and with the `digest` of the script."""
+    unread = unread_by_scripts(settings_of(described), is_private=described["privacy"])
+    training = {key: value for key, value in described["training"].items() if f"training.{key}" not in unread}
+    shown = {key: value for key, value in described.items() if key != "task"} | {"training": training}
+    return shown | ({"script_digest": digest} if digest else {})
 
 
 def report_outgoing(outgoing: Outgoing, out: Path, stream: TextIO) -> None:
@@ -161,7 +177,8 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
         print(overview.lacking, end="\n\n", file=stream)
     for line in () if regression is None else regression.lines():
         print(line, file=stream)
-    if len(overview.members) > 1 or overview.outcome:
+    models = overview.model_table
+    if len(overview.members) > 1 or overview.outcome or models:
         print(*overview_lines(overview), sep="\n", end="\n\n", file=stream)
     report_outgoing(outgoing, out, stream)
     tell(
@@ -173,6 +190,7 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
             *convergence_of_arms(run.results, is_simulated=False),
             *warnings,
             *(baseline_lines(gain) if gain else ()),
+            *write_tables({overview.run: models} if models else {}, "run", out),
         ],
         out,
         stream,

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.script_events import CardNoticed, FiguresAwaited
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.consortium.cards import notices
 from p2pcodistill.consortium.cards.card import (
     TOPIC,
     TOPIC_NAME,
@@ -19,7 +21,8 @@ from p2pcodistill.consortium.cards.card import (
     read_card,
     read_cards,
 )
-from p2pcodistill.consortium.cards.overview import Overview
+from p2pcodistill.consortium.cards.overview import OLD_CARD_S, Overview
+from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.core.gossip.events import Declared
 from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.node.process import Node
@@ -30,18 +33,28 @@ INTERVAL_PER_MEMBER_S = 0.5
 """Every member stores every card, so each site publishes more rarely if there are many."""
 RENEWAL_S = 60.0
 """A card that has not changed is published again after this time, as a sign of life."""
+LOOK_INTERVAL_S = 0.25
+DELIVERY_TIMEOUT_S = 8.0
+"""How long a site that has failed waits for a peer to take its card. One that only dials out tries every five seconds."""
 
 
 class CardService(Service[NodeConfig, SiteState]):
     """Publishes what `config` allows of the site's state."""
 
-    def __init__(self, config: NodeConfig) -> None:
-        self._config = config
+    def __init__(self, config: NodeConfig, lead: str | None = None) -> None:
+        self._config, self._lead = config, None if lead == config.name else lead
+        self._ended_s: float | None = None
+        self._is_leaving = self._has_failed = False
+        self._noticed: dict[tuple[str, str], CardNoticed] = {}
+        self._arrivals: dict[str, tuple[int, float, Card]] = {}
+        """The card of each other member, after its serial number and the time at which this node first saw it."""
 
     @classmethod
     def of(cls, config: NodeConfig, base_folder: Path) -> CardService:
         """See `ServiceFactory`. A site without `[cards]` still passes on the cards of others."""
-        return cls(config)
+        if config.consortium is None:
+            return cls(config)
+        return cls(config, MembershipState(config, base_folder).listed.lead_name)
 
     @property
     def topics(self) -> Mapping[str, Topic]:
@@ -51,18 +64,79 @@ class CardService(Service[NodeConfig, SiteState]):
     async def run(self, node: Node[NodeConfig, SiteState]) -> None:
         """Publish changes until cancelled."""
         while True:
-            await self._publish(node.state)
+            await self._publish(node)
             await asyncio.sleep(max(MIN_INTERVAL_S, INTERVAL_PER_MEMBER_S * len(self.site.role.members)))
 
     async def finish(self, node: Node[NodeConfig, SiteState]) -> None:
-        """Publish the last card."""
-        await self._publish(node.state)
+        """Publish what the workers have ended with."""
+        self._ended_s = time.monotonic()
+        await self._publish(node)
 
-    async def _publish(self, state: SiteState) -> None:
+    async def leave(self, node: Node[NodeConfig, SiteState], *, has_failed: bool) -> None:
+        """Publish the last card."""
+        self._is_leaving, self._has_failed = True, has_failed
+        await self._publish(node)
+
+    async def stay(self, node: Node[NodeConfig, SiteState]) -> None:
+        """A site that has failed stays until a peer knows that. One that has finished stays for the figures that others
+        have announced, which may have to pass through it."""
+        if self._has_failed:
+            await _until(lambda: self._is_known(node.state), min(DELIVERY_TIMEOUT_S, self._config.linger_s))
+        elif self._ended_s is not None:
+            left_s = self._ended_s + self._config.linger_s - time.monotonic()
+            if left_s > 0 and (members := self._pending()):
+                self.site.world.report(FiguresAwaited(members, left_s))
+                await _until(lambda: not self._pending(), left_s)
+                await self._publish(node)
+
+    def _is_known(self, state: SiteState) -> bool:
+        statements = self.site.gossip.statements
+        own = statements.newest(TOPIC_NAME).get(self._config.name)
+        if (
+            own is None
+            or not notices.failure_in_words(read_card(own))
+            or state.finished_peers.issuperset(state.neighbours)
+        ):
+            return True
+        return any(statements.is_held_by(peer, own) for peer in state.connected_peers)
+
+    def _pending(self) -> list[str]:
+        """A member that was killed, or is out of reach, no longer renews its card."""
+        since_s = time.monotonic() - OLD_CARD_S
+        return [
+            name
+            for name, card in self._others().items()
+            if card.is_pending and self._arrivals[name][1] > since_s
+        ]
+
+    def _others(self) -> dict[str, Card]:
+        held = self.site.gossip.statements.newest(TOPIC_NAME)
+        for name, statement in held.items():
+            if name not in self._arrivals or self._arrivals[name][0] != statement.serial:
+                self._arrivals[name] = statement.serial, time.monotonic(), read_card(statement)
+        return {name: self._arrivals[name][2] for name in sorted(held) if name != self._config.name}
+
+    def _tell(self, found: list[CardNoticed]) -> None:
+        """Report the notices that are new, and take back those that no longer hold."""
+        withdrawn = {key: replace(notice, words="") for key, notice in self._noticed.items()}
+        for key, notice in (withdrawn | {(each.member, each.kind): each for each in found}).items():
+            if self._noticed.get(key) != notice:
+                self._noticed[key] = notice
+                self.site.world.report(notice)
+
+    async def _publish(self, node: Node[NodeConfig, SiteState]) -> None:
         """Publish the card if it is news. With cards off, this only withdraws one that the site has published before."""
         config, now_s, card = self._config, time.time(), Card()
+        found = [*notices.of_others(self._others(), node.state.script_digest, self._lead)]
         if config.cards is not None:
-            card = allowed_card(full_card(state, now_s), config.cards, is_private=config.privacy is not None)
+            may_test = "test" in config.cards.fields and config.has_own_training and self._ended_s is None
+            is_pending = (may_test or node.afterwards is not None) and not self._is_leaving
+            full = full_card(node.state, now_s, has_failed=self._has_failed)
+            card = allowed_card(
+                full, config.cards, is_private=config.privacy is not None, is_pending=is_pending
+            )
+            found += notices.of_own(config.name, full, card, config.cards)
+        self._tell(found)
         held = self.site.gossip.statements.newest(TOPIC_NAME).get(config.name)
         last = Card() if held is None else read_card(held)
         is_old = last.made_unix_s is not None and abs(now_s - last.made_unix_s) >= RENEWAL_S
@@ -79,3 +153,9 @@ class CardService(Service[NodeConfig, SiteState]):
         if self._config.uses_task:
             overview = replace(overview, examples=self._config.task.examples_name)
         return render_page(overview)
+
+
+async def _until(is_done: Callable[[], bool], timeout_s: float) -> None:
+    deadline_s = time.monotonic() + timeout_s
+    while not is_done() and time.monotonic() < deadline_s:  # noqa: ASYNC110 (a card also grows old without any event)
+        await asyncio.sleep(LOOK_INTERVAL_S)

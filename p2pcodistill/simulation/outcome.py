@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from rich.console import RenderableType
+from rich.text import Text
 
 from p2pcodistill.assembly.mirror.folders import saved_by
 from p2pcodistill.core.files.atomic import write_whole
@@ -21,6 +22,7 @@ from p2pcodistill.report.columns import FittedTable
 from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.main_metric import LOGGED_UNIT
+from p2pcodistill.report.model_tables import tables_of_arms, write_tables
 from p2pcodistill.report.recorded import loss_unit_of_task
 from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, tell, write_summary
 from p2pcodistill.report.story import story
@@ -113,6 +115,11 @@ def _report_training(
     if comparison is not None:
         summary["comparison"] = comparison.to_record()
         section = _draw(comparison, scenario, out, baseline)
+    if by_arm := tables_of_arms(arms, summary["compared_arms"].get("alone")):
+        summary["cross_site"] = {name: models.as_json() for name, models in by_arm.items()}
+    means = ", as means over the seeds" if len(scenario.seeds) > 1 else ""
+    model_tables = {f"Test figures of the arm {name}{means}": models for name, models in by_arm.items()}
+    written = write_tables(by_arm, "arm", out)
     write_summary(summary, out)
     write_report(
         out / REPORT_FILE,
@@ -120,6 +127,7 @@ def _report_training(
         summary=summary,
         arms=arms,
         comparison=section,
+        model_tables=model_tables,
         configuration_text=(folder / SCENARIO_FILE).read_text(encoding="utf-8"),
         versions=read_run_record(folder),
         edges=_read_edges(scenario, folder, arms),
@@ -143,8 +151,14 @@ def _report_training(
         tables = [arms_table(comparison), *([claims_table(comparison)] if comparison.settled else [])]
     if summary.get("against_alone"):
         tables = [verdict_table(summary["ways"]), "", *tables]
+    for title, models in model_tables.items():
+        tables.append(Text("\n".join(["", f"{title}:", *models.lines(), ""])))
     tell(
-        tables, [*missing, *remarks, *convergence_of_arms(arms)], out, stream, story=[*told, *best, *warnings]
+        tables,
+        [*missing, *remarks, *convergence_of_arms(arms), *written],
+        out,
+        stream,
+        story=[*told, *best, *warnings],
     )
     if scenario.has_script:
         jobs = sorted(make_jobs(scenario), key=lambda job: job.arm.name != summary.get("best_way"))

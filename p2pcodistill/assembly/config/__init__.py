@@ -132,7 +132,7 @@ class NodeConfig(CoreConfig):
         if figures := [name for name in (self.cards.fields if self.cards else ()) if name in FIGURES]:
             raise ConfigError(
                 f"cards.fields lists {', '.join(figures)}, but [privacy] does not cover figures of this site's data: "
-                "list only progress, links and waiting"
+                "list only progress, links, waiting, failure and script"
             )
         return self
 

@@ -7,7 +7,9 @@ from typing import Literal, TypeAlias
 from p2pcodistill.core.config.strict import PositiveInt, StrictModel
 from p2pcodistill.metrics.scores import FEW_ROWS
 
-CardField: TypeAlias = Literal["progress", "links", "waiting", "scores", "curve", "gain"]
+CardField: TypeAlias = Literal[
+    "progress", "links", "waiting", "scores", "curve", "gain", "test", "failure", "script"
+]
 FIELDS: dict[CardField, str] = {
     "progress": "its state and step, and the digest of its final model",
     "links": "the members to which it is connected",
@@ -15,17 +17,23 @@ FIELDS: dict[CardField, str] = {
     "scores": "the number of its validation rows (all rows, for an exact regression), and the loss and main metric on them",
     "curve": "that metric at earlier steps",
     "gain": "how the model compares with one that it has trained alone",
+    "test": "the number of its test rows, and the figures that its script measures on them for each model",
+    "failure": "the step and the type of exception if its training fails, but never the message",
+    "script": "a digest of its script",
 }
 """What each field of a card tells about a site."""
-FIGURES: tuple[CardField, ...] = ("scores", "curve", "gain")
+FIGURES: tuple[CardField, ...] = ("scores", "curve", "gain", "test")
 """The fields that are measured on a site's data."""
+OF_SCRIPTS: tuple[CardField, ...] = ("test", "script")
+"""The fields that stay empty with a built-in task."""
 
 
 class CardsConfig(StrictModel):
     """What this site tells all members about itself, on a signed card. Without this table, it publishes none."""
 
     fields: tuple[CardField, ...]
-    """What is on the card: any of `progress`, `links`, `waiting`, `scores`, `curve` and `gain`. The last three are measured
-    on the validation data, so a site with `[privacy]` cannot list them."""
+    """What is on the card: any of `progress`, `links`, `waiting`, `failure`, `script`, `scores`, `curve`, `gain` and
+    `test`. The last four are measured on the site's data, so a site with `[privacy]` cannot list them."""
     min_rows: PositiveInt = FEW_ROWS
-    """With fewer validation rows than this, or an unknown number, `scores`, `curve` and `gain` are left off the card."""
+    """With fewer validation rows than this, or an unknown number, `scores`, `curve` and `gain` are left off the card.
+    With fewer test rows, `test` is."""

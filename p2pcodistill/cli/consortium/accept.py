@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
-from p2pcodistill.assembly.config.cards import FIELDS, FIGURES
+from p2pcodistill.assembly.config.cards import FIELDS, FIGURES, OF_SCRIPTS
 from p2pcodistill.assembly.config.consortium import ConsortiumConfig
 from p2pcodistill.assembly.config.tasks.base import DATA_FRAME
 from p2pcodistill.cli.output import tell
@@ -74,7 +74,8 @@ def own_table(options: argparse.Namespace) -> dict[str, Any]:
         raise ConfigError("give either --data or --data-frame")
     address = options.address and full_address(options.address)
     is_private = any(assignment.lstrip().startswith("privacy") for assignment in options.set)
-    fields = [name for name in FIELDS if options.cards and not (is_private and name in FIGURES)]
+    unfit = (*(FIGURES if is_private else ()), *(OF_SCRIPTS if options.data or options.data_frame else ()))
+    fields = [name for name in FIELDS if options.cards and name not in unfit]
     tables: dict[str, dict[str, Any]] = {
         "cards": {"fields": fields},
         "consortium": {"address": address},

@@ -17,6 +17,7 @@ from p2pcodistill.assembly.config.study import read_value
 from p2pcodistill.assembly.config.sums import is_of_use, is_regression
 from p2pcodistill.assembly.config.tasks import TASKS
 from p2pcodistill.assembly.config.tasks.table import TableConfig
+from p2pcodistill.assembly.script import ignored_in_words
 from p2pcodistill.cli.checking.batch_sizes import hides_unlike_batches
 from p2pcodistill.cli.consortium.accept import (
     OWN_FLAGS,
@@ -211,6 +212,10 @@ def _write_run(options: argparse.Namespace) -> None:
     tell(
         f"Wrote the run's file, and also {path} and the secret key {os.path.relpath(key_path)}, which stay on this machine."
     )
+    if config.cards is not None and "script" in config.cards.fields:
+        tell("The members see a digest of your script (cards.fields), and are told if theirs differs.")
+    if ignored := ignored_in_words(config):
+        tell(f"Warning: {ignored}.")
     if "sums" in settings:
         tell(f"Sums are made {among_whom(parse_model(SumsConfig, settings['sums'], source=source))}.")
     tell(
@@ -234,6 +239,8 @@ def _whole_table(options: argparse.Namespace, run: str) -> dict[str, Any]:
     given = {"name": options.task, "classes": options.classes}
     if task := {key: value for key, value in given.items() if value} | table.get("task", {}):
         table["task"] = task
+    if options.script and not options.cards:  # by which the members notice that theirs is outdated
+        table["cards"] = {"fields": ["script"]}
     if options.steps is not None:
         table["training"] = {"num_steps": options.steps}
         table |= {} if options.steps else {"sums": {}}

@@ -6,7 +6,7 @@ A card is its signer's own claim. Its texts and numbers are bounded here, and ma
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
@@ -17,19 +17,25 @@ from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAX_CURVE_POINTS, figures_of
 from p2pcodistill.errors import MalformedError
+from p2pcodistill.federated.cross_site.events import LONE, MAX_FIGURES, MEMBER
+from p2pcodistill.federated.cross_site.status import Cell
 from p2pcodistill.federated.global_model.events import ModelsCompared
 from p2pcodistill.federated.own_model.status import ComparedScores
 from p2pcodistill.metrics.scores import paired_difference
 
 TOPIC_NAME = "card"
 MAX_CARD_BYTES = 16 << 10
+"""Nodes of all releases refuse a larger card."""
 MAX_NAMES = 64
+MAX_MODELS = 260
+MAX_NUMBER = 1e30
+_DIGEST_CHARS = 8
 
 Word: TypeAlias = Annotated[str, Field(max_length=64)]
 Names: TypeAlias = Annotated[tuple[Word, ...], Field(max_length=MAX_NAMES)]
 Count: TypeAlias = Annotated[int, Field(ge=0, le=2**53)]
 Rows: TypeAlias = Annotated[int, Field(ge=1, le=2**53)]
-Number: TypeAlias = Annotated[float, Field(ge=-1e30, le=1e30, allow_inf_nan=False)]
+Number: TypeAlias = Annotated[float, Field(ge=-MAX_NUMBER, le=MAX_NUMBER, allow_inf_nan=False)]
 
 
 class _Part(BaseModel):
@@ -38,12 +44,14 @@ class _Part(BaseModel):
 
 
 class Progress(_Part):
-    """How far a site is. `digest` is that of the global model with which it has ended."""
+    """How far a site is. `digest` is that of the global model with which it has ended, and `consensus` that of its
+    consensus model."""
 
     state: Word
     step: Count
     num_steps: Count | None = None
     digest: Word | None = None
+    consensus: Word | None = None
 
 
 class Waiting(_Part):
@@ -81,6 +89,39 @@ class Gain(_Part):
     alone: Number
     difference: Number
     interval: tuple[Number, Number] | None = None
+    verdict: Word | None = None
+    """Of a script, which has no interval: as in `ScriptCompared`."""
+
+
+class Failure(_Part):
+    """Training has failed after `step` updates. The `cause` is the type of an exception, a signal or an exit status."""
+
+    step: Count
+    cause: Word | None = None
+
+
+class Tested(_Part):
+    """The figures of models on a site's test data. Each of the `models` has the fields of a `Cell`, with a value for each of
+    the `metrics`. `is_cut`: more did not fit on the card."""
+
+    metrics: Annotated[tuple[Word, ...], Field(min_length=1, max_length=MAX_FIGURES)]
+    models: Annotated[
+        tuple[tuple[Word, Word, Word, Rows, tuple[Number | None, ...]], ...],
+        Field(min_length=1, max_length=MAX_MODELS),
+    ]
+    is_cut: bool = False
+
+    def cells(self) -> Iterator[Cell]:
+        """One for each model."""
+        for kind, owner, digest, num_rows, values in self.models:
+            yield Cell(kind, owner, digest, num_rows, dict(zip(self.metrics, values, strict=False)))
+
+    def shortened(self) -> Tested | None:
+        """Without its last metric or, if there is only one, without its last model."""
+        metrics = self.metrics[:-1] or self.metrics
+        kept = self.models[:-1] if len(self.metrics) == 1 else self.models
+        models = tuple((*model[:4], model[4][: len(metrics)]) for model in kept)
+        return Tested(metrics=metrics, models=models, is_cut=True) if models else None
 
 
 class Card(_Part):
@@ -93,6 +134,11 @@ class Card(_Part):
     scores: Scores | None = None
     curve: Curve | None = None
     gain: Gain | None = None
+    test: Tested | None = None
+    failure: Failure | None = None
+    script: Word | None = None
+    is_pending: bool | None = None
+    """Whether figures are still to come. Nodes that have finished stay for them."""
 
     def encode(self) -> bytes:
         """The body of its statement."""
@@ -122,13 +168,15 @@ def read_cards(statements: Mapping[str, Statement]) -> dict[str, Card]:
     return cards
 
 
-def full_card(state: SiteState, now_unix_s: float) -> Card:
-    """All that a card could say of a site. Only `allowed_card` may leave the site."""
+def full_card(state: SiteState, now_unix_s: float, *, has_failed: bool = False) -> Card:
+    """All that a card could say of a site. Only `allowed_card` may leave the site. `has_failed`: its node is about to end
+    with an error."""
+    doing = "failed" if has_failed else state.state
     model = state.global_model
     finished, awaited = (model.finished, model.awaited) if model else (None, None)
     scores = state.scores
     left = state.finished_peers & state.known_peers  # or a finished run would seem to have had no links
-    is_over = state.has_finished and state.state in ("serving", "stopping", "stopped")
+    is_over = state.has_finished and doing in ("serving", "stopping", "stopped")
     waiting = None
     if awaited is not None:
         waiting = {"members": tuple(awaited.members[:MAX_NAMES]), "reason": awaited.reason}
@@ -136,20 +184,29 @@ def full_card(state: SiteState, now_unix_s: float) -> Card:
         waiting = {"members": tuple(state.wait.teachers[:MAX_NAMES]), "reason": state.wait.phase}
     elif state.mean_awaited is not None and state.mean_awaited.teachers:
         waiting = {"members": tuple(state.mean_awaited.teachers[:MAX_NAMES]), "reason": "end"}
+    elif state.kept_awaited is not None:
+        waiting = {"members": tuple(state.kept_awaited.members[:MAX_NAMES]), "reason": "end"}
     elif state.awaited_sum is not None:
         waiting = {"members": tuple(state.awaited_sum.members[:MAX_NAMES]), "reason": "sum"}
     parts: dict[str, Any] = {
         "progress": {
-            "state": "finished" if is_over else state.state,
+            "state": "finished" if is_over else doing,
             "step": state.step,
             "num_steps": None
             if state.counts_steps
             else state.num_steps,  # a script's site has agreed to its step only
             "digest": finished and finished.digest,
+            "consensus": state.consensus and state.consensus.digest,
         },
         "links": tuple(sorted(state.connected_peers | state.last_peers | left)[:MAX_NAMES]),
-        "waiting": waiting if state.state in ("starting", "joining", "training", "averaging") else None,
+        "waiting": waiting if doing in ("starting", "joining", "training", "averaging") else None,
+        "test": _tested(state),
+        "script": state.script_digest,
     }
+    if doing == "failed":
+        crash = state.crash
+        cause = crash and (crash.exception or crash.signal or f"exit status {crash.exit_status}")
+        parts["failure"] = {"step": state.step, "cause": cause}
     if (metric := scores.metric) is not None:
         parts["scores"] = {
             "num_rows": scores.num_rows,
@@ -162,11 +219,44 @@ def full_card(state: SiteState, now_unix_s: float) -> Card:
         parts["gain"] = _earlier_gain_of(scores, metric)
     if scores.compared is not None:
         parts["gain"] = gain_of(scores.compared)
+    elif state.script_compared is not None:
+        parts["gain"] = _gain_of_script(state)
     valid = {}
     for name, part in parts.items():
         with contextlib.suppress(ValidationError):  # a script may log any numbers
             valid[name] = getattr(Card.model_validate({name: part}), name)
     return Card(made_unix_s=int(now_unix_s), **valid)
+
+
+def _tested(state: SiteState) -> dict[str, Any]:
+    """The models of other members come last, so that they are the first to be cut."""
+    cells = sorted(state.tested.values(), key=lambda cell: cell.kind == MEMBER)[:MAX_MODELS]
+    metrics = tuple(dict.fromkeys(name for cell in cells for name in cell.figures))[:MAX_FIGURES]
+
+    def values_of(cell: Cell) -> tuple[float | None, ...]:
+        values = map(cell.figures.get, metrics)
+        return tuple(_rounded(value) if abs(value or 0) <= MAX_NUMBER else None for value in values)
+
+    models = (
+        (of.kind, of.owner, of.digest[:_DIGEST_CHARS], of.num_rows, values_of(of))
+        for of in cells
+        if of.num_rows
+    )
+    return {"metrics": metrics, "models": tuple(models)}
+
+
+def _gain_of_script(state: SiteState) -> dict[str, Any] | None:
+    compared = state.script_compared
+    if compared is None or compared.why or "val_loss" not in compared.together.keys() & compared.alone.keys():
+        return None
+    return {
+        "num_rows": None if state.scores.is_outdated else state.scores.num_rows,
+        "metric": LOSS,
+        "loss_name": "validation loss",
+        "alone": _rounded(compared.alone["val_loss"]),
+        "difference": _rounded(compared.together["val_loss"] - compared.alone["val_loss"]),
+        "verdict": compared.verdict,
+    }
 
 
 def _own_figures(state: SiteState) -> dict[str, float]:
@@ -215,11 +305,25 @@ def _rounded(number: float | None) -> float | None:
     return None if number is None else float(f"{number:.4g}")
 
 
-def allowed_card(card: Card, config: CardsConfig | None, *, is_private: bool) -> Card:
+def allowed_card(
+    card: Card, config: CardsConfig | None, *, is_private: bool, is_pending: bool = False
+) -> Card:
     """What a site with this table `[cards]` publishes of its full `card`. `is_private`: it has `[privacy]`."""
     if config is None or not config.fields:
         return Card()
     num_rows = (card.scores and card.scores.num_rows) or 0
     withheld = FIGURES if is_private or num_rows < config.min_rows else ()
     told = {name: getattr(card, name) for name in FIELDS if name in config.fields and name not in withheld}
-    return Card(made_unix_s=card.made_unix_s, **told)
+    if card.gain and card.gain.verdict and card.gain.num_rows is None:  # `validate` may have read fewer rows
+        told["gain"] = None
+    if card.test and "test" in config.fields and not is_private:
+        models = tuple(
+            model
+            for model, cell in zip(card.test.models, card.test.cells(), strict=True)
+            if cell.num_rows >= config.min_rows and (cell.kind != LONE or "gain" in config.fields)
+        )
+        told["test"] = Tested(metrics=card.test.metrics, models=models) if models else None
+    allowed = Card(made_unix_s=card.made_unix_s, is_pending=is_pending or None, **told)
+    while allowed.test is not None and len(allowed.encode()) > MAX_CARD_BYTES:
+        allowed = allowed.model_copy(update={"test": allowed.test.shortened()})
+    return allowed

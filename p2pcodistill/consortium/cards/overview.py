@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.consortium.cards.advice import Advice, difference_in_words
 from p2pcodistill.consortium.cards.card import Card, Gain, Scores, full_card
+from p2pcodistill.consortium.cards.model_table import ModelTable
+from p2pcodistill.consortium.cards.notices import failure_in_words
 from p2pcodistill.core.telemetry.state.ending import ending_of, tell_idle_teachers
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
 from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.federated.cross_site.events import ConsensusSaved
+from p2pcodistill.federated.cross_site.status import cross_site_news
 from p2pcodistill.federated.global_model.status import wait_in_words
 from p2pcodistill.federated.own_model.events import BaselineAdvanced
 from p2pcodistill.metrics.scores import Estimate, few_rows_caveat, proportion, show
@@ -19,6 +23,13 @@ from p2pcodistill.metrics.scores import Estimate, few_rows_caveat, proportion, s
 OLD_CARD_S = 180.0
 """A site that runs renews its card more often than this, so that its age is only shown from then on."""
 GAINED, LOST, UNCLEAR, UNTESTED = "gained", "lost", "no clear difference", "cannot tell"
+_OF_SCRIPTS = {
+    "better": GAINED,
+    "probably better": f"probably {GAINED}",
+    "tie": UNCLEAR,
+    "probably worse": f"probably {LOST}",
+    "worse": LOST,
+}
 _AT_REST = ("finished", "stopped", "failed", "killed")
 
 
@@ -38,6 +49,8 @@ def estimate_in_words(metric: str, value: float, num_rows: int | None) -> str:
 
 def verdict_of(gain: Gain) -> str:
     """Whether the site has gained. Without an interval, chance cannot be ruled out, and the words say less."""
+    if gain.verdict is not None:
+        return _OF_SCRIPTS.get(gain.verdict, UNTESTED)
     sign = 1 if MAIN_METRICS.get(gain.metric, True) else -1
     if gain.interval is None and gain.loss_name is not None:
         return UNTESTED
@@ -76,10 +89,20 @@ class Member:
     def state(self) -> str:
         """What it is doing."""
         if self.card is None or self.card.progress is None:
-            return self.seen
+            return "failed" if self.failure else self.seen
         state = printable(self.card.progress.state)
         is_old = self.age_s >= OLD_CARD_S and state not in _AT_REST
         return f"{state}, {self.age_s / 60:,.0f} min ago" if is_old else state
+
+    @property
+    def failure(self) -> str:
+        """See `failure_in_words`."""
+        return failure_in_words(self.card)
+
+    @property
+    def script(self) -> str:
+        """The digest of its script; empty if it is not told."""
+        return printable(self.card.script or "") if self.card else ""
 
     @property
     def trains_baseline(self) -> bool:
@@ -173,6 +196,7 @@ class Overview:
     """Whose rows the result lacks, as a sentence."""
     examples: str = "rows"
     """What the task calls its examples."""
+    consensus: ConsensusSaved | None = None
 
     @classmethod
     def of(
@@ -202,6 +226,7 @@ class Overview:
             _lacks_baseline(state),
             state.is_exact,
             state.lacking_in_words,
+            consensus=state.consensus,
         )
 
     @property
@@ -243,10 +268,47 @@ class Overview:
         return f"Ended with the same global model, {digest}: {', '.join(names)}." if len(names) > 1 else ""
 
     @property
+    def model_table(self) -> ModelTable | None:
+        """Every model at every site, as far as the cards tell."""
+        return ModelTable.of(
+            {of.name: of.card.test.cells() if of.card and of.card.test else () for of in self.members}
+        )
+
+    @property
+    def table_notes(self) -> list[str]:
+        """Sentences on what the consensus model holds, and on what `model_table` lacks."""
+        notes = []
+        if (consensus := self.consensus) is not None:
+            lacking = f", without {', '.join(consensus.missing)}" if consensus.missing else ""
+            same = _by_consensus(self.members).get(consensus.digest, [])
+            where = "all members" if len(same) == len(self.members) else ", ".join(same)
+            notes.append(
+                f"The consensus model {consensus.digest} is the mean of {', '.join(consensus.members)}{lacking}."
+                + (f" It is the same at {where}." if len(same) > 1 else "")
+            )
+        tests = {of.name: of.card.test for of in self.members if of.card and of.card.test}
+        if tests and (silent := [of.name for of in self.members if of.name not in tests]):
+            notes.append(
+                f'No test figures have come from {", ".join(silent)}. A site tells them at its end, if it has "test" in '
+                "cards.fields and at least cards.min_rows test rows."
+            )
+        if cut := [name for name, test in tests.items() if test.is_cut]:
+            notes.append(
+                f"Not all figures fit on the cards of {', '.join(cut)}: their own reports have the rest."
+            )
+        return notes
+
+    @property
+    def scripts(self) -> str:
+        """Who runs which script, in a sentence; empty unless they are known to differ."""
+        by_script = _grouped(self.members, lambda card: card.script)
+        return f"The scripts differ: {_groups_in_words(by_script)}." if len(by_script) > 1 else ""
+
+    @property
     def outcome(self) -> str:
         """Whether this site has gained, and which model it should use; empty if it has compared none."""
         here = [member for member in self.members if member.is_here and member.verdict]
-        if self.advice is None:  # the log of an earlier release
+        if self.advice is None:  # a script, or the log of an earlier release
             return "".join(f"Against training alone: {of.verdict}, with {of.evidence}." for of in here)
         gain = "".join(f"Against training alone: {of.verdict}. " for of in here)
         return f"{gain}Use the {self.advice.name_of(self.advice.compared.recommended)} at {self.site}."
@@ -268,6 +330,8 @@ class Overview:
             "contributions": {
                 of.name: {"num_steps": of.num_steps, "share": of.share} for of in self.contributions
             },
+            "cross_site": table.as_json() if (table := self.model_table) else [],
+            "consensus": self.consensus and asdict(self.consensus),
             "problems": list(self.problems),
             "models": self.advice and asdict(self.advice.compared),
         }
@@ -284,7 +348,7 @@ def _seen(state: SiteState, name: str) -> str:
 
 
 def _lacks_baseline(state: SiteState) -> bool:
-    if not state.has_finished or state.privacy is not None:
+    if not state.has_finished or state.privacy is not None or state.script_compared is not None:
         return False
     if (compared := state.scores.compared) is not None:
         return "lone" not in compared.losses
@@ -292,12 +356,24 @@ def _lacks_baseline(state: SiteState) -> bool:
     return state.later_progress is None and (state.state in _AT_REST or not state.has_global_model)
 
 
-def _by_digest(members: Iterable[Member]) -> dict[str, list[str]]:
+def _grouped(members: Iterable[Member], digest_on: Callable[[Card], str | None]) -> dict[str, list[str]]:
     names: dict[str, list[str]] = {}
     for member in members:
-        if member.card and member.card.progress and member.card.progress.digest:
-            names.setdefault(printable(member.card.progress.digest), []).append(member.name)
+        if member.card and (digest := digest_on(member.card)):
+            names.setdefault(printable(digest), []).append(member.name)
     return names
+
+
+def _by_digest(members: Iterable[Member]) -> dict[str, list[str]]:
+    return _grouped(members, lambda card: card.progress.digest if card.progress else None)
+
+
+def _by_consensus(members: Iterable[Member]) -> dict[str, list[str]]:
+    return _grouped(members, lambda card: card.progress.consensus if card.progress else None)
+
+
+def _groups_in_words(groups: Mapping[str, Sequence[str]]) -> str:
+    return "; ".join(f"{digest} at {', '.join(names)}" for digest, names in groups.items())
 
 
 def idle_teachers(state: SiteState) -> list[str]:
@@ -310,7 +386,11 @@ def _problems(state: SiteState, members: Sequence[Member]) -> Iterable[str]:
     yield from (f"{site} has finished, but {shortfall}" for shortfall in ending_of(state).shortfalls)
     yield from idle_teachers(state)
     yield from (f"{site} warns: {warning}" for warning in state.warnings)
-    if state.state in ("stopped", "killed") and state.later_progress and state.scores.compared is None:
+    yield from (f"{site} {cross_site_news(event)}" for event in state.untested.values())
+    if withheld := state.notices.get(f"withheld {site}"):
+        yield f"at {site}, {withheld}"
+    has_compared = state.scores.compared or state.script_compared
+    if state.state in ("stopped", "killed") and state.later_progress and not has_compared:
         what = "baseline" if isinstance(state.later_progress, BaselineAdvanced) else "own model"
         yield f"{site} was stopped before its {what} was done: run its node again"
     if state.last_crash is not None:
@@ -322,9 +402,11 @@ def _problems(state: SiteState, members: Sequence[Member]) -> Iterable[str]:
         yield f"the last refusal at {site}: {state.refusals.last_open}"
     for member in members:
         progress = member.card and member.card.progress
-        if progress and progress.state in ("failed", "killed", "stopping", "stopped"):
+        if member.failure and not state.is_exact:
+            yield f"{member.name} has not finished: {member.failure}"
+        elif progress and progress.state in ("failed", "killed", "stopping", "stopped"):
             step = "" if state.is_exact else f" at step {progress.step}"
             yield f"{member.name} has not finished: {progress.state}{step}"
-    if len(digests := _by_digest(members)) > 1:
-        models = "; ".join(f"{digest} at {', '.join(names)}" for digest, names in digests.items())
-        yield f"members have ended with different global models: {models}"
+    for kind, digests in (("global", _by_digest(members)), ("consensus", _by_consensus(members))):
+        if len(digests) > 1:
+            yield f"members have ended with different {kind} models: {_groups_in_words(digests)}"

@@ -13,6 +13,7 @@ from typing import Any
 from markupsafe import Markup
 from matplotlib.figure import Figure
 
+from p2pcodistill.consortium.cards.model_table import ModelTable
 from p2pcodistill.consortium.cards.overview import Overview, metric_in_words
 from p2pcodistill.consortium.cards.page import render_sections
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAIN_METRICS
@@ -63,13 +64,14 @@ def write_report(
     overview: Overview | None = None,
     regression: RegressionResults | None = None,
     outgoing: Outgoing | None = None,
+    model_tables: Mapping[str, ModelTable] | None = None,
 ) -> None:
     """Write the report of `arms`, with their `summary` (from `summarise`), to `path`.
 
     `configuration_text` is shown verbatim under `configuration_name`; `versions` maps software to its version. `edges` and
     `topology` are those of the first codistilled arm under the first seed. `comparison` comes from `comparison_section`.
     The report of a site's own run begins with its `overview` of all members, and before that with any `regression`.
-    The record of what has left the site, `outgoing`, follows.
+    The record of what has left the site, `outgoing`, follows. A simulation has `model_tables`, by their titles.
     """
     codistilled = next((arm for arm in arms if arm.kind == "codistilled"), None)
     has_timeline = codistilled is not None and _timeline_adds_something(codistilled)
@@ -84,6 +86,7 @@ def write_report(
         lacking=overview and overview.lacking,
         regression=regression,
         outgoing=outgoing,
+        model_tables=model_tables or {},
         tiles=_tiles(summary) if overview is None and not summary.get("against_alone") else [],
         transport_tiles=_transport_tiles(summary) if overview is None else [],
         quality=quality_table(summary) if summary["is_compared"] else None,
@@ -123,7 +126,9 @@ def write_report(
 def _headline(summary: Summary, overview: Overview | None, regression: RegressionResults | None) -> str:
     outcome = "" if overview is None else overview.outcome
     if "baseline" in summary:
-        return " ".join([*baseline_lines(summary["baseline"]), outcome]).strip()
+        return " ".join(
+            [*baseline_lines(summary["baseline"]), outcome if overview and overview.advice else ""]
+        ).strip()
     if regression is None:
         return outcome or headline(summary)
     if regression.fitted is None:

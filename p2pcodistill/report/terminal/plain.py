@@ -12,6 +12,7 @@ from datetime import datetime
 from types import TracebackType
 from typing import Self, TextIO
 
+from p2pcodistill.assembly.script_events import CardNoticed, FiguresAwaited, ScriptCompared
 from p2pcodistill.assembly.simulation_events import FaultInjected, SyntheticMeasured
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.event import Event
@@ -57,6 +58,13 @@ from p2pcodistill.core.telemetry.training_events import (
     WorkerWarned,
 )
 from p2pcodistill.core.words import named
+from p2pcodistill.federated.cross_site.events import (
+    ConsensusSaved,
+    KeptWeightsAwaited,
+    ModelNotTested,
+    ModelTested,
+)
+from p2pcodistill.federated.cross_site.status import cross_site_news
 from p2pcodistill.federated.global_model.events import ModelsCompared, OwnModelAdvanced
 from p2pcodistill.federated.global_model.status import GLOBAL_MODEL_EVENTS, event_in_words
 from p2pcodistill.federated.own_model.events import BaselineAdvanced, BaselineCompared
@@ -262,7 +270,7 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"fault: {progress.last_fault}"
         case GroupStalled():
             return stall_in_words(event)
-        case JobAwaited() | AdmissionAwaited() | MembersChanged():
+        case JobAwaited() | AdmissionAwaited() | MembersChanged() | FiguresAwaited():
             return event.in_words
         case GroupHung():
             return f"its workers have made no step for {event.silent_s:,.0f} s, so they are restarted"
@@ -280,8 +288,14 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"its workers {event.how} and start again in {delay_s:.3g} s{event.last_words}"
         case PrivacySpent() if event.num_charged in (0, event.num_steps):
             return f"privacy: {event.in_words}"
-        case BaselineCompared() | ModelsCompared():
+        case BaselineCompared() | ModelsCompared() | ScriptCompared(why=None):
             return gain_in_words(progress)
+        case ModelTested() | ConsensusSaved() | KeptWeightsAwaited(members=[_, *_]):
+            return cross_site_news(event)
+        case ModelNotTested():
+            return f"warning: {cross_site_news(event)}"
+        case CardNoticed() if event.words:
+            return f"warning: {event.words}"
         case EvaluatingStarted():
             return f"publishes what its teachers predict, until they have finished: {', '.join(progress.teachers)}"
         case LengthChosen():

@@ -37,8 +37,10 @@ def main_metric_in_words(progress: SiteState) -> str | None:
 
 def gain_in_words(progress: SiteState) -> str | None:
     """How the model compares with one that the site has trained alone; None if there is no such one."""
-    compared = progress.scores.compared
-    if progress.scores.baseline is None and (compared is None or "lone" not in compared.losses):
+    compared, of_script = progress.scores.compared, progress.script_compared
+    if of_script is not None and of_script.why:
+        return printable(f"cannot be told, because {of_script.why}")
+    if not (of_script or progress.scores.baseline) and (compared is None or "lone" not in compared.losses):
         return None
     here = Member(progress.site, True, full_card(progress, 0), "", 0)
     if not here.verdict:
@@ -126,7 +128,10 @@ def describe(progress: SiteState, max_characters: float = math.inf) -> str:
 
 def _parts_of(progress: SiteState) -> Iterator[tuple[_Need, str]]:
     if progress.state in _LATER and (later := progress.later_progress):
-        yield _Need.ALWAYS, f"{_LATER[progress.state]}, step {later.step}/{later.num_steps}"
+        yield (
+            _Need.ALWAYS,
+            _LATER[progress.state] + (f", step {later.step}/{later.num_steps}" if later.num_steps else ""),
+        )
         return
     yield _Need.ALWAYS, _SERVING if progress.state == "serving" else progress.state_in_words
     if progress.num_steps is not None:

@@ -244,7 +244,7 @@ def _cells(site: str, progress: SiteState) -> dict[str, Text]:
     return {
         "site": name,
         "state": Text(progress.state_in_words, style=_STATE_STYLES.get(progress.state, "")),
-        "step": Text(ABSENT if progress.is_exact else _of(shown.step, shown.num_steps)),
+        "step": Text(ABSENT if progress.is_exact else _of(shown.step, shown.num_steps or None)),
         "loss": Text(number(progress.loss, 3)),
         "val_loss": Text(number(progress.val_loss, 3), style="bold"),
         "metric": Text(_metric(progress.scores), style="bold"),

@@ -9,7 +9,7 @@ import json
 import shutil
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -165,6 +165,11 @@ class SiteStatus:
             "rows_lacking": [*state.rows_lacking.members, *state.rows_lacking.retired]
             if state.rows_lacking
             else [],
+            "script_digest": state.script_digest,
+            "exception": state.crash and state.crash.exception,
+            "baseline": state.script_compared and asdict(state.script_compared),
+            "test": [*map(asdict, state.tested.values())],
+            "consensus": state.consensus and asdict(state.consensus),
             "shortfalls": list(ending_of(state).shortfalls),
         }
 
@@ -182,6 +187,8 @@ class SiteStatus:
             yield "", next_start_in_words(state) if is_lost else "run the same command again to go on"
         if state.state == "failed" and state.failure:
             yield "", state.failure
+        elif state.state == "failed" and state.crash is not None and state.crash.exception:
+            yield "", f"its workers raised {state.crash.exception}: see group.log in the run folder"
         if state.lacking_in_words:
             yield "warning", state.lacking_in_words
         of = "" if state.num_steps is None else f" of {state.num_steps}"
@@ -201,6 +208,7 @@ class SiteStatus:
             yield "steps", state.steps_judged.in_words
         if gain := gain_in_words(state):
             yield "gain", gain
+        yield from (("result", told) for told in state.tests_in_words())
         if advice := advice_in_words(state):
             yield "use", advice.removeprefix("use ")
         if state.regression is not None:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.ending import full_graph_advice
 from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.federated.cross_site.status import cross_site_news
 from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.terminal.averaging import awaited_in_words, wait_in_words
 from p2pcodistill.report.terminal.progress import next_start_in_words, reload_in_words, stall_in_words
@@ -55,7 +56,7 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
             "alone",
             f"can reach no neighbour, and has made {state.num_lone_steps} steps without any{full_graph_advice(state)}",
         )
-    for warning in state.warnings:
+    for warning in (*state.warnings, *state.notices.values(), *map(cross_site_news, state.untested.values())):
         yield Trouble("warning", warning, " warns:")
     if state.sum_wait_in_words:
         yield Trouble("sum", state.sum_wait_in_words, " warns:")
@@ -67,6 +68,10 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
         yield Trouble("members", state.admission_awaited)
     if state.state == "averaging" and state.mean_awaited is not None:
         yield Trouble("weights", wait_in_words(state.mean_awaited))
+    if state.kept_awaited is not None:
+        yield Trouble("weights", cross_site_news(state.kept_awaited))
+    if state.figures_awaited is not None:
+        yield Trouble("waiting", state.figures_awaited.in_words)
     if state.wait is not None:
         yield Trouble("waiting", awaited_in_words(state.wait))
     if state.global_model is not None and state.global_model.finished is None:

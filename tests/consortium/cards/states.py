@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingStarted
+from p2pcodistill.federated.cross_site.events import ConsensusSaved, ModelTested
 from p2pcodistill.federated.global_model.events import GlobalModelJoined, MembersAwaited
 from p2pcodistill.federated.own_model.events import BaselineCompared
 
@@ -27,3 +30,23 @@ def state_of(site: str, events: list[Event]) -> SiteState:
     for event in events:
         state.update(to_record(event))
     return state
+
+
+def cross_site_events(
+    site: str, owners: Sequence[str], num_rows: int = 100, base: float = 0.5
+) -> list[Event]:
+    """The model of owner number `i` has the AUC `base + i / 100`, and 0.3 more at home. The consensus has `base + 0.2`."""
+    return [
+        *(
+            ModelTested(
+                "own" if owner == site else "member",
+                owner,
+                f"{index:02x}" * 8,
+                num_rows,
+                {"auc": base + index / 100 + 0.3 * (owner == site)},
+            )
+            for index, owner in enumerate(owners)
+        ),
+        ConsensusSaved("c0" * 8, [*owners], [], "consensus.safetensors"),
+        ModelTested("consensus", "", "c0" * 8, num_rows, {"auc": base + 0.2}),
+    ]

@@ -22,6 +22,7 @@ from p2pcodistill.consortium.cards.card import (
     TOPIC_NAME,
     Card,
     Curve,
+    Failure,
     Gain,
     allowed_card,
     full_card,
@@ -40,6 +41,7 @@ from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.state.scores import MAX_CURVE_POINTS
 from p2pcodistill.core.telemetry.training_events import Evaluated, TaskDescribed, TeacherSwapped
 from p2pcodistill.errors import ConfigError, RefusedError
+from p2pcodistill.federated.cross_site.events import ModelTested
 from p2pcodistill.federated.sums.events import SumAwaited, SumTaken
 from p2pcodistill.metrics.scores import paired_difference
 from p2pcodistill.report.arms import ArmResult
@@ -57,6 +59,14 @@ def card_of(num_rows: int | None = 731) -> Card:
     return full_card(state_of("tokyo", training_events(num_rows)), 1000.0)
 
 
+def whole_card(num_rows: int | None = 731) -> Card:
+    """With the fields of a script, too, which no one site has all at once."""
+    tested = full_card(state_of("tokyo", [ModelTested("own", "tokyo", "", num_rows or 0, {"auc": 0.9})]), 0.0)
+    return card_of(num_rows).model_copy(
+        update={"test": tested.test, "failure": Failure(step=3), "script": "ab"}
+    )
+
+
 def told(card: Card) -> set[str]:
     return set(json.loads(card.encode())) - {"made_unix_s"}
 
@@ -67,7 +77,7 @@ def signed(body: bytes, serial: int = 2, key: str = "tokyo") -> Statement:
 
 @pytest.mark.parametrize("field", FIELDS)
 def test_only_the_listed_fields_leave(field: Any) -> None:
-    card = allowed_card(card_of(), CardsConfig(fields=(field,)), is_private=False)
+    card = allowed_card(whole_card(), CardsConfig(fields=(field,)), is_private=False)
     assert told(card) == {field} and read_card(signed(card.encode())) == card
 
 
@@ -78,7 +88,7 @@ def test_only_the_listed_fields_leave(field: Any) -> None:
 def test_figures_need_enough_rows_and_no_privacy(
     num_rows: int | None, is_private: bool, has_figures: bool
 ) -> None:
-    card = allowed_card(card_of(num_rows), ALL, is_private=is_private)
+    card = allowed_card(whole_card(num_rows), ALL, is_private=is_private)
     assert told(card) == set(FIELDS) - set(() if has_figures else FIGURES)
 
 
