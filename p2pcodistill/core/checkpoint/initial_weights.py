@@ -98,13 +98,7 @@ class Start:
 
     def is_same(self, told: Tensor | None) -> bool:
         """Whether a checkpoint with this tensor called `START` comes from a site that started from the same weights."""
-        own = self.describe()
-        return (
-            told is not None
-            and told.dtype == own.dtype
-            and told.shape == own.shape
-            and torch.allclose(told.cpu(), own, rtol=_TOLERANCE, atol=_TOLERANCE * float(own.abs().mean()))
-        )
+        return told is not None and is_same_start(self.describe(), told)
 
     def distance_to(self, state: Snapshot, names: Iterable[str]) -> float:
         """On every rank: an estimate of the root mean square by which these parameters of `state` have moved."""
@@ -125,6 +119,14 @@ class Start:
             self._samples = {name: saved["samples"][name].cpu() for name in self._samples}
             self._adopted = saved.get("adopted")
             self._joined = saved.get("joined")
+
+
+def is_same_start(own: Tensor, told: Tensor) -> bool:
+    """Whether two tensors called `START` describe the same weights."""
+    if (told.dtype, told.shape) != (own.dtype, own.shape) or not own.isfinite().all():
+        return False
+    size = float(own.abs().mean()) if own.numel() else 0.0
+    return torch.allclose(told.cpu(), own, rtol=_TOLERANCE, atol=_TOLERANCE * size)
 
 
 def tells_last(told: Tensor | None) -> bool:

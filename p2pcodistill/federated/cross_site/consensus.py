@@ -1,0 +1,51 @@
+"""The consensus model: the plain mean of the weights that the members have kept, and of their running statistics.
+
+Every site computes it from the members' files alone, in the order of their names, and with operations that IEEE 754 rounds
+in one way. So all get the same bits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.initial_weights import is_same_start
+from p2pcodistill.federated.cross_site.weights import Header, WeightsFile, digest_of, save
+
+
+def plain_mean(tensors: Iterable[Tensor]) -> Tensor:
+    """The mean of at least one tensor, in the type of the first. It holds one of them at a time."""
+    rest = iter(tensors)
+    first = next(rest)
+    total, count = first.to(torch.float64, copy=True), 1
+    for tensor in rest:
+        total += tensor.double()
+        count += 1
+    total /= count
+    # Processors differ in whether they round once or twice on the way to 16 bits.
+    return total if first.dtype == torch.float64 else total.float().to(first.dtype)
+
+
+def with_common_start(files: Mapping[str, WeightsFile]) -> list[str]:
+    """The most members that have averaged from one start, sorted. A mean of other networks is no model."""
+    starts = {
+        name: torch.tensor(file.header.start, dtype=torch.float32, device="cpu")
+        for name, file in sorted(files.items())
+        if file.header.averaged
+    }
+    groups = [[name for name in starts if is_same_start(start, starts[name])] for start in starts.values()]
+    return max(groups, key=len, default=[])
+
+
+def save_consensus(files: Mapping[str, WeightsFile], path: Path) -> WeightsFile:
+    """Save the mean of all tensors that any member has trained. The `files` have one schema. Raises OSError and
+    MalformedError."""
+    members = tuple(sorted(files))
+    first = files[members[0]]
+    trained = {name for file in files.values() for name in file.header.averaged}.intersection(first.names)
+    mean = {name: plain_mean(files[member].tensor(name) for member in members) for name in sorted(trained)}
+    save(mean, Header(digest=digest_of(mean.items()), members=members), path)
+    return WeightsFile(path)
