@@ -42,6 +42,7 @@ from p2pcodistill.core.teachers.part import ModelPart, Published, feature_names
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.training_events import RowsCounted, WorkerWarned
 from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.federated.cross_site.testing import Test, Testing, check_test
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.history import Roster
@@ -76,6 +77,7 @@ def join(
     forward: Forward | None = None,
     criterion: Criterion | None = None,
     validate: Validate | None = None,
+    test: Test | None = None,
     published: Published = "all",
     local: Sequence[str] = (),
     shared: Shared | None = None,
@@ -120,6 +122,9 @@ def join(
         validate: `validate(model)` returns the site's own validation loss, which the teachers' weights then minimise.
             `Codistiller.step` calls it on every rank, in eval mode and without gradients, for about a tenth of the training
             time. It gets the model without wrappers, which then answers like a mixture with its teachers.
+        test: `test(model)` returns up to eight named figures and the number of test rows, as in `({"auc": 0.91}, 200)`.
+            `Codistiller.finish` calls it after all choices, on every rank, in eval mode and without gradients; rank 0's
+            result counts. With `cross_site`, it is called again with each member's weights, and with their mean.
         published: What travels; the same at all sites. With `"trained"`, that is only the parameters that need a gradient,
             and the buffers that belong to them: for fine-tuning with adapters or frozen layers. Teachers then share the
             frozen weights with `model`, and a site with others is refused.
@@ -172,10 +177,11 @@ def join(
     """
     if (simulation := read_simulation()) is not None:
         num_tokens = simulation.budget(tokens_of(num_tokens))
+    check_test(test)
     training = LocalTraining(optimizer, weight, class_counts, num_steps, num_tokens)
     joined = core.join(
         model,
-        extension=_Features(model, training, strategies, private),
+        extension=_Features(model, training, strategies, private, test),
         optimizer=optimizer,
         outputs=outputs,
         class_axis=class_axis,
@@ -218,17 +224,24 @@ class _Features(core.Extension):
     training: LocalTraining
     strategies: Sequence[Strategy]
     private: PrivateTraining | None
+    test: Test | None = None
 
     def make(
         self, part: ModelPart, config: CodistillationConfig, exchange: GroupExchange | None, **options: Any
     ) -> Codistiller:
         """See `Extension`."""
+        testing = Testing("alone", self.test)
         if exchange is None:
             options["collaboration"] = self.choose(None, None, roster_of("", [], None))
         else:
             spec = exchange.spec
             assert isinstance(spec, ExchangeSpec), "it was read as `spec_type` or `launch_type`"
             privacy = spec.privacy if isinstance(spec, GroupSpec) else None
+            unlike = [*options["teacher_models"].values()] if self.test else []
+            testing = Testing(spec.site, self.test, spec.cross_site, unlike)
+            if spec.only_tests:
+                exchange.trains = False
+                options["teacher_models"] = {}  # it has no teachers
             table = spec.global_model
             needs_weight = (
                 table and table.weight is None and not table.has_outer_optimizer and privacy is None
@@ -245,6 +258,7 @@ class _Features(core.Extension):
             if spec.sums is not None:
                 options["sums"] = SumSetup(spec.sums, connect_sums(exchange), privacy is not None, num_rows)
         options |= {"exchange": exchange, "strategies": self.strategies}
+        options["testing"] = testing if testing.test or testing.spec else None
         if (simulation := read_simulation()) is not None:
             return SimulatedCodistiller(simulation, part, config, **options)
         return Codistiller(part, config, **options)
@@ -301,6 +315,8 @@ def make_codistiller(
         "progress": Progress(training.num_steps, training.num_tokens),
         "optimizer": training.optimizer,
     }
+    if (test := options.pop("test", None)) is not None:
+        options["testing"] = Testing(site, test)
     if shared is not None:
         return Codistiller(
             model, config, shared=predictions_of(model, shared, options.get("forward")), **options
@@ -340,6 +356,7 @@ def check_options(options: Mapping[str, Any], caller: str) -> None:
     if unknown := [name for name in options if name not in known]:
         raise TypeError(f"{caller} has no keyword {unknown[0]!r}: it takes {', '.join(known)}")
     Outputs.of(options.get("outputs"), options.get("class_axis", -1))
+    check_test(options.get("test"))
     check_validate(options.get("validate"))
     patterns_of(options.get("local"))
 

@@ -35,6 +35,7 @@ from p2pcodistill.core.runfolder import CONFIG_FILE, RunFolder, RunPaths, stage_
 from p2pcodistill.core.topology.flooded import FloodedTopology
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.errors import ConfigError, RunFolderError
+from p2pcodistill.federated.cross_site.folder import CrossSiteSpec
 from p2pcodistill.federated.global_model.config import GlobalModelConfig, Rollback
 from p2pcodistill.federated.privacy.config import ledger_of
 from p2pcodistill.federated.privacy.ledger import read_current, require_plan
@@ -92,11 +93,14 @@ class SitePlan(CorePlan[NodeConfig]):
         super().__init__(config, base_folder=base_folder)
         self.script_digest = digest_script(self.script, config.group.module)
         self.logged_at_start["script_digest"] = self.script_digest
-        if config.global_model is not None:
+        config.require_script_for_cross_site()
+        if config.cross_site:  # any member may then pass the kept weights on to any other
+            self.revocable_students = (*self.training_members, *config.testing_members)
+        if config.global_model is not None and not config.only_tests:
             self.stage = config.global_model.stage
             self.logged_at_start["has_global_model"] = True
             self.revocable_students = ()  # withholding frames is not enough here; see `_digest_of`
-        place = 0 if config.only_relays else self.roster.names.index(config.name)
+        place = self.roster.names.index(config.name) if config.trains else 0
         self.task = config.task.located_in(base_folder).of_member(place, len(self.training_members))
         """This site's task, with absolute paths."""
         if config.uses_task:
@@ -299,8 +303,19 @@ class SitePlan(CorePlan[NodeConfig]):
     def exchange_spec(self) -> ExchangeSpec:
         """See `CorePlan`."""
         config = self._config
+        told = dict(super().exchange_spec())
+        if config.has_cross_site:
+            told["cross_site"] = CrossSiteSpec(
+                run_folder=self.run_folder.resolve(),
+                members=self.training_members,
+                has_testing_members=bool(config.testing_members),
+            )
+        if config.only_tests:
+            return ExchangeSpec(
+                **told | {"codistillation": CodistillationConfig(local=config.codistillation.local)}
+            )
         return ExchangeSpec(
-            **dict(super().exchange_spec()),
+            **told,
             global_model=config.global_model,
             former=FormerMembers(
                 revoked=self.roster.having(Status.REVOKED),

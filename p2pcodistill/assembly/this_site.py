@@ -23,10 +23,11 @@ class Site:
 
     Attributes:
         name: Its name.
-        number: Its place among the members that train, from 0.
+        number: Its place among the members that train, from 0. Members that only test are numbered after these.
         num_sites: The number of these members.
         seed: The seed of the run, which is `training.seed` in a site's file.
         folder: Where the script should save its checkpoints and its model.
+        only_tests: Whether the site trains nothing. Its script then calls `finish` right after `join`.
     """
 
     name: str
@@ -34,6 +35,7 @@ class Site:
     num_sites: int
     seed: int
     folder: Path
+    only_tests: bool = False
 
 
 def site() -> Site:
@@ -75,11 +77,12 @@ def site() -> Site:
                 f"a job has to be told its place among the sites: export {NUMBER_VARIABLE} (from 0) and {NUM_SITES_VARIABLE}"
             )
     number, num_sites, seed = (_whole_number(variable, default) for variable, default in told.items())
-    if number >= num_sites:
+    only_tests = spec is not None and spec.only_tests
+    if number >= num_sites and not only_tests:
         raise ConfigError(
             f"there is no site number {number} of {num_sites}: count {NUMBER_VARIABLE} from 0, and set {NUM_SITES_VARIABLE}"
         )
-    return Site(name, number, num_sites, seed, Path(os.environ.get(RUN_FOLDER_VARIABLE, ".")))
+    return Site(name, number, num_sites, seed, Path(os.environ.get(RUN_FOLDER_VARIABLE, ".")), only_tests)
 
 
 def _whole_number(variable: str, default: int) -> int:

@@ -29,6 +29,7 @@ _KEYS_OF_FLAGS: dict[str, tuple[str, ...]] = {
     "task": ("task", "name"),
     "data": ("task", "data"),
     "baseline": ("trains_baseline",),
+    "cross_site": ("cross_site",),
     "average": ("codistillation", "averaging_share"),
 }
 _UNMEASURED = "Whether this site has gained is unmeasured: repeat the command with --baseline, which only trains it alone."
@@ -112,6 +113,13 @@ def add_node(commands: Commands) -> None:
         action="store_true",
         default=None,
         help="after the run, also train alone, to see whether this site has gained",
+    )
+    node.add_argument(
+        "--cross-site",
+        action="store_true",
+        default=None,
+        help="after the run, exchange the final weights with all members that have this flag, test each of their models, "
+        "and with --average save their mean",
     )
     add_set(node)
     node.add_argument(
@@ -381,6 +389,7 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
         "topology": options.topology and map_files(options.topology, lambda path: str(Path(path).absolute())),
         "run": options.run,
         "trains_baseline": options.baseline,
+        "cross_site": options.cross_site,
         "identity": options.identity and str(Path(options.identity).absolute()),
         "run_folder": options.run_folder and str(Path(options.run_folder).absolute()),
     }

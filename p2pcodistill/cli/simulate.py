@@ -34,6 +34,7 @@ _FOR_SCRIPTS = {
     "ranks": "group.num_ranks",
     "global_model": "[global_model]",
     "average": "codistillation.averaging_share",
+    "cross_site": "cross_site",
     "bandwidth_mbit": "[[links]]",
     "latency_ms": "[[links]]",
 }
@@ -114,6 +115,12 @@ def add_simulate(commands: Commands) -> None:
     )
     way.add_argument(
         "--global-model", action="store_true", default=None, help="let the script's sites train one model"
+    )
+    script.add_argument(
+        "--cross-site",
+        action="store_true",
+        default=None,
+        help="test every site's model at every site, and the mean of those that have averaged",
     )
     script.add_argument(
         "--bandwidth-mbit", metavar="RATE", type=float, help="limit each link between the script's sites"
@@ -217,7 +224,7 @@ def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, An
         table["num_sites"] = options.sites or 2
     if link := _given(options, "bandwidth_mbit", "latency_ms"):
         table["links"] = [{"between": "all", **link}]
-    return table
+    return table | _given(options, "cross_site")
 
 
 def _may_average(assigned: dict[str, Any]) -> bool:

@@ -7,7 +7,7 @@ import json
 from collections.abc import Iterable
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from p2pcodistill.assembly.config import NodeConfig, PeerConfig
 from p2pcodistill.assembly.config.consortium import Address, Digest
@@ -21,8 +21,11 @@ from p2pcodistill.errors import AddressError, ConfigError, MalformedError
 from p2pcodistill.federated.global_model.config import Rollback
 
 NEWER = "install_a_newer_p2pcodistill_to_read_this"
-"""The key that gives the format of a list: 2 with retired members or handovers, and 3 after a rollback. Releases that only
-know the first format name the first key that they do not know, and so tell their user what to do."""
+"""The key that gives the format of a list: 2 with retired members or handovers, 3 after a rollback, and 4 with a member
+that only tests. Releases that only know the first format name the first key that they do not know, and so tell their user
+what to do."""
+ONLY_TESTS = "only tests"
+"""Stands in the place of `only_relays` in a request and in the digest of the members."""
 MAX_MEMBERS = 256
 MAX_RELAYS = 2
 """A site that only dials out connects to this many members that can be reached, besides its neighbours."""
@@ -45,9 +48,16 @@ class Member(StrictModel):
     public_identity: PublicIdentityText
     address: Address | None = None
     only_relays: bool = False
+    only_tests: bool = False
+
+    @model_serializer(mode="wrap")
+    def _as_earlier_releases_sign_it(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        return {key: value for key, value in dump(self).items() if key != "only_tests" or value}
 
     @model_validator(mode="after")
     def _check(self) -> Self:
+        if self.only_relays and self.only_tests:
+            raise ConfigError(f"{self.name} has both only_tests and only_relays: remove one")
         if self.address is None and self.only_relays:
             raise ConfigError(f"{self.name} only relays, so the others have to reach it: give it an address")
         try:
@@ -63,18 +73,29 @@ class Member(StrictModel):
         return PublicIdentity.parse(self.public_identity)
 
     @property
-    def entry(self) -> tuple[str, str, bool]:
+    def trains(self) -> bool:
+        """Whether it neither only relays nor only tests."""
+        return not (self.only_relays or self.only_tests)
+
+    def has_role_of(self, other: Member | NodeConfig) -> bool:
+        """Whether both train, only relay, or only test."""
+        return (self.only_relays, self.only_tests) == (other.only_relays, other.only_tests)
+
+    @property
+    def entry(self) -> tuple[str, str, bool | str]:
         """Who the member is, wherever it can be reached."""
-        return self.name, self.public_identity, self.only_relays
+        return self.name, self.public_identity, ONLY_TESTS if self.only_tests else self.only_relays
 
     def __str__(self) -> str:
         where = "only dials out" if self.address is None else f"at {self.address}"
-        role = ", only relays" if self.only_relays else ""
+        role = ", only relays" if self.only_relays else ", only tests" if self.only_tests else ""
         return f"{self.name} (key {fingerprint(self.identity)}, {where}{role})"
 
 
 def format_mark(table: dict[str, Any]) -> dict[str, int]:
     """What has to come first in the `table` of a list's entries: nothing, if the first format can express them."""
+    if any(one.get("only_tests") for key in ("members", "revoked") for one in table.get(key, ())):
+        return {NEWER: 4}
     if table.get("start"):
         return {NEWER: 3}
     return {NEWER: 2} if table.get("retired") or table.get("handovers") else {}
@@ -82,7 +103,7 @@ def format_mark(table: dict[str, Any]) -> dict[str, int]:
 
 def unmarked(table: dict[str, Any], *, source: str) -> dict[str, Any]:
     """`table` without its `format_mark`. Raises ConfigError, which names `source`, if it is of a format yet to come."""
-    if table.get(NEWER, 2) not in (2, 3):
+    if table.get(NEWER, 2) not in (2, 3, 4):
         raise ConfigError(f"{source} was written by a newer release of p2pcodistill: install that here, too")
     return {key: value for key, value in table.items() if key != NEWER}
 
@@ -112,7 +133,7 @@ class MemberList(StrictModel):
                 raise ConfigError(f"the member {member.name!r} is listed twice")
         for member in self.retired:
             heir = names.setdefault(member.name.lower(), member)
-            if heir.name != member.name or heir.only_relays:
+            if heir.name != member.name or not heir.trains:
                 raise ConfigError(
                     f"the contribution of {member.name!r} is kept, so only a site that trains can take its name, spelt "
                     "the same way"
@@ -179,7 +200,7 @@ class MemberList(StrictModel):
     @property
     def training_names(self) -> tuple[str, ...]:
         """The members that train, in the order in which topologies place them."""
-        return tuple(member.name for member in self.members if not member.only_relays)
+        return tuple(member.name for member in self.members if member.trains)
 
     @property
     def digest(self) -> str:
@@ -189,7 +210,7 @@ class MemberList(StrictModel):
     @property
     def withdrawn(self) -> list[str]:
         """A name for each revocation after which the model must owe that member nothing."""
-        return [member.name for member in self.revoked if not member.only_relays]
+        return [member.name for member in self.revoked if member.trains]
 
     def find(self, name: str) -> Member | None:
         """The member of this name."""
@@ -224,6 +245,7 @@ def with_members(config: NodeConfig, listed: MemberList, *, is_waiting: bool) ->
             public_identity=member.public_identity,
             address=config.consortium.addresses.get(member.name, member.address),
             only_relays=member.only_relays,
+            only_tests=member.only_tests,
         )
         for member in listed.members
         if member.name != config.name
@@ -245,9 +267,7 @@ def with_members(config: NodeConfig, listed: MemberList, *, is_waiting: bool) ->
         for name in (config.name, *names)
     }
     departures = Departures(
-        withdrawals=tuple(
-            f"{one.name}/{fingerprint(one.identity)}" for one in listed.revoked if not one.only_relays
-        ),
+        withdrawals=tuple(f"{one.name}/{fingerprint(one.identity)}" for one in listed.revoked if one.trains),
         unplaced=unplaced,
         former_keys={name: keys for name, keys in former.items() if keys},
         dormant=tuple(name for name in revoked if name not in names),
@@ -258,7 +278,12 @@ def with_members(config: NodeConfig, listed: MemberList, *, is_waiting: bool) ->
         return config.model_copy(update=update | {"topology": "full"})
     needs_relays = own.address is None and not any(peer.only_relays for peer in peers)
     return config.model_copy(
-        update=update | {"relays": tuple(_reachable(peers))[: MAX_RELAYS * needs_relays]}
+        update=update
+        | {
+            "relays": tuple(_reachable(peer for peer in peers if not peer.only_tests))[
+                : MAX_RELAYS * needs_relays
+            ]
+        }
     )
 
 

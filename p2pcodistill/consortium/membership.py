@@ -90,6 +90,7 @@ def require_own_part(config: NodeConfig, run_file: RunFile) -> None:
         )
     if "task" in run_file.settings and config.has_own_training:
         raise ConfigError(f"the run {config.run} trains a built-in task: remove group.script and job.listen")
+    config.require_script_for_cross_site()
     # A share of the data that comes with a task would change with each new member.
     if config.uses_task and not (config.task.data or config.task.shards):
         raise ConfigError(f"{config.name} needs data of its own: give --data, or set task.data")
@@ -103,8 +104,8 @@ def require_place(config: NodeConfig, identity: Identity, listed: MemberList, nu
             f"{lead} has revoked {config.name} (list {number}), so it is no member of the run {config.run} any "
             "more. To join again with a new key, accept the run's file in another folder"
         )
-    if own is not None and (own.identity, own.only_relays) != (identity.public, config.only_relays):
-        other = "key" if own.identity != identity.public else "value of only_relays"
+    if own is not None and not (own.identity == identity.public and own.has_role_of(config)):
+        other = "key" if own.identity != identity.public else "value of only_relays or only_tests"
         raise ConfigError(
             f"the run has a member {config.name} with another {other} (list {number}): choose another name, or "
             f"ask {lead} to revoke that member (with --keep, if its key was only lost) and to send the run's file again"
@@ -350,10 +351,7 @@ class MembershipState:
     def is_admitted(self) -> bool:
         """Whether the list has this site as it is."""
         own = self.listed.find(self._config.name)
-        return own is not None and (own.identity, own.only_relays) == (
-            self.identity.public,
-            self._config.only_relays,
-        )
+        return own is not None and own.identity == self.identity.public and own.has_role_of(self._config)
 
     @property
     def awaited(self) -> str | None:
@@ -375,7 +373,7 @@ class MembershipState:
     @property
     def _goes_on_alone(self) -> bool:
         """The last one who trains still has to end with a global model that is right for those who have left."""
-        if "global_model" not in self.run_file.settings or self._config.only_relays:
+        if "global_model" not in self.run_file.settings or not self._config.trains:
             return False
         has_begun = any((RunPaths(run_folder_of(self._config, self._base_folder)).store / "frames").glob("*"))
         return has_begun and bool(self.listed.retired or self.listed.revoked)

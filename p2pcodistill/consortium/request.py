@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import msgpack
 
-from p2pcodistill.consortium.members import Member, short_digest
+from p2pcodistill.consortium.members import ONLY_TESTS, Member, short_digest
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.identity import KEY_BYTES, SIGNATURE_BYTES, Identity, PublicIdentity, tidy_key
@@ -34,7 +34,7 @@ class Request:
         fields = (
             member.name,
             member.address,
-            member.only_relays,
+            ONLY_TESTS if member.only_tests else member.only_relays,
             public.signing_key + public.curve_key,
             self.terms,
         )
@@ -83,12 +83,13 @@ def _parse(encoded: str, what: str) -> Request:
     try:
         raw = base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
         body, signature = raw[:-SIGNATURE_BYTES], raw[-SIGNATURE_BYTES:]
-        name, address, only_relays, keys, terms = msgpack.unpackb(body, max_map_len=0, max_ext_len=0)
+        name, address, role, keys, terms = msgpack.unpackb(body, max_map_len=0, max_ext_len=0)
         if type(keys) is not bytes or len(keys) != 2 * KEY_BYTES or type(terms) is not bytes:
             raise ValueError("not a request")
         public = PublicIdentity(keys[:KEY_BYTES], keys[KEY_BYTES:])
         public.verify(signature, _DOMAIN + body)
     except (ValueError, TypeError, msgpack.UnpackException, SignatureError):
         raise ConfigError(f"{what} is incomplete, mistyped or forged: copy it again, in full") from None
-    table = {"name": name, "public_identity": str(public), "address": address, "only_relays": only_relays}
+    table = {"name": name, "public_identity": str(public), "address": address}
+    table |= {"only_tests": True} if role == ONLY_TESTS else {"only_relays": role}
     return Request(parse_model(Member, table, source=what), terms)

@@ -22,7 +22,7 @@ TABLES = ("task", "training", "codistillation", "global_model", "sums", "frames"
 """Those that the run's file may have."""
 SUPPLIED = "supplied_by_each_site"
 """The key that lists the keys of `[task]` for which each site needs its own copy of a file, such as `pretrained`."""
-_OF_THE_RUN = ("run", "topology", "last_day", "study", SUPPLIED, *TABLES)
+_OF_THE_RUN = ("run", "topology", "last_day", "cross_site", "study", SUPPLIED, *TABLES)
 _OF_THE_LIST = ("peers", "members", "relays", "former_keys")
 _FILES_OF_THE_MODEL = ("pretrained", "architecture", "vocabulary", "tokenizer", "chat_template")
 """Keys of `[task]` that decide the model, and may name a file or folder."""

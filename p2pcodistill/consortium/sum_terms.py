@@ -19,7 +19,7 @@ NO_GUARANTEE = (
 def what_is_summed(config: NodeConfig) -> Iterator[str]:
     """What the site adds to sums, and what masks do not hide; nothing without the table."""
     sums = config.sums
-    if sums is None or config.only_relays:
+    if sums is None or not config.trains:
         return
     if config.privacy is not None:
         yield "nothing, because of [privacy]: it only receives the totals of the others"
@@ -94,7 +94,7 @@ def what_is_left_open(sums: SumsConfig) -> str:
 def what_is_defended(config: NodeConfig) -> Iterator[str]:
     """What thresholds defend against, and what only differential privacy can; nothing for a site that adds to no sum."""
     sums = config.sums
-    if sums is None or config.only_relays or config.privacy is not None:
+    if sums is None or not config.trains or config.privacy is not None:
         return
     if config.uses_task:
         yield (

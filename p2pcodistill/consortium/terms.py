@@ -64,7 +64,7 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
                 else f"{name} from the Hugging Face hub, without its code",
             )
     else:
-        yield "runs", "its own training code, and none of the lead's"
+        yield "runs", f"its own {'training' if config.trains else 'testing'} code, and none of the lead's"
         if ignored := ignored_keys(config):
             yield "warning", f"that code ignores {', '.join(ignored)}, which only built-in tasks read"
     yield from _under("sends", (*_what_leaves(config), *_what_is_served(config)))
@@ -131,6 +131,10 @@ def _on_its_card(config: NodeConfig) -> Iterator[str]:
 
 
 def _what_is_served(config: NodeConfig) -> Iterator[str]:
+    if config.only_tests:
+        return
+    if config.cross_site:
+        yield "its final weights, unrounded, also beyond its neighbours, unless it sets cross_site = false"
     if (table := config.global_model) is None:
         return
     if table.serves_checkpoints:
@@ -142,6 +146,9 @@ def _what_is_served(config: NodeConfig) -> Iterator[str]:
 
 
 def _what_leaves(config: NodeConfig) -> Iterator[str]:
+    if config.only_tests:
+        yield "no weights of its own: it trains nothing, and tests the models of the members with cross_site"
+        return
     if config.uses_task and config.task.exchanges_predictions:
         yield "its predictions on the shared examples, and no weights"
         return

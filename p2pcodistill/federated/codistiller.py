@@ -17,6 +17,7 @@ from p2pcodistill.core.codistill.exchange import Exchange
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.selection import Predictions
 from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.core.strategies.base import Strategy
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers
 from p2pcodistill.core.teachers.bank import Forward
@@ -26,6 +27,9 @@ from p2pcodistill.core.teachers.outputs import OutputKind
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.cross_site.evaluation import CrossSite, evaluate_kept
+from p2pcodistill.federated.cross_site.events import ModelTested
+from p2pcodistill.federated.cross_site.testing import Tester, Testing
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
 from p2pcodistill.federated.sums.summing import Sums, SumSetup
@@ -68,6 +72,7 @@ class Codistiller(CoreCodistiller):
         optimizer: As for `join`.
         own_model_share: That key of `[global_model]`.
         sums: What masked sums need; None without the table `[sums]`.
+        testing: What is done with the kept model; None without `test` and `cross_site`.
     """
 
     def __init__(
@@ -99,6 +104,7 @@ class Codistiller(CoreCodistiller):
         optimizer: GivenOptimizers | None = None,
         own_model_share: float = 0.0,
         sums: SumSetup | None = None,
+        testing: Testing | None = None,
     ) -> None:
         super().__init__(
             model,
@@ -134,6 +140,40 @@ class Codistiller(CoreCodistiller):
         """That key of `[global_model]`; 0 without the table."""
         self.own_logit_shift: Tensor | None = None
         """A part of `logit_shift` that the other members are not told of."""
+        self._tester = Tester(None if testing is None else testing.test, self.context)
+        self._cross_site = None
+        if testing is not None:
+            testing.check(self._ranks, has_shared=shared is not None)
+            if testing.spec is not None:
+                self._cross_site = CrossSite(
+                    testing.site, testing.spec, self.context, self._tester, testing.unlike
+                )
+                self.ending.only_concludes = self._cross_site.only_tests
+                if self._global is None:  # whose node holds all that the model is made of
+                    self.ending.recall = self._cross_site.recall
+            turns = self._evaluate_kept(testing.site)
+            self.ending.afterwards.append(lambda: bool(next(turns, True)))
+
+    def _evaluate_kept(self, site: str) -> Iterator[None]:
+        yield from evaluate_kept(
+            site,
+            self.context,
+            self._tester,
+            self._cross_site,
+            step=self.num_steps,
+            averaging=next((each for each in self._strategies if isinstance(each, Averaging)), None),
+            global_digest=None if self.global_model is None else self.global_model.digest,
+        )
+
+    @property
+    def tested(self) -> list[ModelTested]:
+        """After `finish`: the `kind`, `owner`, `digest`, `num_rows` and `figures` of each model that `test` has scored."""
+        return self._tester.results
+
+    @property
+    def only_tests(self) -> bool:
+        """Whether the site trains nothing. Its script then calls `finish` right after `join`."""
+        return self._cross_site is not None and self._cross_site.only_tests
 
     @property
     def exchanging(self) -> GlobalModel | None:
@@ -211,6 +251,11 @@ class Codistiller(CoreCodistiller):
                 self._has_global_weights = False
 
     def _check_call(self, method: str) -> None:
+        if method == "step" and self.only_tests:
+            raise ConfigError(
+                "this site has only_tests, and trains nothing: if p2pcodistill.site().only_tests, let the script call "
+                "p2pcodistill.join(model, test=...).finish() in place of its training"
+            )
         if self._has_global_weights:
             raise ConfigError(
                 f"codistiller.{method} needs the site's own weights: call it outside of `with codistiller.global_weights()`"

@@ -12,6 +12,7 @@ from p2pcodistill.assembly.events import from_record
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.node_events import (
     FramePublished,
+    KeptWeightsServed,
     MemberTrustChanged,
     NodeStarted,
     StartServed,
@@ -40,6 +41,7 @@ _EVENTS = frozenset(
         SumTaken,
         StartServed,
         SumServed,
+        KeptWeightsServed,
     )
 )
 
@@ -50,6 +52,7 @@ class Kind(StrEnum):
     PART = "masked part of a sum"
     CONTRIBUTION = "contribution to the global model"
     START = "checkpoint to start from"
+    KEPT = "final weights, passed on to all members with cross_site"
     FRAME = "frame of weights or predictions"
 
 
@@ -155,6 +158,9 @@ def items_of(records: Iterable[Record]) -> Iterator[Item]:
                 yield Item(time_s, frame_kind, title, num_rows, event.num_bytes, recipients)
             case StartServed():
                 yield Item(time_s, Kind.START, event.digest, None, event.num_bytes, (event.peer,))
+            case KeptWeightsServed():
+                rows = num_rows if event.member == site else None
+                yield Item(time_s, Kind.KEPT, f"of {event.member}", rows, event.num_bytes, (event.peer,))
             case SumServed():
                 yield Item(
                     time_s, Kind.START, "sum of all members' steps", None, event.num_bytes, (event.peer,)

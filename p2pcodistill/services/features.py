@@ -6,6 +6,7 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.node.process import Features
 from p2pcodistill.core.node.service import ServiceFactory
 from p2pcodistill.services.cards import CardService
+from p2pcodistill.services.cross_site import CrossSiteService
 from p2pcodistill.services.last_day import LastDayService
 from p2pcodistill.services.member_list import MemberListService
 from p2pcodistill.services.sparse_sum import SparseSumService
@@ -16,6 +17,7 @@ SERVICES: tuple[ServiceFactory[NodeConfig, SiteState], ...] = (
     LastDayService.of,
     MemberListService.of,
     CardService.of,
+    CrossSiteService.of,
     StartService.of,
     SparseSumService.of,
     SumService.of,

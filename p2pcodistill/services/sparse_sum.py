@@ -103,7 +103,7 @@ class SparseSumService(Service[NodeConfig, SiteState]):
     @classmethod
     def of(cls, config: NodeConfig, base_folder: Path) -> SparseSumService | None:
         """See `ServiceFactory`."""
-        return None if config.only_relays else cls.of_table(config.global_model)
+        return cls.of_table(config.global_model) if config.trains else None
 
     @classmethod
     def of_table(cls, table: GlobalModelConfig | None) -> SparseSumService | None:

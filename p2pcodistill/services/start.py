@@ -92,7 +92,7 @@ class StartService(Service[NodeConfig, SiteState]):
     @classmethod
     def of(cls, config: NodeConfig, base_folder: Path) -> StartService | None:
         """See `ServiceFactory`."""
-        if config.global_model is None or config.only_relays:
+        if config.global_model is None or not config.trains:
             return None
         return cls(
             config.global_model, CheckpointStore(RunPaths(run_folder_of(config, base_folder)).checkpoints)

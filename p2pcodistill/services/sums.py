@@ -38,8 +38,8 @@ class SumService(Service[NodeConfig, SiteState]):
 
     @classmethod
     def of(cls, config: NodeConfig, base_folder: Path) -> SumService | None:
-        """See `ServiceFactory`. A site needs `[sums]` for the service, and must not only relay."""
-        if config.sums is None or config.only_relays:
+        """See `ServiceFactory`. A site needs `[sums]` for the service, and must train."""
+        if config.sums is None or not config.trains:
             return None
         rules = Rules.of(config.sums, config.global_model, config.training_members, config.roster.withdrawals)
         return cls(rules, FolderSumStore(RunPaths(run_folder_of(config, base_folder)).store / "sums"))

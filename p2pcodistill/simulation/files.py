@@ -329,6 +329,7 @@ def _node_config(
         members=tuple(member.name for member in members),
         relays=own.relays if job.arm.kind == "codistilled" else (),
         max_upload_mbit=own.max_upload_mbit,
+        cross_site=scenario.cross_site and job.arm.kind == "codistilled",
         **workers,
         codistillation=scenario.codistillation.model_copy(update={"start": _start_of(site, job, scenario)}),
         frames=scenario.frames,

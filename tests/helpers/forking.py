@@ -26,6 +26,7 @@ FORKING = {
         "tests/integration/test_behind_nat.py",
         "tests/integration/test_catching_up.py",
         "tests/integration/test_codistillation_tutorial.py",
+        "tests/integration/test_cross_site.py",
         "tests/integration/test_fault_processes.py::test_two_sites_are_cut_off",
         "tests/integration/test_firewalls.py::test_sites_that_only_dial_out",
         "tests/integration/test_global_model.py",

@@ -40,6 +40,8 @@ from p2pcodistill.core.config.strict import (
     StrictModel,
 )
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.cross_site import standing
+from p2pcodistill.federated.cross_site.folder import CrossSiteSpec
 from p2pcodistill.federated.global_model.config import MAX_MEMBERS, GlobalModelConfig
 from p2pcodistill.federated.privacy.config import NO_LOCAL_TENSORS, PrivacyConfig, PrivacySpec
 from p2pcodistill.federated.sums.config import SumsConfig
@@ -54,6 +56,9 @@ class NodeConfig(CoreConfig):
     trains_baseline: bool = False
     """After the run, train the same task or script alone, to see whether this site has gained. This doubles its
     training time."""
+    cross_site: bool = False
+    """After the run, send the weights that this site has kept to all members that set this key or only test, also beyond
+    the neighbours. The site then tests their models, and saves the mean of those that have averaged: the consensus."""
     cards: CardsConfig | None = None
     consortium: ConsortiumConfig | None = None
     study: StudyConfig | None = None
@@ -118,6 +123,34 @@ class NodeConfig(CoreConfig):
                 "with [sums], a built-in task needs the same whole model at all sites: remove [sums] or codistillation.local"
             )
         return self
+
+    @model_validator(mode="after")
+    def _check_cross_site(self) -> Self:
+        if self.only_tests and self.trains_baseline:
+            raise ConfigError("with only_tests, nothing trains here: remove trains_baseline (--baseline)")
+        if not self.has_cross_site:
+            return self
+        key = "only_tests" if self.only_tests else "cross_site"
+        if self.privacy is not None:
+            raise ConfigError(f"[privacy] does not cover the tests and files of {key}: set {key} = false")
+        if len(self.peers) >= standing.MAX_MEMBERS:
+            raise ConfigError(
+                f"{key} is for at most {standing.MAX_MEMBERS} members, since each stores all models"
+            )
+        return self
+
+    def require_script_for_cross_site(self) -> None:
+        """Raises ConfigError. This is no validator, since a run's file has the key and names no script."""
+        if self.cross_site and self.uses_task:
+            raise ConfigError(
+                "cross_site (--cross-site) is for scripts: set group.script, or leave it out, and score the models of "
+                "a built-in task with `p2pcodistill evaluate`"
+            )
+
+    @property
+    def has_cross_site(self) -> bool:
+        """Whether the site gets the members' kept weights."""
+        return self.only_tests or (self.cross_site and not self.only_relays)
 
     @model_validator(mode="after")
     def _check_figures(self) -> Self:
@@ -194,7 +227,7 @@ class NodeConfig(CoreConfig):
         """Whether the site receives weights that it might average, and its file says nothing of that."""
         table = self.codistillation
         is_settled = "averaging_share" in table.model_fields_set or table.averaging_share or self.consortium
-        has_no_weights = self.only_relays or (self.uses_task and self.task.exchanges_predictions)
+        has_no_weights = not self.trains or (self.uses_task and self.task.exchanges_predictions)
         is_unfit = has_no_weights or self.global_model is not None or table.teacher_precision != "float32"
         return any(peer.task is None for peer in self.peers) and not (is_settled or is_unfit)
 
@@ -231,6 +264,12 @@ class ExchangeSpec(CoreSpec):
     """Where the node keeps the checkpoints of the global model."""
     asks_for_own_model: bool = False
     """Whether the site's file sets `global_model.own_model_share` itself."""
+    cross_site: CrossSiteSpec | None = None
+
+    @property
+    def only_tests(self) -> bool:
+        """Whether the site has that key."""
+        return self.cross_site is not None and self.site not in self.cross_site.members
 
 
 class Place(StrictModel):
@@ -248,7 +287,8 @@ class Place(StrictModel):
         """The place of the site with this file."""
         members, training = config.training_members, config.training
         seed = training.seed if training.order_seed is None else training.order_seed
-        return cls(index=members.index(config.name), num_members=len(members), seed=seed, members=members)
+        index = (*members, *config.testing_members).index(config.name)
+        return cls(index=index, num_members=len(members), seed=seed, members=members)
 
 
 class GroupSpec(ExchangeSpec, LaunchSpec):

@@ -16,7 +16,7 @@ def hides_unlike_batches(config: NodeConfig) -> bool:
 
     With an outer optimizer, shares go by tokens. A private site tells nothing of its batches."""
     table = config.global_model
-    if table is None or "tells_batch_size" in table.model_fields_set or config.privacy or config.only_relays:
+    if table is None or "tells_batch_size" in table.model_fields_set or config.privacy or not config.trains:
         return False
     makes_steps = not config.uses_task or (config.training.num_steps > 0 and not fits_exactly(config))
     return makes_steps and table.tells_importance

@@ -207,8 +207,12 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
             f"trains nothing, and passes on the connections between {', '.join(plan.neighbours)}, which it cannot read "
             "unless one of them runs a version before 0.2.0"
         )
+    elif config.only_tests:
+        yield f"trains nothing, and tests the models of those with cross_site among {', '.join(plan.neighbours)}"
     else:
         yield f"learns from: {', '.join(plan.teachers) or 'nobody'}; teaches: {', '.join(plan.students) or 'nobody'}"
+    if config.cross_site and config.trains:
+        yield "its final weights go to all members with cross_site or only_tests"
     if blind := ", ".join(plan.detours.relays):
         older = "unless they or a member run a version before 0.2.0 (relays_may_read = false refuses that)"
         older = older if config.lets_relays_read else "even if they or a member run a version before 0.2.0"
@@ -233,7 +237,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
 def _outer_optimizer_advice(config: NodeConfig) -> str | None:
     """What to add if a global model is trained from scratch, and the file leaves its outer optimizer open."""
     table = config.global_model
-    if table is None or "outer_optimizer" in table.model_fields_set or config.privacy or config.only_relays:
+    if table is None or "outer_optimizer" in table.model_fields_set or config.privacy or not config.trains:
         return None
     remedy = 'set global_model.outer_optimizer = "orthogonal" at all sites, or "none" to go on without one'
     if not config.uses_task:

@@ -50,6 +50,8 @@ OWN_FLAGS = (
     "script",
     "arguments",
     "only_relays",
+    "only_tests",
+    "cross_site",
     "cards",
     "baseline",
     "set",
@@ -90,6 +92,8 @@ def own_table(options: argparse.Namespace) -> dict[str, Any]:
         "listen": options.listen or listen_for(address),
         "proxy": options.proxy,
         "only_relays": options.only_relays,
+        "only_tests": options.only_tests,
+        "cross_site": options.cross_site,
         "trains_baseline": options.baseline,
         **{name: {key: value for key, value in inner.items() if value} for name, inner in tables.items()},
     }
@@ -299,7 +303,11 @@ def _changed_members(before: MemberList, after: MemberList) -> list[str]:
 def _entry_of(config: NodeConfig, identity: Identity) -> Member:
     address = config.consortium and config.consortium.address
     table = {"name": config.name, "public_identity": str(identity.public), "address": address}
-    return parse_model(Member, table | {"only_relays": config.only_relays}, source="--address")
+    return parse_model(
+        Member,
+        table | {"only_relays": config.only_relays, "only_tests": config.only_tests},
+        source="--address",
+    )
 
 
 def _digits(text: str) -> str:

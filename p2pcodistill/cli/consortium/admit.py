@@ -31,10 +31,7 @@ def admit(options: argparse.Namespace) -> None:
                 raise ConfigError(
                     f"the line of {member.name} is replayed: its key has been revoked. It needs a new one"
                 )
-            if known is not None and (known.identity, known.only_relays) != (
-                member.identity,
-                member.only_relays,
-            ):
+            if known is not None and not (known.identity == member.identity and known.has_role_of(member)):
                 raise ConfigError(
                     f"there is a member {member.name} already, with the key {fingerprint(known.identity)}: the new site has "
                     "to choose another name, or revoke that member first (with --keep, if its key was only lost)"

@@ -326,6 +326,14 @@ def _add_own(parser: argparse._ActionsContainer, pretrained_help: str) -> None:
         "--only-relays", action="store_true", help="train nothing, and pass on what the others send"
     )
     parser.add_argument(
+        "--only-tests", action="store_true", help="train nothing, and test the others' models with --script"
+    )
+    parser.add_argument(
+        "--cross-site",
+        action="store_true",
+        help="after the run, exchange the final weights with all members that agree to it, and test their models",
+    )
+    parser.add_argument(
         "--cards",
         action="store_true",
         help="tell all members this site's progress and links, and how good the model is on its validation data",

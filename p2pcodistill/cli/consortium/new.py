@@ -198,7 +198,12 @@ def _write_run(options: argparse.Namespace) -> None:
         settings["task"]["revision"] = commit
     key_path = identity_file_of(config, folder)
     identity = Identity.load(key_path) if key_path.exists() else Identity.generate()
-    lead = {"name": config.name, "public_identity": str(identity.public), "only_relays": config.only_relays}
+    lead = {
+        "name": config.name,
+        "public_identity": str(identity.public),
+        "only_relays": config.only_relays,
+        "only_tests": config.only_tests,
+    }
     entries = {"settings": short_digest(settings), "members": [lead | {"address": told.get("address")}]}
     run_file = RunFile.sign(settings, parse_model(MemberList, entries, source=source), 1, identity)
     own["consortium"] = agreement_with(run_file) | told

@@ -24,11 +24,11 @@ def revoke(options: argparse.Namespace) -> None:
             _require_revocable(former, name, keeps=options.keep)
         gone = [member for member in former.members if member.name in names]
         has_model = "global_model" in lead.run_file.settings
-        kept = [member for member in gone if options.keep and has_model and not member.only_relays]
+        kept = [member for member in gone if options.keep and has_model and member.trains]
         unkept = [member for member in former.retired if member.name in names and not options.keep]
         if len(gone) == len(former.members):
             raise ConfigError("no member would be left: stop the nodes instead")
-        trained = [member.name for member in (*gone, *unkept) if not member.only_relays]
+        trained = [member.name for member in (*gone, *unkept) if member.trains]
         start = former.start
         if has_model and trained and not options.keep:
             start = _way_back(options, lead, trained)

@@ -59,7 +59,9 @@ class StudyMembership(MembershipState):
             return with_members(config, listed, is_waiting=True)
         taking_part = self._entry.members
         members = tuple(
-            one if one.name in taking_part else one.model_copy(update={"only_relays": True})
+            one
+            if one.name in taking_part
+            else one.model_copy(update={"only_relays": True, "only_tests": False})
             for one in listed.members
         )
         config = config.model_copy(update={"topology": topology_of(self.run_file.settings)})

@@ -63,6 +63,10 @@ class Ending:
         """Whether the ending has given the model other weights."""
         self.ended_step: int | None = None
         """The step after which the final weights were chosen. A restart from them does not choose again."""
+        self.only_concludes = False
+        """Whether the site has trained nothing, so that there is nothing to choose or publish."""
+        self.recall: Callable[[int], bool] = lambda _step: False
+        """Loads the weights that an interrupted ending has chosen after this step, and returns whether there are any."""
         self.afterwards: list[Callable[[], bool]] = []
         """What is done with the kept model, which is then in the module, unless training was stopped. Each is called
         on every rank until it returns True on all."""
@@ -87,7 +91,7 @@ class Ending:
 
     def begin(self, evaluate: Evaluate, step: int) -> None:
         """End after `step` updates; see `Codistiller.finish`. `poll` does the work."""
-        self._running = self._sequence(evaluate, step)
+        self._running = self._conclusion() if self.only_concludes else self._sequence(evaluate, step)
 
     def conclude(self, *, has_changed: bool = False) -> None:
         """A trainer has saved the kept model, and `has_changed` the module if that was another. `poll` does the rest."""
@@ -101,6 +105,9 @@ class Ending:
 
     def _sequence(self, given: Evaluate, step: int) -> Iterator[None]:
         collaboration = self._collaboration
+        if self.afterwards and not collaboration.stop_requested and self.recall(step):
+            self.ended_step, self.has_changed = step, True
+            self._validations.note_change()
         if self.ended_step == step and not collaboration.endings:
             self._combiners.clear()
         evaluate, logged = given, None

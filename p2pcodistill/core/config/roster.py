@@ -54,6 +54,12 @@ class Member:
     """False for a member that the lead has retired: it is listed for its contribution, and has no place in the topology."""
     former_keys: tuple[PublicIdentity, ...] = ()
     """Lost keys of the member. They cannot connect, but the frames that they have signed still count."""
+    only_tests: bool = False
+
+    @property
+    def trains(self) -> bool:
+        """Whether it neither only relays nor only tests."""
+        return not (self.only_relays or self.only_tests)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +85,7 @@ class Roster:
     @property
     def placed(self) -> tuple[str, ...]:
         """The names of the members that form the topology's graph."""
-        return tuple(member.name for member in self.members if member.is_placed and not member.only_relays)
+        return tuple(member.name for member in self.members if member.is_placed and member.trains)
 
     @property
     def refused(self) -> dict[str, Status]:

@@ -107,6 +107,9 @@ class PeerConfig(StrictModel):
     that learns from the other needs this."""
     only_relays: bool = False
     """Whether the peer trains nothing, and only passes on what others send. It has no place in the topology."""
+    only_tests: bool = False
+    """Whether the peer trains nothing, and only tests the models of the sites with `cross_site`. It has no place in the
+    topology."""
 
     @property
     def identity(self) -> PublicIdentity | None:
@@ -140,6 +143,9 @@ class CoreConfig(StrictModel):
     only_relays: bool = False
     """Train nothing, and only pass on the encrypted connections between sites that dial this one. It needs neither data nor
     PyTorch. All others set the same key in their `[[peers]]` table of it."""
+    only_tests: bool = False
+    """Train nothing and send no weights: the script only tests the models of the sites with `cross_site`. All others set
+    the same key in their `[[peers]]` table of it."""
     relays_may_read: bool = True
     """Whether a member with `only_relays` gets this site's checkpoints and card if it, or a member behind it, runs a version
     before 0.2.0, which needs this. The node then warns. With `false`, the site exchanges nothing that way. With `[sums]`,
@@ -207,6 +213,25 @@ class CoreConfig(StrictModel):
             raise ConfigError("with only_relays and is_relay = false, this site would do nothing: remove one")
         return self
 
+    @model_validator(mode="after")
+    def _check_testing(self) -> Self:
+        if both := [name for name in self.testing_members if name in self.relay_members]:
+            raise ConfigError(f"{both[0]} has both only_tests and only_relays: remove one")
+        if self.only_tests and not self.has_own_training:
+            raise ConfigError("only_tests needs a script that passes join test=: set group.script")
+        return self
+
+    @property
+    def trains(self) -> bool:
+        """Whether this site has a place in the topology."""
+        return not (self.only_relays or self.only_tests)
+
+    @property
+    def testing_members(self) -> tuple[str, ...]:
+        """The members that only test, by name; this site may be one."""
+        others = [peer.name for peer in self.peers if peer.only_tests]
+        return tuple(sorted([self.name, *others] if self.only_tests else others))
+
     @property
     def relay_members(self) -> tuple[str, ...]:
         """The members that only relay, by name; this site may be one."""
@@ -216,8 +241,8 @@ class CoreConfig(StrictModel):
     @property
     def training_members(self) -> tuple[str, ...]:
         """The members that train, in the order in which topologies place them. Raises ConfigError."""
-        relays = self.relay_members
-        return tuple(name for name in self.ordered_members if name not in relays)
+        others = (*self.relay_members, *self.testing_members)
+        return tuple(name for name in self.ordered_members if name not in others)
 
     @property
     def has_own_training(self) -> bool:
@@ -233,7 +258,12 @@ class CoreConfig(StrictModel):
         }
         former_keys.update(departures.former_keys)
         members = [
-            Member(self.name, only_relays=self.only_relays, former_keys=former_keys.get(self.name, ()))
+            Member(
+                self.name,
+                only_relays=self.only_relays,
+                former_keys=former_keys.get(self.name, ()),
+                only_tests=self.only_tests,
+            )
         ]
         members += [
             Member(
@@ -244,11 +274,12 @@ class CoreConfig(StrictModel):
                 peer.only_relays,
                 is_placed=peer.name not in departures.unplaced,
                 former_keys=former_keys.get(peer.name, ()),
+                only_tests=peer.only_tests,
             )
             for peer in self.peers
         ]
         last = len(self.members) + 1
-        members.sort(key=lambda one: (last if one.only_relays else places.get(one.name, 0), one.name))
+        members.sort(key=lambda one: (places.get(one.name, 0) if one.trains else last, one.name))
         return Roster(self.name, tuple(members), tuple(sorted({*self.revoked, *departures.withdrawals})))
 
     def _status_of(self, peer: PeerConfig) -> Status:
@@ -304,9 +335,13 @@ class CoreConfig(StrictModel):
                 f"{both[0]!r} is both revoked and retired: leave it under `retired` if its contribution may stay, "
                 "and under `revoked` if not"
             )
-        relays = self.relay_members
-        everyone = sorted(name for name in (self.name, *names) if name not in relays)
-        listed = [name for name in self.members if name not in relays]
+        relays, testing = self.relay_members, self.testing_members
+        everyone = sorted(name for name in (self.name, *names) if name not in (*relays, *testing))
+        listed = [name for name in self.members if name not in (*relays, *testing)]
+        if testing and not everyone and not self.may_gain_members:
+            raise ConfigError(
+                f"{testing[0]} only tests, which takes a site that trains: list it in [[peers]]"
+            )
         if relays and len(everyone) < 2 and not self.may_gain_members:
             raise ConfigError(
                 f"{relays[0]} only relays, which takes at least two sites that train: list them in [[peers]]"

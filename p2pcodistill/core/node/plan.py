@@ -86,7 +86,7 @@ class CorePlan(Generic[ConfigT]):
         self.roster = roster = config.roster
         """The members when the node starts. `Trust` has the roster in force."""
         self.training_members = config.training_members
-        """The members of the topology: all but those that only relay."""
+        """The members of the topology: all but those that only relay or test."""
         self._graph = build_topology(config.topology, roster.placed, base_folder=base_folder)
         self.topology = self._topology_on(self._graph)
         listed = {peer.name: peer.identity or PublicIdentity.of_nobody() for peer in roster.peers}
@@ -100,7 +100,7 @@ class CorePlan(Generic[ConfigT]):
         """The keys of all members, this site included, in member order. Those of peers can be replaced during the run."""
         self.students_of = {name: self.topology.students_of(name) for name in self.training_members}
         """For each member that trains, those that may fetch its frames, also through others."""
-        trains = not config.only_relays
+        trains = config.trains
         self.teachers = self.topology.teachers_of(config.name) if trains else ()
         self.students = self.students_of.get(config.name, ())
         self.revocable_students = self.training_members if config.may_gain_members else self.students
@@ -108,10 +108,13 @@ class CorePlan(Generic[ConfigT]):
         trains a student, and other sites may hear of the new member first."""
         gone = roster.having(Status.REVOKED, Status.RETIRED)
         self.neighbours = self.topology.neighbours_past(config.name, gone) if trains else roster.placed
-        self.relays = tuple(dict.fromkeys((*config.relays, *config.relay_members))) if trains else ()
-        # Any member may connect to this site to use it as a relay, but it only dials its neighbours and its own relays.
-        self.dialled = tuple(dict.fromkeys((*self.neighbours, *self.relays)))
-        self.detours = Detours(config.relay_members, self.neighbours) if trains else Detours()
+        self.relays = (
+            () if config.only_relays else tuple(dict.fromkeys((*config.relays, *config.relay_members)))
+        )
+        partners = (*self.neighbours, *(() if config.only_tests else config.testing_members))
+        # Any member may connect to this site to use it as a relay, but it only dials its partners and its own relays.
+        self.dialled = tuple(dict.fromkeys((*partners, *self.relays)))
+        self.detours = Detours() if config.only_relays else Detours(config.relay_members, partners)
         password_file = config.proxy_password_file and (base_folder / config.proxy_password_file).absolute()
         self.proxy = choose_proxy(config.proxy, password_file, config.no_proxy, os.environ)
         self.endpoints = {
@@ -262,7 +265,7 @@ class CorePlan(Generic[ConfigT]):
             topology_digest=self.topology_digest,
             caps=upload_caps_of(config),
             max_frame_bytes=config.max_frame_bytes,
-            is_relay=config.is_relay,
+            is_relay=config.is_relay and not config.only_tests,
             relay_members=config.relay_members,
             relays_may_read=config.lets_relays_read,
             model_digest=self.model_digest,
@@ -274,10 +277,11 @@ class CorePlan(Generic[ConfigT]):
     def exchange_spec(self) -> CoreSpec:
         """What any ranks are told."""
         config = self._config
+        schedule = [{}] if config.only_tests else self.topology.schedule_of(config.name)
         return CoreSpec(
             site=config.name,
             run=config.run,
-            teachers=tuple(dict(table) for table in self.topology.schedule_of(config.name)),
+            teachers=tuple(dict(table) for table in schedule),
             num_students=len(self.students),
             codistillation=self._codistillation,
             frames=config.frames,

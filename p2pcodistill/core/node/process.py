@@ -277,6 +277,7 @@ class Node(Generic[ConfigT, StateT]):
                         students=list(self._plan.students),
                         burn_in_steps=self._config.codistillation.burn_in_steps,
                         only_relays=self._config.only_relays,
+                        only_tests=self._config.only_tests,
                         **self._plan.logged_at_start,
                     )
                 )

@@ -12,7 +12,7 @@ from p2pcodistill.core.telemetry.event import Event
 class NodeStarted(Event):
     """The node listens. `neighbours` are the members that this site exchanges with: its `teachers` and its `students`, which
     logs of older versions and simulations without nodes do not tell apart. It learns from the former after `burn_in_steps`.
-    The neighbours of a member that `only_relays` are all sites that train.
+    The neighbours of a member that `only_relays` or `only_tests` are all sites that train.
     """
 
     name: ClassVar[str] = "node-started"
@@ -30,6 +30,7 @@ class NodeStarted(Event):
     distant_members: list[str] = field(default_factory=list)
     """Members that train and are no neighbours; the first of them, if there are many."""
     script_digest: str | None = None
+    only_tests: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +126,16 @@ class MemberTrustChanged(Event):
     member: str
     is_trusted: bool
     why: str
+
+
+@dataclass(frozen=True, slots=True)
+class KeptWeightsServed(Event):
+    """`peer` has begun to fetch the weights that `member` has kept, which may be this site."""
+
+    name: ClassVar[str] = "kept-weights-served"
+    peer: str
+    member: str
+    num_bytes: int
 
 
 @dataclass(frozen=True, slots=True)

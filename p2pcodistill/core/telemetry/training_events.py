@@ -55,7 +55,7 @@ class TrainingStarted(Event):
 
 @dataclass(frozen=True, slots=True)
 class EvaluatingStarted(Event):
-    """This site trains nothing: it publishes what its teachers predict, until they have finished."""
+    """This site trains nothing: it publishes what its teachers predict, or it has none and only tests."""
 
     name: ClassVar[str] = "evaluating-started"
 

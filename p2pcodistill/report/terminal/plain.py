@@ -296,6 +296,8 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"warning: {cross_site_news(event)}"
         case CardNoticed() if event.words:
             return f"warning: {event.words}"
+        case EvaluatingStarted() if not progress.teachers:
+            return "trains nothing, and tests the members' final models"
         case EvaluatingStarted():
             return f"publishes what its teachers predict, until they have finished: {', '.join(progress.teachers)}"
         case LengthChosen():

@@ -92,6 +92,8 @@ class ScenarioConfig(StrictModel):
     """With this table, all codistilled arms train a global model; none: only those of the kind `global-model` do."""
     sums: SumsConfig | None = None
     """With this table, sites take part in masked sums, as with that of a site's file; lone sites sum their own rows."""
+    cross_site: bool = False
+    """That key of a site's file, for the sites that run a script together."""
     links: tuple[LinkConfig, ...] = ()
     faults: tuple[FaultConfig, ...] = ()
     virtual: VirtualConfig = VirtualConfig()

@@ -22,6 +22,10 @@ _IMPATIENT = {"max_restarts": 0, "stop_grace_s": 2.0}
 def check_script(scenario: ScenarioConfig, arm: ArmConfig) -> None:
     """Raise ConfigError for keys of the scenario or of this arm that would have no effect, with or without a script."""
     if not scenario.has_script:
+        if scenario.cross_site:
+            raise ConfigError(
+                "cross_site needs a script that passes join test=: set group.script, or remove it"
+            )
         if (
             scenario.group.script_arguments
             or arm.script_arguments

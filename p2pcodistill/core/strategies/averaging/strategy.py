@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from p2pcodistill.core.strategies.averaging.final_mean import FinalMean
+from p2pcodistill.core.strategies.averaging.moves import floats_of, running_statistics
 from p2pcodistill.core.strategies.averaging.trials import MeanTrials
 from p2pcodistill.core.strategies.base import Batch, Context, Strategy
 
@@ -83,6 +84,16 @@ class Averaging(Strategy):
             self._trials.origins.forget_snapshots()
             self._final_mean = FinalMean(self._context, self._trials, num_steps=step)
         return self._final_mean.poll(evaluate)
+
+    def trained_names(self) -> list[str]:
+        """After the last update, on every rank: the tensors that belong into a mean of the members' final weights."""
+        student = self._context.teachers.student
+        names = running_statistics(student)
+        if self._trials is not None:
+            names |= {*self._trials.trained.last_names()}
+        if self._trials is None or not self._has_updated:  # nothing has watched the gradients
+            names |= {name for name, weight in student.parameters().items() if weight.requires_grad}
+        return sorted(names.intersection(floats_of(student)))
 
     def state_dict(self) -> dict[str, Any] | None:
         return None if self._trials is None else self._trials.state_dict()

@@ -1,0 +1,280 @@
+"""What the ranks do with the model that the site has kept, once nothing is left to choose:
+
+    save and offer it, test it, wait for the members' weights, save the consensus, test each of these models
+
+Without `cross_site`, it is only tested. Other weights are loaded into the script's own module, one model after the other.
+Only rank 0 touches files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Iterator, Sequence
+
+from torch import Tensor
+
+from p2pcodistill.core.strategies.averaging.strategy import Averaging
+from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.teachers.copying import copy_into
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.telemetry.training_events import EvaluatingStarted, WorkerWarned
+from p2pcodistill.errors import MalformedError, RefusedError, SchemaMismatchError
+from p2pcodistill.federated.cross_site import events, weights
+from p2pcodistill.federated.cross_site.consensus import save_consensus, with_common_start
+from p2pcodistill.federated.cross_site.folder import (
+    Arrivals,
+    CrossSiteFolder,
+    CrossSiteSpec,
+    KeptFile,
+    read_note,
+    write_note,
+)
+from p2pcodistill.federated.cross_site.testing import Tester
+from p2pcodistill.federated.cross_site.weights import Header, WeightsFile
+from p2pcodistill.federated.global_model.checkpoints.store import digest_of_file
+
+_NOT_ARRIVED = (
+    "its weights have not come: it lacks --cross-site, has stopped, or is only linked through such members"
+)
+
+
+class CrossSite:
+    """The ranks' side of `cross_site` at `site`. `unlike` are instances of the other architectures that it knows. All ranks
+    make the same calls."""
+
+    def __init__(
+        self,
+        site: str,
+        spec: CrossSiteSpec,
+        context: Context,
+        tester: Tester,
+        unlike: Sequence[ModelPart] = (),
+    ) -> None:
+        self._site, self._spec, self._context, self._tester = site, spec, context, tester
+        self._part, self._ranks = context.teachers.student, context.ranks
+        self._architectures = [self._part, *unlike]
+        self._folder = CrossSiteFolder(spec.run_folder)
+        self.only_tests = site not in spec.members
+
+    def _warn(self, why: str) -> None:
+        self._context.report(WorkerWarned(why))
+
+    def _open(self, member: str, file_hash: str) -> WeightsFile:
+        """Raises MalformedError. A damaged file is removed, so that the node no longer serves it."""
+        path = self._folder.file_of(member, file_hash)
+        with contextlib.suppress(OSError):
+            if digest_of_file(path) != file_hash:
+                path.unlink()
+        return WeightsFile(path)
+
+    # --- the site's own weights --------------------------------------------------------------------------------------
+
+    def _offered_digest(self, step: int) -> str | None:
+        """On rank 0: that of the weights which an interrupted ending has sent after this step."""
+        offer = None if self._ranks.rank else read_note(self._folder.offer, KeptFile)
+        with contextlib.suppress(RefusedError):
+            if offer is not None and offer.step == step:
+                return self._open(self._site, offer.hash).header.digest
+        return None
+
+    def recall(self, step: int) -> bool:
+        """Load the weights that an interrupted ending has kept after this step, since the members may have tested them and
+        taken their mean. Returns whether there are any."""
+        whole, file = self._part.with_local(), None
+        schema = whole.schema()
+        with contextlib.suppress(RefusedError):
+            if (digest := self._offered_digest(step)) is not None:
+                kept = WeightsFile(self._folder.kept)
+                schema.check(kept.schema)
+                file = kept if kept.header.digest == digest else None
+        if not self._ranks.broadcast_object(file is not None):
+            return False
+        weights.load(whole, file, self._ranks)
+        self._warn(
+            "the ending was interrupted, so the site ends with the weights that it had already sent to the members. A "
+            "changed training needs a run of its own"
+        )
+        return True
+
+    def offer(self, header: Header, step: int) -> None:
+        """Save the kept model, and have the node send what may travel of it."""
+        is_for_nobody = header.is_global and not self._spec.has_testing_members
+        if is_for_nobody or self._ranks.broadcast_object(self._offered_digest(step) == header.digest):
+            return
+        whole, folder = self._part.with_local(), self._folder
+        tensors = {name: tensor for name, tensor in weights.whole_tensors(whole) if not self._ranks.rank}
+        of_whole, (sent, header) = _described(whole, tensors, header), _described(self._part, tensors, header)
+        if self._ranks.rank:
+            return
+        if not all(sent[name].float().isfinite().all() for name in header.averaged if name in sent):
+            header = header.model_copy(update={"averaged": ()})
+        try:
+            weights.save(*of_whole, folder.kept)
+            weights.save(sent, header, staged := folder.path / "offered.safetensors")
+            file = KeptFile(hash=digest_of_file(staged), num_bytes=staged.stat().st_size, step=step)
+            staged.replace(folder.file_of(self._site, file.hash))
+            write_note(folder.offer, file)
+            folder.remove_others(self._site, file.hash)
+        except OSError as error:
+            self._warn(f"this site takes no part in cross_site, as it cannot save its weights: {error}")
+            with contextlib.suppress(OSError):
+                folder.offer.unlink()
+
+    # --- the members' weights ----------------------------------------------------------------------------------------
+
+    def evaluate(self, *, expects_consensus: bool) -> Iterator[None]:
+        """Yields while the members' weights are awaited. Then saves the consensus, and tests all models."""
+        offer = None if self._ranks.rank else read_note(self._folder.offer, KeptFile)
+        if not (self.only_tests or self._ranks.broadcast_object(offer is not None)):
+            return
+        told: tuple[str, ...] = ()
+        while True:
+            arrivals = None if self._ranks.rank else read_note(self._folder.arrivals, Arrivals)
+            if arrivals and offer and arrivals.hashes.get(self._site) != offer.hash:
+                arrivals = None  # the node has yet to see the offer
+            if arrivals and arrivals.awaited != told:
+                self._context.report(events.KeptWeightsAwaited([*(told := arrivals.awaited)]))
+            if self._ranks.broadcast_object(arrivals is not None and not arrivals.awaited):
+                break
+            yield
+        files, places, reasons = self._sort(arrivals.hashes if arrivals else {})
+        places = self._ranks.broadcast_object(places)
+        if of_global := self._ranks.broadcast_object(
+            [name for name in files if files[name].header.is_global]
+        ):
+            self._score(events.GLOBAL, "", files.get(of_global[0]), self._part)
+            return
+        like = {name: file for name, file in files.items() if not places[name]}
+        consensus = None if self._ranks.rank else self._save_consensus(like, is_expected=expects_consensus)
+        if self._ranks.broadcast_object(consensus is not None):
+            if self.only_tests:
+                self._check_constants(consensus, files)
+            self._score(events.CONSENSUS, "", consensus, self._part)
+        for name in self._spec.members:
+            if name != self._site and name in places:
+                yield  # the node hears a sign of life, and may ask to stop
+                self._score(events.MEMBER, name, files.get(name), self._architectures[places[name]])
+            elif name != self._site:
+                self._tester.skip(events.MEMBER, name, reasons.get(name, _NOT_ARRIVED))
+
+    def _sort(self, hashes: dict[str, str]) -> tuple[dict[str, WeightsFile], dict[str, int], dict[str, str]]:
+        """By member: the usable files, which of the architectures each fits, and why the other files are of no use."""
+        schemas = [part.schema() for part in self._architectures]
+        files, places, reasons = {}, {}, dict[str, str]()
+        for name, file_hash in sorted(hashes.items()):
+            try:
+                file = self._open(name, file_hash)
+            except RefusedError as error:
+                reasons[name] = str(error)
+                continue
+            for place, schema in enumerate(schemas):
+                try:
+                    schema.check(file.schema)
+                except SchemaMismatchError as error:
+                    reasons.setdefault(name, str(error))
+                else:
+                    files[name], places[name] = file, place
+                    break
+        return files, places, reasons
+
+    def _save_consensus(self, files: dict[str, WeightsFile], *, is_expected: bool) -> WeightsFile | None:
+        members, path = with_common_start(files), self._folder.consensus
+        try:
+            if len(members) < 2:
+                path.unlink(missing_ok=True)  # that of a shorter run
+                if is_expected:
+                    self._warn(
+                        "there is no consensus model: no other model has come that was averaged from this start"
+                    )
+                return None
+            consensus = save_consensus({name: files[name] for name in members}, path)
+        except (OSError, MalformedError) as error:
+            self._warn(f"there is no consensus model: {error}")
+            return None
+        missing = [name for name in self._spec.members if name not in members]
+        self._context.report(events.ConsensusSaved(consensus.header.digest, members, missing, str(path)))
+        return consensus
+
+    def _check_constants(self, consensus: WeightsFile | None, files: dict[str, WeightsFile]) -> None:
+        """A site that only tests has shared no start, so its frozen layers may be others than the consensus needs."""
+        parameters = self._part.parameters()
+        other = [
+            name
+            for name, own in weights.whole_tensors(self._part)
+            if consensus is not None
+            and name in parameters
+            and name not in consensus.names
+            and not any(
+                own.allclose(files[member].tensor(name), 1e-3, 1e-6) for member in consensus.header.members
+            )
+        ]
+        if other:
+            self._warn(
+                f"the consensus is tested with this site's {other[0]!r}, which no member has trained, and which differs "
+                "from theirs: make the model with their seed or pretrained weights"
+            )
+
+    def _score(self, kind: str, owner: str, file: WeightsFile | None, part: ModelPart) -> None:
+        digest = self._ranks.broadcast_object(file and file.header.digest)
+        load = functools.partial(weights.load, part, file, self._ranks)
+        if part is self._part:
+            self._tester.score(kind, owner, digest, part, load)
+            return
+        device = next(part.module.parameters()).device
+
+        def load_unlike() -> None:
+            part.module.to(self._context.teachers.device)
+            own = self._part.with_local().state()
+            copy_into(part.module.state_dict(), {name: own[name] for name in part.local & own.keys()})
+            load()
+
+        self._tester.score(kind, owner, digest, part, load_unlike)
+        part.module.to(device)
+
+
+def evaluate_kept(
+    site: str,
+    context: Context,
+    tester: Tester,
+    cross_site: CrossSite | None,
+    *,
+    step: int,
+    averaging: Averaging | None,
+    global_digest: str | None,
+) -> Iterator[None]:
+    """The whole sequence, which yields whenever it waits. `global_digest` is that of rank 0, if this is a global model."""
+    part = context.teachers.student
+    if cross_site is not None and cross_site.only_tests:
+        context.report(EvaluatingStarted())
+        yield from cross_site.evaluate(expects_consensus=False)
+        return
+    if part.module is not context.model:  # it holds predictions on shared examples
+        part = ModelPart(context.model)
+    global_digest = context.ranks.broadcast_object(global_digest)
+    digest = global_digest or context.ranks.broadcast_object(weights.digest_of(weights.whole_tensors(part)))
+    header = Header(digest=digest[: events.DIGEST_CHARS], is_global=bool(global_digest))
+    if cross_site is not None:
+        if averaging is not None and context.link is not None:
+            start = context.link.start.describe().tolist()
+            header = Header(digest=digest, averaged=tuple(averaging.trained_names()), start=tuple(start))
+        cross_site.offer(header, step)
+    kind, owner = (events.GLOBAL, "") if header.is_global else (events.OWN, site)
+    tester.score(kind, owner, header.digest, part)
+    if cross_site is not None and not header.is_global:
+        yield from cross_site.evaluate(expects_consensus=averaging is not None)
+
+
+def _described(
+    part: ModelPart, tensors: dict[str, Tensor], header: Header
+) -> tuple[dict[str, Tensor], Header]:
+    """Those of the `tensors` that belong to `part`, and `header` with the rest of its schema."""
+    schema = part.schema()
+    update = {
+        "marks": tuple(name for name in schema.tensors if name not in tensors),
+        "aliases": dict(schema.aliases),
+        "base_tag": schema.base_tag.to_bytes().hex() if schema.base_tag else "",
+    }
+    return {name: tensors[name] for name in schema.tensors if name in tensors}, header.model_copy(
+        update=update
+    )

@@ -1,0 +1,172 @@
+"""Runs a script's `test` on a model. Whatever that function does, the script's model is as before afterwards."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+import torch
+
+from p2pcodistill.core.checkpoint.snapshot import own_tensors
+from p2pcodistill.core.distributed.meeting import has_any_failed
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.teachers.copying import (
+    in_eval_mode,
+    in_training_mode,
+    on_host,
+    same_random_numbers,
+)
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.teachers.sharding import reshard
+from p2pcodistill.errors import ConfigError, MalformedError
+from p2pcodistill.federated.cross_site.events import (
+    MAX_FIGURE_NAME_CHARS,
+    MAX_FIGURES,
+    ModelNotTested,
+    ModelTested,
+)
+from p2pcodistill.federated.cross_site.folder import CrossSiteFolder, CrossSiteSpec
+
+Test: TypeAlias = Callable[[Any], tuple[Mapping[str, Any], Any] | None]
+"""`test(model)` returns named figures, and the number of rows that they were measured on."""
+
+_FORM = 'named figures and the number of rows, such as ({"auc": 0.91}, 200)'
+_MAX_REASON_CHARS = 300
+_MAX_ROWS = 1 << 53
+
+_logger = logging.getLogger("p2pcodistill")
+
+
+@dataclass(frozen=True, slots=True)
+class Testing:
+    """The `test` of the script at `site`, and what its node says of `cross_site`."""
+
+    site: str
+    test: Test | None
+    spec: CrossSiteSpec | None = None
+    unlike: Sequence[ModelPart] = ()
+    """Instances of the other architectures that the script knows."""
+
+    def check(self, ranks: Ranks, *, has_shared: bool) -> None:
+        """On every rank: raise ConfigError if the site could not take its part after training."""
+        if self.spec is None:
+            return
+        if self.test is None and self.site not in self.spec.members:
+            raise ConfigError(
+                f"this site has only_tests: pass join test=, a function of the model that returns {_FORM}"
+            )
+        if has_shared:
+            raise ConfigError(
+                "cross_site exchanges weights, which shared= keeps at home: leave out one of the two"
+            )
+        if not ranks.broadcast_object(os.access(CrossSiteFolder(self.spec.run_folder).members, os.W_OK)):
+            raise ConfigError(
+                f"with cross_site, rank 0 has to write to the node's {self.spec.run_folder}: put run_folder on a disk "
+                "that both have under this path"
+            )
+
+
+def check_test(test: object) -> None:
+    """Raise ConfigError unless this can be the `test` of `join`."""
+    if test is not None and (not callable(test) or isinstance(test, torch.nn.Module)):
+        raise ConfigError(
+            f"test= is a {type(test).__name__}: give a function of the model that returns {_FORM}"
+        )
+
+
+def read_result(result: object) -> tuple[dict[str, float], int]:
+    """The figures and the rows that `test` has returned. An undefined figure is NaN. Raises ConfigError."""
+    if not (isinstance(result, tuple | list) and len(result) == 2 and isinstance(result[0], Mapping)):
+        raise ConfigError(f"test has returned a {type(result).__name__}: let it return {_FORM}")
+    figures, num_rows = result[0], _number("the number of rows", result[1])
+    if not 0 < len(figures) <= MAX_FIGURES:
+        raise ConfigError(f"test has returned {len(figures)} figures: let it return 1 to {MAX_FIGURES}")
+    for name in figures:
+        if not (isinstance(name, str) and name.isprintable() and 0 < len(name) <= MAX_FIGURE_NAME_CHARS):
+            raise ConfigError(
+                f"test has called a figure {name!r}: choose a name of 1 to {MAX_FIGURE_NAME_CHARS} printable characters"
+            )
+    if not (num_rows.is_integer() and 0 < num_rows < _MAX_ROWS):
+        raise ConfigError(f"test has counted {num_rows:g} rows: let it return {_FORM}")
+    return {str(name): _number(repr(name), value) for name, value in figures.items()}, int(num_rows)
+
+
+def _number(what: str, value: Any) -> float:
+    with contextlib.suppress(TypeError, ValueError, RuntimeError, OverflowError):
+        if not isinstance(value, str | bytes):
+            return math.nan if value is None else float(value)
+    raise ConfigError(f"test has returned a {type(value).__name__} for {what}: give a single number")
+
+
+class Tester:
+    """Calls `test` on every rank, and reports what it returns on rank 0. Without that function, it does nothing."""
+
+    def __init__(self, test: Test | None, context: Context) -> None:
+        self.test, self._context = test, context
+        self.results: list[ModelTested] = []
+
+    def score(
+        self, kind: str, owner: str, digest: str, part: ModelPart, load: Callable[[], None] = lambda: None
+    ) -> None:
+        """On every rank: test `part` with the weights that `load` gives it."""
+        if self.test is None:
+            return
+        context, result = self._context, None
+        error: Exception | None = None
+        with restoring(part), same_random_numbers(context.teachers.device), context.judge.asking("report"):
+            try:
+                load()
+                with in_eval_mode(part.module):
+                    returned = self.test(part.module)
+                result = None if context.ranks.rank else read_result(returned)
+            except (ConfigError, MalformedError) as caught:
+                error = caught
+            except (Exception, SystemExit) as caught:
+                _logger.warning(
+                    "test has failed on the %s model%s", kind, owner and f" of {owner}", exc_info=True
+                )
+                error = RuntimeError(f"test has raised {type(caught).__name__}: {caught}")
+            has_failed = has_any_failed(context.ranks, error)
+        if has_failed:
+            self.skip(kind, owner, str(error or "test has failed on another rank: see the script's output"))
+            return
+        figures, num_rows = context.ranks.broadcast_object(result)
+        self.results.append(ModelTested(kind, owner, digest, num_rows, figures))
+        context.report(self.results[-1])
+
+    def skip(self, kind: str, owner: str, reason: str) -> None:
+        """Say why there are no figures of this model."""
+        if self.test is not None and not self._context.ranks.rank:
+            line = reason.partition("\n")[0][:_MAX_REASON_CHARS].encode(errors="replace").decode()
+            _logger.warning("the %s model%s was not tested: %s", kind, owner and f" of {owner}", line)
+            self._context.report(ModelNotTested(kind, owner, line))
+
+
+@contextlib.contextmanager
+def restoring(part: ModelPart) -> Iterator[None]:
+    """Afterwards, `part` has its weights and local tensors again, also if they were cast. Meanwhile, each rank keeps its
+    share of them on the host."""
+    names = part.with_local().names
+
+    def tensors() -> dict[str, torch.Tensor]:
+        reshard(part.module)
+        return {name: each for name, each in own_tensors(part.module) if names is None or name in names}
+
+    with in_training_mode(part.module):
+        saved = on_host({name: to_local(each) for name, each in tensors().items()})
+    try:
+        yield
+    finally:
+        with in_training_mode(part.module), torch.no_grad():
+            for name, tensor in tensors().items():
+                if name in saved:
+                    if tensor.dtype != saved[name].dtype:
+                        tensor.data = tensor.data.to(saved[name].dtype)
+                    to_local(tensor).copy_(saved[name])

@@ -1,0 +1,350 @@
+"""The service by which the weights that each site has kept reach all members with `cross_site`, and no others.
+
+A member signs the hash of its file. Every site fetches each file from a peer that holds it, and then serves it in turn. The
+files travel in pieces, as the start of a global model does. They are no frames, since those are rounded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Mapping
+from pathlib import Path
+
+from p2pcodistill.assembly.config import NodeConfig, run_folder_of
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.gossip import events as gossip
+from p2pcodistill.core.gossip import withholding
+from p2pcodistill.core.gossip.codec import send
+from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES, PieceRequests
+from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece
+from p2pcodistill.core.gossip.protocol import DEFAULT_STALL_TIMEOUT_S
+from p2pcodistill.core.gossip.statements import Topic
+from p2pcodistill.core.node.process import Node
+from p2pcodistill.core.node.service import Service
+from p2pcodistill.core.node.site import Site
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import (
+    KeptWeightsServed,
+    PeerConnected,
+    PeerDisconnected,
+    Refused,
+)
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.errors import MalformedError, NoRoomError, RefusedError
+from p2pcodistill.federated.cross_site.download import FileDownload
+from p2pcodistill.federated.cross_site.folder import (
+    Arrivals,
+    CrossSiteFolder,
+    KeptFile,
+    read_note,
+    write_note,
+)
+from p2pcodistill.federated.cross_site.standing import Standing, Standings
+from p2pcodistill.services.start import REQUEST
+
+TOPIC_NAME = "cross-site"
+MARK = b"kept-weights-of:"
+"""The id of a body is this, followed by the hash of a file."""
+MIN_HEARTBEAT_S = 5.0
+HEARTBEAT_PER_MEMBER_S = 0.5
+MIN_PATIENCE_BEATS = 4
+_NOTHING_KEPT = "no weights were sent for cross_site: call codistiller.finish() after the last update"
+
+
+class CrossSiteService(Service[NodeConfig, SiteState]):
+    """Sends what the ranks offer in `folder`, and tells them there what has arrived."""
+
+    def __init__(self, config: NodeConfig, folder: CrossSiteFolder) -> None:
+        self._config, self._name, self._folder = config, config.name, folder
+        self._training, self._testing = config.training_members, config.testing_members
+        self._gone = {*config.roster.having(Status.REVOKED, Status.RETIRED)}
+        self._heartbeat_s = max(MIN_HEARTBEAT_S, HEARTBEAT_PER_MEMBER_S * len(self._training))
+        wait_s = (config.global_model or config.codistillation).wait_s or config.linger_s
+        self._patience_s = max(wait_s, MIN_PATIENCE_BEATS * self._heartbeat_s)
+        self._state: SiteState | None = None
+        self._connected_s: dict[str, float] = {}
+        self._without: set[str] = set()  # peers that have turned out to lack `cross_site`
+        self._here: dict[str, KeptFile] = {}  # the members' files that are on the disk
+        self._served: set[tuple[str, str]] = set()
+        self._downloads: dict[str, FileDownload] = {}  # by peer
+        self._retries: dict[tuple[str, str], tuple[float, float]] = {}  # by peer and hash: time and pause
+        self._requests = PieceRequests()
+        self._arrivals: Arrivals | None = None
+        self._num_fetched = 0
+        self._beaten_s = self._ended_s = -math.inf
+
+    @classmethod
+    def of(cls, config: NodeConfig, base_folder: Path) -> CrossSiteService | None:
+        """See `ServiceFactory`."""
+        if not config.has_cross_site:
+            return None
+        return cls(config, CrossSiteFolder(run_folder_of(config, base_folder)))
+
+    @property
+    def topics(self) -> Mapping[str, Topic]:
+        """See `Service`."""
+        return {TOPIC_NAME: Topic("list of kept weights", check=lambda each: Standing.decode(each.body))}
+
+    def attach(self, site: Site) -> None:
+        """Go on from the site's stored statement."""
+        super().attach(site)
+        self._folder.members.mkdir(parents=True, exist_ok=True)
+        self._folder.arrivals.unlink(missing_ok=True)
+        self._standings = Standings(site.world.clock())
+        self._read_statements()
+        self._own = self._standings.of.get(self._name, Standing())
+        if self._name in self._standings.of and not (
+            self._config.only_tests or self._config.may_gain_members
+        ):
+            self._without = {*self._training, *self._testing} - {*self._own.expects}
+
+    async def run(self, node: Node[NodeConfig, SiteState]) -> None:
+        """Keep the state, which says whether the site trains."""
+        self._state = node.state
+
+    async def change_status(self, member: str, status: Status) -> None:
+        """See `Service`."""
+        (self._gone.add if status in (Status.REVOKED, Status.RETIRED) else self._gone.discard)(member)
+
+    async def observe(self, event: Event) -> None:
+        """Requests end with their session."""
+        if isinstance(event, PeerConnected):
+            self._connected_s[event.peer] = self.site.world.clock()
+        elif isinstance(event, PeerDisconnected):
+            self._connected_s.pop(event.peer, None)
+            self._drop_download(event.peer)
+            if event.has_finished:  # if it has made a statement, that counts all the same
+                self._without.add(event.peer)
+
+    async def tick(self) -> None:
+        """See `Service`."""
+        if self._state is None:
+            return
+        now_s = self.site.world.clock()
+        self._read_statements()
+        self._take_offer(self._state)
+        self._find_files()
+        for event in self._news(self._state, now_s):
+            await self.site.feed_locked(event)
+        self._read_statements()
+        await self._fetch(now_s)
+        arrivals = Arrivals(
+            hashes={name: file.hash for name, file in self._here.items()}, awaited=tuple(self._awaited(now_s))
+        )
+        if arrivals != self._arrivals:
+            await self.site.world.aside(write_note, self._folder.arrivals, arrivals)
+            self._arrivals = arrivals
+
+    async def finish(self, node: Node[NodeConfig, SiteState]) -> None:
+        """Unless the workers were stopped, say that this site needs nothing more."""
+        if not node.state.has_finished:
+            return
+        self._take_offer(node.state)
+        if self._own.kept is None and not (self._config.only_tests or self._config.global_model):
+            await self.site.report(WorkerWarned(_NOTHING_KEPT))
+        self._folder.offer.unlink(missing_ok=True)
+        self._own = self._own.model_copy(update={"has_ended": True})
+        self._ended_s = self.site.world.clock()
+        self._find_files()
+        for event in self._news(node.state, self._ended_s):
+            await self.site.feed(event)
+
+    async def stay(self, node: Node[NodeConfig, SiteState]) -> None:
+        """See `Service`."""
+        while self._own.has_ended and node.state.has_finished and self.is_needed():
+            self.site.moved.clear()
+            await self.site.moved.wait()  # each tick sets it
+
+    def is_needed(self) -> bool:
+        """Any member that has not ended may need a file from here. It has `linger_s` to show a sign of life."""
+        since_s = self.site.world.clock() - self._config.linger_s
+        others = [name for name in (*self._training, *self._testing) if name not in (self._name, *self._gone)]
+        return bool(self._standings.unfinished(others, -math.inf if self._ended_s > since_s else since_s))
+
+    # --- who has what ------------------------------------------------------------------------------------------------
+
+    def _read_statements(self) -> None:
+        statements = self.site.gossip.statements.newest(TOPIC_NAME)
+        self._standings.update(
+            {name: each.body for name, each in statements.items()}, self.site.world.clock()
+        )
+
+    def _take_offer(self, state: SiteState) -> None:
+        """Kept weights are withdrawn if the site trains again after its end, or beyond them."""
+        offer = read_note(self._folder.offer, KeptFile)
+        is_training = state.state == "training" and self.site.world.ranks.is_heard
+        if offer is not None and not (is_training and state.step > offer.step + 1):  # see `publish_last`
+            self._own = self._own.model_copy(update={"kept": offer, "has_ended": False})
+        elif is_training or (self._config.only_tests and self.site.world.ranks.is_heard):
+            self._own = self._own.model_copy(update={"kept": None, "has_ended": False})
+
+    def _offered(self) -> dict[str, KeptFile]:
+        standings = self._standings.of | {self._name: self._own}
+        return {name: each.kept for name, each in standings.items() if each.kept and name in self._training}
+
+    def _find_files(self) -> None:
+        offered = self._offered().items()
+        self._here = {name: each for name, each in offered if self._folder.file_of(name, each.hash).exists()}
+
+    def _takes_part(self, peer: str) -> bool:
+        """Whether `peer` has subscribed in this session. A statement alone may be from before it dropped the flag."""
+        statements = self.site.gossip.statements
+        own = statements.newest(TOPIC_NAME).get(self._name)
+        return own is not None and statements.is_held_by(peer, own)
+
+    def _news(self, state: SiteState, now_s: float) -> list[gossip.Event]:
+        """The site's next statement, if anything has changed."""
+        self._without |= {*self.site.gossip.finished_teachers} | {
+            peer
+            for peer, connected_s in self._connected_s.items()
+            if now_s - connected_s >= withholding.PATIENCE_S and not self._takes_part(peer)
+        }
+        near = () if self._config.only_tests else (*state.neighbours, *self._testing)
+        update: dict[str, object] = {
+            "holds": tuple(sorted({file.hash for file in self._here.values()})),
+            "expects": tuple(name for name in near if name not in self._without),
+        }
+        if now_s - self._beaten_s >= self._heartbeat_s:
+            self._beaten_s = now_s
+            update["heartbeat"] = self._own.heartbeat + self.site.world.ranks.is_heard
+            update["num_fetched"] = self._num_fetched
+        self._own = self._own.model_copy(update=update)
+        if self._own == self._standings.of.get(self._name):
+            return []
+        return [gossip.Declared(TOPIC_NAME, self._own.model_dump_json().encode())]
+
+    def _lacking(self) -> list[str]:
+        """Members of a global model have it already, and one copy is enough for a member that only tests."""
+        if self._config.global_model is not None and (self._here or not self._config.only_tests):
+            return []
+        settled = {self._name, *self._here, *self._gone}
+        return [name for name in self._training if name not in settled and self._may_have(self._name, name)]
+
+    def _may_have(self, receiver: str, member: str) -> bool:
+        if receiver != self._name:
+            return self._takes_part(receiver) and self.site.gossip.may_pass_on(member, receiver)
+        withheld = self.site.gossip.statements.newest(withholding.TOPIC_NAME).get(member)
+        return withheld is None or receiver.encode() not in withheld.body.split()
+
+    def _awaited(self, now_s: float) -> list[str]:
+        lacking = self._lacking()
+        if self._config.only_tests and self._standings.of.keys().isdisjoint(self._training):
+            return [name for name in lacking if name not in self._without]  # it may start long before them
+        return self._standings.awaited(lacking, now_s - self._patience_s)
+
+    # --- serving -----------------------------------------------------------------------------------------------------
+
+    async def hear_peer(self, peer: str, message: ServiceMessage | ServicePiece) -> list[gossip.Event] | None:
+        """Take what has the MARK."""
+        if isinstance(message, ServicePiece):
+            if not message.body_id.startswith(MARK.hex()):
+                return None
+            await self._receive(peer, message)
+        elif not message.data.startswith(MARK):
+            return None
+        elif len(message.data) != REQUEST.size:
+            return [gossip.TransportRefused(peer, MalformedError.reason)]
+        else:
+            body_id, index = REQUEST.unpack(message.data)
+            await self._serve(peer, body_id.hex(), index)
+        return []
+
+    async def _serve(self, peer: str, body_id: str, index: int) -> None:
+        member = next((name for name in self._owners(body_id) if self._may_have(peer, name)), None)
+        if member is None:
+            return
+        if (peer, body_id) not in self._served:
+            self._served.add((peer, body_id))
+            await self.site.report(KeptWeightsServed(peer, member, self._here[member].num_bytes))
+        self.site.uploads.serve(peer, body_id, index, self._read_piece)
+
+    def _owners(self, body_id: str) -> list[str]:
+        return [member for member, file in self._here.items() if MARK.hex() + file.hash == body_id]
+
+    def _read_piece(self, body_id: str, index: int) -> bytes:
+        for member in self._owners(body_id):
+            with (
+                contextlib.suppress(OSError),
+                self._folder.file_of(member, self._here[member].hash).open("rb") as file,
+            ):
+                file.seek(index * PIECE_BYTES)
+                return file.read(PIECE_BYTES)
+        return b""
+
+    # --- fetching ----------------------------------------------------------------------------------------------------
+
+    async def _fetch(self, now_s: float) -> None:
+        """Ask each idle peer for a file that it holds."""
+        offered, stalled = self._offered(), self._requests.cancel_stalled(now_s)
+        for peer, download in list(self._downloads.items()):
+            if peer in stalled or offered.get(download.member) != download.file:
+                self._retry_later(peer, download.file)
+        for member in self._lacking():
+            fetched = [each.member for each in self._downloads.values()]
+            if member not in offered or member in fetched or (fetched and self._config.global_model):
+                continue
+            file = offered[member]
+            holders = [
+                peer
+                for peer, standing in self._standings.of.items()
+                if file.hash in standing.holds
+                and peer not in self._downloads
+                and self._takes_part(peer)
+                and self._retries.get((peer, file.hash), (now_s, 0.0))[0] <= now_s
+            ]
+            if holders:
+                await self._begin(member if member in holders else holders[0], member, file)
+
+    async def _begin(self, peer: str, member: str, file: KeptFile) -> None:
+        try:
+            self._folder.remove_others(member, file.hash)
+            path = self._folder.file_of(member, file.hash)
+            self._downloads[peer] = FileDownload(member, file, path, self.site.world.store.room_bytes)
+        except (RefusedError, OSError) as error:
+            await self._refuse(peer, member, file, error)
+        else:
+            await self._ask(peer, self._downloads[peer])
+
+    async def _ask(self, peer: str, download: FileDownload) -> None:
+        body_id, now_s = MARK + bytes.fromhex(download.file.hash), self.site.world.clock()
+        for index in self._requests.ask(
+            peer, body_id.hex(), download.file.num_bytes, download.wanted(), now_s
+        ):
+            await self.site.perform(send(peer, ServiceMessage(REQUEST.pack(body_id, index))))
+
+    async def _receive(self, peer: str, piece: ServicePiece) -> None:
+        """A piece that is not under way is the late answer to a request that is void."""
+        download, now_s = self._downloads.get(peer), self.site.world.clock()
+        if download is None or not self._requests.receive(peer, piece.body_id, piece.index, now_s):
+            return
+        try:
+            is_whole = await self.site.world.aside(download.put, piece.index, piece.data)
+        except (RefusedError, OSError) as error:
+            await self._refuse(peer, download.member, download.file, error)
+            return
+        self._num_fetched += 1
+        if is_whole:
+            self._drop_download(peer)
+            self._find_files()
+            await self._fetch(now_s)
+        else:
+            await self._ask(peer, download)
+
+    async def _refuse(self, peer: str, member: str, file: KeptFile, error: RefusedError | OSError) -> None:
+        self._retry_later(peer, file)
+        reason = error.reason if isinstance(error, RefusedError) else NoRoomError.reason
+        await self.site.report(
+            Refused(peer, reason, f"cannot take the kept weights of {member} from {peer}: {error}")
+        )
+
+    def _retry_later(self, peer: str, file: KeptFile) -> None:
+        """Each pause is twice as long, so that a damaged copy cannot keep the others waiting for ever."""
+        _, pause_s = self._retries.get((peer, file.hash), (0.0, DEFAULT_STALL_TIMEOUT_S / 2))
+        self._retries[peer, file.hash] = self.site.world.clock() + pause_s, 2 * pause_s
+        self._drop_download(peer)
+
+    def _drop_download(self, peer: str) -> None:
+        self._downloads.pop(peer, None)
+        self._requests.cancel(peer)

@@ -1,0 +1,282 @@
+"""The ranks' side of `test=` and `cross_site`. The tests play the nodes, and copy the files."""
+
+import contextlib
+import math
+import shutil
+import sys
+import weakref
+from pathlib import Path
+
+import pytest
+import torch
+from core.codistill.scripted import EACH_STEP, ScriptedExchange
+from hypothesis import given
+from hypothesis import strategies as st
+from safetensors.torch import load_file
+from torch import nn
+
+import p2pcodistill
+from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.errors import ConfigError, RefusedError
+from p2pcodistill.federated.cross_site import testing, weights
+from p2pcodistill.federated.cross_site.consensus import save_consensus
+from p2pcodistill.federated.cross_site.events import ConsensusSaved, ModelNotTested
+from p2pcodistill.federated.cross_site.folder import (
+    Arrivals,
+    CrossSiteFolder,
+    CrossSiteSpec,
+    KeptFile,
+    read_note,
+    write_note,
+)
+
+AVERAGING = EACH_STEP.model_copy(update={"averaging_share": "auto", "final_average_wait_s": 0.0})
+ROWS = torch.linspace(-1, 1, 24).reshape(8, 3)
+STORED = Path(__file__).parent / "stored"
+
+
+def network(seed=0, width=4):
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(3, width), nn.Tanh(), nn.BatchNorm1d(width), nn.Linear(width, 2))
+    model.register_buffer("threshold", torch.zeros(()))
+    return model
+
+
+def score(model):
+    return {"size": model(ROWS.to(model.threshold)).square().mean() + model.threshold}, len(ROWS)
+
+
+def state_of(model):
+    return {name: each.clone() for name, each in model.state_dict().items()}
+
+
+def assert_same(first, second):
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+
+
+class Member:
+    def __init__(self, root, name, model=None, *, members="abc", test=score, unlike=(), **options):
+        self.name, self.model, self.exchange = name, model or network(), ScriptedExchange()
+        self.folder = CrossSiteFolder(root / name)
+        self.folder.members.mkdir(parents=True, exist_ok=True)
+        spec = CrossSiteSpec(run_folder=root / name, members=tuple(members))
+        self.codistiller = make_codistiller(
+            self.model,
+            AVERAGING,
+            exchange=self.exchange,
+            teachers=[{"neighbour": 1.0}],
+            sleep=None,
+            testing=testing.Testing(name, test, spec, [*map(ModelPart.of, unlike)]),
+            **options,
+        )
+
+    def train(self, num_steps=4, rate=0.1):
+        torch.manual_seed(ord(self.name))
+        self.model.threshold.fill_(ord(self.name) - 97)
+        for _ in range(num_steps):
+            self.model.zero_grad()
+            (self.model(torch.randn(8, 3).to(self.model.threshold)) - 1).square().mean().backward()
+            for weight in self.model.parameters():
+                weight.data -= 0 if weight.grad is None else rate * weight.grad
+            self.codistiller.step()
+        return self
+
+    def said(self, kind):
+        return [event for event in self.exchange.events if isinstance(event, kind)]
+
+    @property
+    def cells(self):
+        return {each.owner or each.kind: each.figures["size"] for each in self.codistiller.tested}
+
+
+def end(*members, meanwhile=lambda: None):
+    for member in members:
+        member.codistiller.finish()
+        assert member.codistiller.is_held
+    hashes = {each.name: offer.hash for each in members if (offer := read_note(each.folder.offer, KeptFile))}
+    for member in members:
+        for other in members:
+            if other is not member and other.name in hashes:
+                shutil.copy(other.folder.file_of(other.name, hashes[other.name]), member.folder.members)
+        write_note(member.folder.arrivals, Arrivals(hashes=hashes, awaited=()))
+    meanwhile()
+    for member in members:
+        for _ in range(len(members) + 1):
+            member.codistiller.poll()
+        assert not member.codistiller.is_held
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_the_consensus_has_no_local_tensor_and_no_constant_and_the_script_keeps_its_model(tmp_path, dtype):
+    members = [Member(tmp_path, name, network().to(dtype), local=["3.*"]).train() for name in "abc"]
+    states = [state_of(each.model) for each in members]
+    end(*members)
+    assert len({each.folder.consensus.read_bytes() for each in members}) == 1
+    names = "0.weight", "0.bias", "2.weight", "2.bias", "2.running_mean", "2.running_var"
+    mean = {name: torch.stack([state[name].double() for state in states]).mean(0).to(dtype) for name in names}
+    torch.testing.assert_close(load_file(members[0].folder.consensus), mean)
+    for member, state in zip(members, states, strict=True):
+        assert_same(state_of(member.model), state)
+        assert_same(load_file(member.folder.kept), state)
+        assert member.model.training and not any(
+            "3.weight" in load_file(path) for path in member.folder.members.iterdir()
+        )
+        member.model.load_state_dict(load_file(member.folder.consensus), strict=False)
+        assert member.cells["consensus"] == score(member.model.eval())[0]["size"].item()
+
+
+def test_a_layer_that_was_trained_and_then_frozen_is_in_the_consensus(tmp_path):
+    members = [Member(tmp_path, name).train() for name in "ab"]
+    for member in members:
+        member.model[0].requires_grad_(False)
+        member.train(30)
+    end(*members)
+    assert "0.weight" in load_file(members[0].folder.consensus)
+
+
+def test_another_start_is_tested_but_left_out_as_are_ruined_and_absent_members(tmp_path):
+    members = [Member(tmp_path, name, network(seed=name == "a"), members="abcde").train() for name in "abcd"]
+    members[3].model[0].bias.data.fill_(math.nan)
+    end(*members)
+    for member in members:
+        (saved,) = member.said(ConsensusSaved)
+        assert (saved.members, saved.missing) == (["b", "c"], ["a", "d", "e"])
+        assert weights.WeightsFile(member.folder.consensus).header.members == ("b", "c")
+        assert member.cells["a"] == members[0].cells["a"] and math.isnan(member.cells["d"])
+        assert [each.owner for each in member.said(ModelNotTested)] == ["e"]
+
+
+def test_another_architecture_needs_an_instance_and_other_classes_are_refused(tmp_path):
+    a = Member(tmp_path, "a", unlike=[network(width=5)]).train()
+    b = Member(tmp_path, "b", network(width=5)).train()
+    end(a, b, Member(tmp_path, "c", classes=["yes", "no"]).train())
+    assert a.cells["b"] == b.cells["b"] and not a.folder.consensus.exists()
+    assert (
+        "same classes" in a.said(ModelNotTested)[0].reason
+        and "architecture" in b.said(ModelNotTested)[0].reason
+    )
+
+
+def test_a_file_that_the_disk_has_changed_is_left_out(tmp_path):
+    members = [Member(tmp_path, name).train() for name in "abc"]
+
+    def damage():
+        (path,) = members[0].folder.members.glob("c.*")
+        path.write_bytes(path.read_bytes()[:-4] + bytes(4))
+
+    end(*members, meanwhile=damage)
+    assert members[0].said(ConsensusSaved)[0].missing == ["c"] and "c" not in members[0].cells
+
+
+def ruin(model):
+    model[3].weight.zero_()
+    model.half().train()
+    raise ValueError("only one class")
+
+
+@pytest.mark.parametrize(
+    ("test", "reason"),
+    [
+        (ruin, "ValueError: only one class"),
+        (lambda _: sys.exit(1), "SystemExit"),
+        (lambda _: {"auc": 0.5}, "number of rows"),
+        (lambda _: ({"auc": ROWS}, 8), "single number"),
+        (lambda _: ({"\x1b[2J": 1}, 8), "printable"),
+        (lambda _: ({"auc": 1}, 0), "0 rows"),
+    ],
+)
+def test_a_failing_test_loses_no_model(tmp_path, test, reason):
+    failing, other = Member(tmp_path, "a", members="ab", test=test).train(), Member(tmp_path, "b").train()
+    state = state_of(failing.model)
+    end(failing, other)
+    assert_same(state_of(failing.model), state)
+    assert [reason in each.reason for each in failing.said(ModelNotTested)] == [True] * 3
+    assert failing.folder.consensus.read_bytes() == other.folder.consensus.read_bytes()
+
+
+def test_a_full_disk_loses_no_model_and_holds_nothing_up(tmp_path, monkeypatch):
+    def fail(*_):
+        raise OSError("No space left on device")
+
+    monkeypatch.setattr(weights, "save_file", fail)
+    member = Member(tmp_path, "a").train()
+    member.codistiller.finish()
+    assert not member.codistiller.is_held and "a" in member.cells
+    assert "No space left" in member.said(WorkerWarned)[-1].why
+
+
+@pytest.mark.parametrize(("num_steps", "is_recalled"), [(4, True), (6, False)])
+def test_an_interrupted_ending_keeps_its_weights_unless_the_run_is_longer_now(
+    tmp_path, num_steps, is_recalled
+):
+    first = Member(tmp_path, "a", local=["3.*"]).train()
+    first.codistiller.finish()
+    again = Member(tmp_path, "a", local=["3.*"]).train(num_steps, rate=0.2)
+    expected = state_of((first if is_recalled else again).model)
+    end(again)
+    assert_same(state_of(again.model), expected)
+    (sent,) = again.folder.members.iterdir()
+    assert_same(load_file(sent)["0.weight"], expected["0.weight"])
+
+
+def test_sixteen_models_are_read_a_tensor_at_a_time(tmp_path, monkeypatch):
+    names, alive, counts, read = "abcdefghijklmnop", weakref.WeakSet(), [], weights.WeightsFile.tensor
+
+    def counting(file, name):
+        alive.add(tensor := read(file, name))
+        counts.append(len(alive))
+        return tensor
+
+    members = [
+        Member(tmp_path, name, members=names, test=score if name == "a" else None).train(2) for name in names
+    ]
+    monkeypatch.setattr(weights.WeightsFile, "tensor", counting)
+    end(*members)
+    assert len(members[0].cells) == 17 and max(counts) <= 3
+
+
+def test_a_member_that_only_tests_needs_a_test_and_must_not_train(tmp_path):
+    with pytest.raises(ConfigError, match="test="):
+        Member(tmp_path, "x", test=None)
+    with pytest.raises(ConfigError, match="only_tests"):
+        Member(tmp_path, "x").train()
+
+
+@pytest.mark.parametrize("seed", [0, 1])
+def test_a_member_that_only_tests_is_told_if_its_frozen_layers_are_others(tmp_path, seed):
+    models = {name: network(seed * (name == "x")) for name in "abx"}
+    for model in models.values():
+        model[0].requires_grad_(False)
+    a, b, external = (Member(tmp_path, name, model) for name, model in models.items())
+    end(a.train(), b.train(), external)
+    assert (external.cells == a.cells) == (not seed) and not external.exchange.published
+    assert any("'0.bias'" in each.why for each in external.said(WorkerWarned)) == seed
+
+
+def test_a_script_without_a_node_gets_its_figures_once():
+    with pytest.raises(ConfigError, match="function"):
+        p2pcodistill.join(network(), test=ROWS)
+    codistiller = p2pcodistill.join(network(), test=lambda model: ({"mode": model.training, "auc": None}, 3))
+    codistiller.finish()
+    codistiller.finish()
+    (own,) = codistiller.tested
+    assert (own.kind, own.num_rows, own.figures["mode"]) == ("own", 3, 0) and math.isnan(own.figures["auc"])
+
+
+def test_the_files_of_0_8_0_give_the_same_consensus_and_the_kept_model(tmp_path):
+    folder = CrossSiteFolder(shutil.copytree(STORED, tmp_path / "a"))
+    files = {path.name[0]: weights.WeightsFile(path) for path in folder.members.iterdir()}
+    assert save_consensus(files, tmp_path / "mean").header == weights.WeightsFile(folder.consensus).header
+    member = Member(tmp_path, "a").train(rate=0.5)
+    member.codistiller.finish()
+    assert_same(state_of(member.model), load_file(CrossSiteFolder(STORED).kept))
+
+
+@given(place=st.integers(0, 1500), noise=st.binary(min_size=1, max_size=3))
+def test_a_damaged_header_is_read_or_refused(tmp_path_factory, place, noise):
+    data, path = CrossSiteFolder(STORED).kept.read_bytes(), tmp_path_factory.getbasetemp() / "damaged-weights"
+    path.write_bytes(data[:place] + noise + data[place + len(noise) :])
+    with contextlib.suppress(RefusedError):
+        weights.WeightsFile(path)
