@@ -2,6 +2,7 @@
 
     python examples/speakers.py                             the first speaker alone
     p2pcodistill simulate examples/speakers.py --sites 4    alone, codistilled, and with averaging
+    ... --average --cross-site                              the consensus model, and every model at every site
 
 The data are the Free Spoken Digit Dataset (Jackson et al., CC BY-SA 4.0). Each site prints its test error to `group.log` in
 its run folder. `python -m benchmarks natural_sites` trains the same `Learner` beside FedAvg.
@@ -18,12 +19,14 @@ import zipfile
 import zlib
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from filelock import FileLock
+from safetensors.torch import save_file
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -202,6 +205,12 @@ class Learner:
         return float(errors.float().mean())
 
 
+def score(rows: Rows, model: nn.Module) -> tuple[dict[str, float], int]:
+    """What `join(test=...)` wants to know of a model: named figures, and the number of test rows."""
+    inputs, targets = map(torch.tensor, rows)
+    return {"error": float((model(inputs).argmax(1) != targets).float().mean())}, len(targets)
+
+
 def main() -> None:
     """Train one site, and print its test errors."""
     parser = argparse.ArgumentParser(
@@ -215,11 +224,21 @@ def main() -> None:
     if site.num_sites > len(NUM_RECORDINGS):
         parser.error(f"there are speakers for at most {len(NUM_RECORDINGS)} sites")
     speakers = read(options.data or download())
+    if site.only_tests:  # on the speakers that no site trains on
+        others = [speaker.test for speaker in speakers[len(NUM_RECORDINGS) :]]
+        rows = Rows(*map(np.concatenate, zip(*others, strict=True)))
+        p2pcodistill.join(network(), test=partial(score, rows)).finish()
+        return
     own, seed = speakers[site.number], site.seed + site.number
     torch.manual_seed(site.seed)
-    learner = Learner(network(), own.draw(NUM_RECORDINGS[site.number], seed), options.epochs, 3e-3, seed)
+    join = partial(p2pcodistill.join, test=partial(score, own.test))
+    learner = Learner(
+        network(), own.draw(NUM_RECORDINGS[site.number], seed), options.epochs, 3e-3, seed, join
+    )
     learner.train([cosine(epoch / options.epochs) for epoch in range(options.epochs)])
     learner.codistiller.finish()  # 4
+    if learner.codistiller.is_connected:
+        save_file(learner.model.state_dict(), site.folder / "model.safetensors")
     new = np.mean([learner.error(speaker.test) for speaker in speakers[len(NUM_RECORDINGS) :]])
     print(f"test error: {learner.error(own.test):.1%} on this site's speaker, {new:.1%} on new speakers")
 
