@@ -80,7 +80,13 @@ def _compare(site: str, pairs: _Pairs) -> dict[str, Any]:
     runs = [(together.sites[site], alone.sites[site]) for together, alone in pairs]
     losses = _losses(site, pairs)
     outcome, why = verdict(losses), None
-    if outcome == "unknown":
+    has_diverged = any(not (ours.is_undefined or math.isfinite(ours.evaluations[-1][1])) for ours, _ in runs)
+    if not has_diverged and any(run.is_undefined for both in runs for run in both):
+        why = (
+            "the validation figure is undefined there (NaN), as an AUC is on rows of one class: validate by a figure "
+            "that every site has, such as the log loss"
+        )
+    elif outcome == "unknown":
         why = "training alone has diverged" if runs else "one of the two runs has not finished"
     elif outcome != "diverged":
         of_seeds = zip(pairs, losses, strict=True)

@@ -331,6 +331,11 @@ class SiteHistory:
         return last is not None and (last.is_logged or last.step >= self.num_steps)
 
     @property
+    def is_undefined(self) -> bool:
+        """Whether the last figure is not a number, although the model is sound."""
+        return self.last_evaluation is not None and self.last_evaluation.is_undefined
+
+    @property
     def final_val_loss(self) -> float | None:
         """The last evaluation's held-out loss; None before the first, NaN if it was not finite."""
         return self.evaluations[-1][1] if self.evaluations else None

@@ -62,6 +62,8 @@ def _on_training(history: SiteHistory, num_steps: int) -> Iterator[str]:
         yield "has not compared any model." if history.reached_end else "did not finish."
     elif not history.evaluations:
         yield "was never evaluated."
+    elif history.is_undefined:
+        yield "has sound weights, but its last validation figure is undefined (NaN)."
     elif history.final_val_loss is None or not math.isfinite(history.final_val_loss):
         yield "diverged: its last held-out loss is not finite."
     elif not history.reached_end:

@@ -9,12 +9,16 @@ from __future__ import annotations
 import math
 import os
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
+import torch
+from torch import Tensor, nn
+
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.weight_sample import Sample, Sampler, are_alike
+from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.copying import on_host
 from p2pcodistill.core.telemetry.training_events import Evaluated
@@ -24,6 +28,8 @@ TIME_SHARE = 0.03
 NUM_POINTS = 50
 """A curve has about so many, if there is time. A long run has more at its start."""
 _MAX_VALIDATIONS = 4096
+_MAX_WEIGHT = 1e4
+"""Weights that are still finite can make a forward pass overflow."""
 
 
 class Validation(NamedTuple):
@@ -64,6 +70,8 @@ class Validations:
 
     def _record(self, event: Evaluated) -> None:
         if self._context.ranks.rank == 0:
+            if math.isnan(event.val_loss):
+                event = replace(event, is_undefined=_is_sound(self._context.model))
             self.last = event = self._with_direction(event)
             self._entries.append(Validation(event, on_host(self._sampler.take())))
             self._has_changed = False
@@ -141,3 +149,20 @@ class Validations:
             self.last = event
             self._report(event)
         return event if event.step == step and not event.is_outdated else None
+
+
+def _is_sound(model: nn.Module) -> bool:
+    """Whether nothing in this rank's tensors speaks of divergence. Masks among the buffers may be infinite."""
+
+    def readable(tensors: Iterable[Tensor]) -> Iterator[Tensor]:
+        local = (to_local(each.detach()) for each in tensors if not nn.parameter.is_lazy(each))
+        return (
+            each
+            for each in local
+            if type(each) is Tensor and each.layout == torch.strided and not each.is_meta
+        )
+
+    trained = (each for each in model.parameters() if each.requires_grad)
+    return all((each.abs() < _MAX_WEIGHT).all() for each in readable(trained)) and not any(
+        each.isnan().any() for each in readable(model.buffers())
+    )

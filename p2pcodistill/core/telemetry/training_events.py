@@ -125,6 +125,8 @@ class Evaluated(Event):
     """False if the codistiller has measured it by itself, with a function that the training loop gave it."""
     validate_loss: float | None = None
     """At the end: the figure of `validate` for the same weights. A script may log another kind."""
+    is_undefined: bool = False
+    """Whether a script's figure is NaN although the weights are sound, as an AUC is on rows of one class."""
 
 
 @dataclass(frozen=True, slots=True)

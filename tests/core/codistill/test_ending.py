@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import pytest
@@ -52,6 +53,9 @@ class Site:
 
     def score(self, _: object = None) -> float:
         return 1 / self.loss()
+
+    def undefined(self, _: object = None) -> float:
+        return math.nan
 
     def do(self, script: str) -> Site:
         """A number is an update that leads to this weight, and `=5` loads the weight 5."""
@@ -136,6 +140,7 @@ def test_how_a_script_ends(
         ("auto", None, "finish", "validate="),
         ("auto", "score", "finish", "score"),
         ("auto", None, "finish-score", "score"),
+        ("auto", "undefined", "finish", "NaN"),
         ("share", "loss", "finish", "pass finish"),
     ],
 )
@@ -199,3 +204,22 @@ def test_a_restart_from_the_final_weights_takes_no_second_mean_and_goes_on_with_
     )
     again.do("finish finish")
     assert seen == [first.model.weight.item()] * 2 == [pytest.approx(5.5, abs=0.06)] * 2
+
+
+@pytest.mark.parametrize(
+    ("validate", "lone_validate", "weight", "verdict"),
+    [
+        ("undefined", "undefined", 6, "unknown"),
+        ("undefined", "loss", 6, "unknown"),
+        ("loss", "undefined", 6, "unknown"),
+        ("undefined", "undefined", math.nan, "diverged"),
+        ("undefined", "loss", 1e30, "diverged"),
+    ],
+)
+def test_only_unsound_weights_have_diverged(
+    validate: str, lone_validate: str, weight: float, verdict: str
+) -> None:
+    together, alone = play("auto", validate, "5 6 |")[0], Site(MemoryBoard(), "a", "", "auto", lone_validate)
+    together.put(weight)
+    entry = verdict_of(together.do("finish"), alone.do("5 6 finish"))
+    assert entry["verdict"] == verdict and ("undefined" in str(entry["why"])) == (verdict == "unknown")

@@ -9,6 +9,7 @@ Weights are changed in place, tensor by tensor, and what may have to be restored
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 
@@ -139,7 +140,10 @@ class FinalMean:
             if not has_own:
                 version = self._bank.versions[teachers[0]]
                 self._report(WeightsAdopted(step, teachers[0], *version, losses[best], own_loss))
-        if names:
+        if names and math.isnan(own_loss):
+            why = "its validation gives no number (NaN) to choose by"
+            self._report(FinalMeanTried(step, [], None, None, False, why, is_skipped=True))
+        elif names:
             loss = min(loss for (index, _), loss in losses.items() if index == 0)
             self._report(FinalMeanTried(step, names, loss, own_loss, best is not None and best[0] == 0))
         best_loss = own_loss if best is None else losses[best]
