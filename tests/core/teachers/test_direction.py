@@ -10,6 +10,7 @@ from core.teachers.test_fit import Site, model
 from core.teachers.test_own_validation import HELD, LABELS, LOSSES, taught
 from sklearn.metrics import roc_auc_score
 from torch.nn import functional
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pcodistill.core.strategies.base import Strategy, unmeasured
 from p2pcodistill.core.teachers.guessing import guessing
@@ -149,3 +150,33 @@ def test_batch_norm_does_not_learn_the_noise_of_a_guess() -> None:
     with torch.no_grad(), guessing(net, 1, lambda _: None):
         net(torch.randn(8, 3))
     assert net[1].running_var is variance and variance.tolist() == [1, 1, 1]
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda spread: functional.binary_cross_entropy((spread - spread).sigmoid(), torch.ones_like(spread)),
+        lambda spread: torch.bernoulli(spread / (1 + spread)),
+        lambda spread: spread.multinomial(1),
+        lambda spread: torch.poisson(spread - spread),
+        lambda spread: functional.embedding(spread.long(), torch.eye(9)),
+        lambda spread: functional.one_hot(spread.long(), 9),
+        lambda spread: torch.eye(9).gather(dim=1, index=spread.long()),
+        lambda spread: torch.ones(1, 9)[None, :, spread.long()],
+        lambda spread: torch.ones(1, 1, 9)[..., spread.long()],
+    ],
+)
+def test_no_noise_reaches_a_kernel_that_would_assert_on_a_gpu(use: Any) -> None:
+    class Kernels(TorchDispatchMode):
+        def __torch_dispatch__(self, operator: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+            try:
+                return operator(*args, **(kwargs or {}))
+            except (RuntimeError, IndexError):
+                pytest.fail(f"{operator} was reached")
+
+    torch.manual_seed(0)
+    layer = torch.nn.Linear(1, 8)
+    with torch.no_grad(), Kernels(), guessing(layer, 1, lambda _: None):
+        use(torch.full((8, 8), 2.0))
+        with pytest.raises(ValueError, match="range"):
+            use(layer(torch.zeros(8, 1)).exp())
