@@ -170,14 +170,15 @@ def same_random_numbers(device: torch.device) -> Iterator[Callable[[], None]]:
     """Rewind the global generators afterwards, so that training draws the numbers that it would have drawn. This yields
     the function that does so."""
     of_python, of_numpy, of_host = random.getstate(), np.random.get_state(), torch.get_rng_state()
-    of_gpu = torch.cuda.get_rng_state(device) if device.type == "cuda" else None
+    backend: Any = getattr(torch, device.type, None)  # such as `torch.cuda` or `torch.mps`
+    of_gpu = backend.get_rng_state(device) if hasattr(backend, "get_rng_state") else None
 
     def rewind() -> None:
         random.setstate(of_python)
         np.random.set_state(of_numpy)
         torch.set_rng_state(of_host)
         if of_gpu is not None:
-            torch.cuda.set_rng_state(of_gpu, device)
+            backend.set_rng_state(of_gpu, device)
 
     try:
         yield rewind

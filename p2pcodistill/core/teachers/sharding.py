@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.checkpoint.snapshot import own_state, unwrap
 from p2pcodistill.core.distributed.shards import is_sharded, to_local
-from p2pcodistill.core.teachers.copying import copy_frozen
+from p2pcodistill.core.teachers.copying import copy_frozen, same_random_numbers
 from p2pcodistill.errors import ConfigError
 
 _FSDP = "torch.distributed.fsdp"
@@ -135,7 +135,9 @@ def copy_sharded(model: nn.Module, *, shared: Collection[Tensor], dtype: torch.d
 
 def make_like(model: nn.Module, make_teacher: Callable[[], nn.Module]) -> nn.Module:
     """A frozen model from `make_teacher`, with the weights of `model`. Raises ConfigError unless both are laid out alike."""
-    with torch.random.fork_rng(devices=list({own.device for own in model.parameters() if own.is_cuda})):
+    with contextlib.ExitStack() as rewinding:
+        for device in {own.device for own in model.parameters()}:
+            rewinding.enter_context(same_random_numbers(device))
         made = make_teacher()
     if not isinstance(made, nn.Module) or unwrap(made) is model:
         raise ConfigError("make_teacher= has to build and return a new model each time that it is called")

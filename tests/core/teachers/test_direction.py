@@ -13,6 +13,7 @@ from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pcodistill.core.strategies.base import Strategy, unmeasured
+from p2pcodistill.core.teachers.copying import same_random_numbers
 from p2pcodistill.core.teachers.guessing import guessing
 from p2pcodistill.core.teachers.trend import falls
 from p2pcodistill.core.telemetry.records import to_record
@@ -180,3 +181,15 @@ def test_no_noise_reaches_a_kernel_that_would_assert_on_a_gpu(use: Any) -> None:
         use(torch.full((8, 8), 2.0))
         with pytest.raises(ValueError, match="range"):
             use(layer(torch.zeros(8, 1)).exp())
+
+
+@pytest.mark.parametrize("kind", ["cuda", "mps", "xpu"])
+def test_a_validation_leaves_the_generator_of_any_device_as_it_was(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    generator = torch.Generator()
+    monkeypatch.setattr(getattr(torch, kind), "get_rng_state", lambda _: generator.get_state())
+    monkeypatch.setattr(getattr(torch, kind), "set_rng_state", lambda state, _: generator.set_state(state))
+    with same_random_numbers(torch.device(kind)):
+        drawn = torch.rand(3, generator=generator)
+    assert torch.equal(drawn, torch.rand(3, generator=generator))
