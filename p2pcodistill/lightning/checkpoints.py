@@ -62,12 +62,7 @@ class Checkpoints:
         than the final weights. `validate` logs their loss, if that is not known."""
         codistiller, validations = self._codistiller, self._codistiller.validations
         saver = self._savers[0] if self._savers else None
-        if (
-            saver
-            and saver.monitor
-            and codistiller.has_global_model
-            and self._of_best is not validations.newest
-        ):
+        if saver and saver.monitor and codistiller.has_global_model and not self._is_last_the_best:
             why = "the global model is in last.ckpt: the best checkpoint of ModelCheckpoint has earlier weights of this site"
             codistiller.context.judge.warn("checkpoint", why)
         if saver is None or codistiller.has_global_model or not (saver.monitor or self._may_be_edited):
@@ -78,12 +73,7 @@ class Checkpoints:
         other = None if codistiller.context.teachers.student.is_sharded else _other_tensors(path, state)
         lowest, _ = codistiller.context.ranks.min_max(-1 if other is None else int(bool(other)))
         if other is None or lowest < 1:
-            if (
-                lowest < 0
-                and saver.monitor
-                and saver.best_model_path
-                and self._of_best is not validations.newest
-            ):
+            if lowest < 0 and saver.monitor and saver.best_model_path and not self._is_last_the_best:
                 validations.keep_saved(self._of_best)
                 self._tell(
                     path, ". It cannot be read back here, so neighbours and test= get the last weights"
@@ -104,6 +94,11 @@ class Checkpoints:
         finally:
             copy_into(state, final)
             self._trainer.callback_metrics.update(figures)
+
+    @property
+    def _is_last_the_best(self) -> bool:
+        best, last = self._of_best, self._codistiller.validations.newest
+        return (best and best.event) == (last and last.event)
 
     def _tell(self, path: str, more: str = "") -> None:
         self._codistiller.context.judge.warn(

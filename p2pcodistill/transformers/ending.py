@@ -92,6 +92,7 @@ def _save_final_weights(trainer: Any) -> None:
             )  # which removes the folder with its last file
         if last.is_dir():
             trainer.save_codistiller(last)  # a restart from there takes no second mean
+    context.ranks.barrier()  # the script may load it on any rank
 
 
 def _end_at_home(trainer: Any, global_loss: float) -> None:

@@ -621,7 +621,8 @@ class CoreCodistiller:
         A member of a global model waits for the others, and calls `eval` of a schedule-free optimizer. A site that averages
         does `try_final_mean` and publishes the result, or says why it cannot. Nothing waits if training was stopped early.
 
-        The final model's loss is logged, unless the script has logged one for these weights, or `validate` has never run.
+        If the site has used `validate`, or the weights change here, the final model's loss is logged, unless the script has
+        logged one for these weights.
         If the script does not call `close`, that happens when it exits.
 
         Args:

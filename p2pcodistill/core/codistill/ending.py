@@ -208,7 +208,8 @@ class Ending:
         is_other_kind = logged is not None and not _is_of_validate(logged)
         figure = None if is_other_kind and given is not unmeasured else self._figure_of_validate()
         if figure is None:
-            self.record_by(given, step)
+            if self.has_changed:
+                self.record_by(given, step)
             return
         rows = logged.metrics.get(ROWS_METRIC, 0) if logged and not is_other_kind else 0
         num_rows = int(rows) if 0 < rows < math.inf else None
@@ -223,11 +224,14 @@ class Ending:
             )
 
     def record_by(self, evaluate: Evaluate, step: int) -> None:
-        """Record what `evaluate` gives the final weights, unless a trainer is about to."""
-        if evaluate is not unmeasured and not self.has_trainer:
-            with self._judge.asking("report"):
-                figure = self._judge.try_evaluate(evaluate)
-            if not math.isnan(figure):
+        """The weights have changed: record what `evaluate` gives them, or else `validate`, unless a trainer is about to.
+        A failure only costs the figure. In a sharded model, it would end the job, so no new function is tried there."""
+        judge, is_given = self._judge, evaluate is not unmeasured
+        may_try = not (judge.bank.student.is_sharded and (self._collaboration.endings or not is_given))
+        if may_try and (is_given or judge.is_scripts) and not self.has_trainer:
+            with judge.asking("report"):
+                figure = judge.try_evaluate(evaluate) if is_given else judge.try_function()
+            if figure is not None and not math.isnan(figure):
                 self._validations.add(Evaluated(step, figure, 0.0, is_logged=False))
 
 
