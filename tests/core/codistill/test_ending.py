@@ -11,6 +11,7 @@ from torch import nn
 
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.saved_state import unpack
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, FinalMeanTried, WorkerWarned
@@ -198,7 +199,9 @@ def test_a_restart_from_the_final_weights_takes_no_second_mean_and_goes_on_with_
     first, board = play("auto", "loss", "5 9 | finish")
     again, seen = Site(board, "a", "b"), []
     again.model.load_state_dict(first.model.state_dict())
-    again.codistiller.load_state_dict(first.codistiller.state_dict())
+    state = first.codistiller.state_dict()
+    assert unpack(state)["ended_step"] == 2, "stored checkpoints have this entry"
+    again.codistiller.load_state_dict(state)
     again.codistiller.ending.afterwards.append(
         lambda: seen.append(again.model.weight.item()) or len(seen) == 2
     )
