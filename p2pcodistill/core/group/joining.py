@@ -108,6 +108,10 @@ def join(
     has_node = launch is not None or is_in_job()
     if has_node:
         _prepare(model, launch)
+        if shared is None:
+            _refuse_lazy(model, "the model")
+        for name, other in teacher_models.items():
+            _refuse_lazy(other, f"the model for {name}")
         Outputs.of(
             options.get("outputs"), options.get("class_axis", -1)
         )  # raises before the node is involved
@@ -178,6 +182,16 @@ def _prepare(model: nn.Module, launch: LaunchSpec | None) -> None:
             f"there are {num_ranks} ranks: call torch.distributed.init_process_group before p2pcodistill.join"
         )
     _refuse_flattened(model)
+
+
+def _refuse_lazy(model: nn.Module, what: str) -> None:
+    """Raise ConfigError if a tensor of `model` only gets its shape in the first forward pass."""
+    for name, tensor in (*model.named_parameters(), *model.named_buffers()):
+        if nn.parameter.is_lazy(tensor):
+            raise ConfigError(
+                f"{what} has a lazy layer, so its {name!r} has no shape yet: call it on one batch before "
+                "p2pcodistill.join or the trainer, or give the layer its input size"
+            )
 
 
 def _join_once(spec: LaunchSpec) -> None:

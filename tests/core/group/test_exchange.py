@@ -386,6 +386,20 @@ def test_models_that_are_sharded_or_cannot_be_loaded_into_are_refused_at_once(
         join(model)
 
 
+def test_a_lazy_layer_is_named_with_advice_that_works(
+    spec: GroupSpec, launch: Callable[[GroupSpec], Path]
+) -> None:
+    model = nn.Sequential(nn.LazyLinear(4))
+    join(model).close()  # without a node, it needs no shape
+    launch(spec)
+    with pytest.raises(ConfigError, match=r"lazy layer.*'0.weight'.*one batch"):
+        join(model)
+    with pytest.raises(ConfigError, match=r"tokyo has a lazy layer.*'running_mean'"):
+        join(nn.Linear(3, 4), teacher_models={"tokyo": nn.LazyBatchNorm1d(affine=False)})
+    model(torch.ones(3))
+    join(model).close()
+
+
 def test_teachers_may_be_built_instead_of_copied(
     spec: GroupSpec, launch: Callable[[GroupSpec], Path]
 ) -> None:
