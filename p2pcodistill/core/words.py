@@ -1,7 +1,7 @@
 """Counts, names and tables as plain text."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 
 def counted(count: float, noun: str) -> str:
@@ -14,6 +14,12 @@ def counted(count: float, noun: str) -> str:
 def named(site: str) -> str:
     """A site's name within a sentence, where a bare number would pass for a figure."""
     return f"site {site}" if site.isdigit() else site
+
+
+def some_of(names: Collection[str], limit: int = 3) -> str:
+    """The first of these names in quotes, and how many more there are."""
+    shown = ", ".join(map(repr, sorted(names)[:limit]))
+    return shown if len(names) <= limit else f"{shown} and {len(names) - limit} more"
 
 
 def run_named(run: str, *, article: str = "the ") -> str:

@@ -262,6 +262,16 @@ class WeightsAveraged(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class TensorsLeftOut(Event):
+    """Means leave these tensors as they are. `untrained` and `local` name the first few, and are empty if there are none."""
+
+    name: ClassVar[str] = "tensors-left-out"
+    untrained: str
+    local: str
+    has_statistics: bool
+
+
+@dataclass(frozen=True, slots=True)
 class WeightsAdopted(Event):
     """After `step` updates, this version of `teacher` replaced the student's weights, for a common start, or because it was
     the best at the end. The losses are as in `WeightsAveraged`."""

@@ -273,7 +273,6 @@ class GlobalModel(Collaboration):
         else:  # this update was made without the others' contributions, and is replaced by them
             self.poll()
         self._exchange_if_stopped()
-        self._constants.before_update()
         return time.perf_counter() - start_s
 
     def _turns_ending_at(self, step: int) -> frozenset[int]:
@@ -387,7 +386,8 @@ class GlobalModel(Collaboration):
         if orders.replaces:
             if coordinator is not None:
                 coordinator.correction.fill_base()
-            weights.write(self._filled_weights())
+            with self._constants.writing():
+                weights.write(self._filled_weights())
             if not self._has_begun:
                 self._has_begun = True
                 self._interval = Interval()
@@ -397,7 +397,8 @@ class GlobalModel(Collaboration):
         if orders.resets_optimizer:
             self._recover()
         if orders.subtracts:  # here, the outer steps reach the weights
-            weights.subtract(weights.from_owners(self._correction_N, orders.subtracts, as_shards=True))
+            with self._constants.writing():
+                weights.subtract(weights.from_owners(self._correction_N, orders.subtracts, as_shards=True))
             weights.barrier()
         if coordinator is not None and (orders.replaces or orders.subtracts):
             coordinator.correction.clear(self._owners.all_turns if orders.replaces else orders.subtracts)
@@ -531,7 +532,6 @@ class GlobalModel(Collaboration):
             self._launch()
         self._sync()
         self._exchange_if_stopped()
-        self._constants.after_write()
 
     def _launch(self) -> None:
         """Once, on every rank: build on the start, and on the training checkpoint if one was loaded."""
@@ -741,7 +741,9 @@ class GlobalModel(Collaboration):
         buffers = self._state.start.buffers | ({} if result is None else result.buffers)
         if self._coordinator is not None:
             buffers |= self._constants.own_buffers(self._coordinator.member)
-        self._weights.write_with_buffers(self._global_model(without), buffers)
+        with self._constants.writing():
+            self._weights.write_with_buffers(self._global_model(without), buffers)
+            self._constants.put_back()
         if self._coordinator is not None:
             self._coordinator.correction.clear(self._owners.all_turns)
 
@@ -786,6 +788,7 @@ class GlobalModel(Collaboration):
         if has_start and self._is_rank_zero:
             unsynced = self._interval if self._has_unsynced_updates else None
             described = self._state.describe(self._coordinator, unsynced, sharded=sharded)
+            described |= self._constants.state_dict()
         saved = self._saving.save(described, has_ended=self._has_published_last, sharded=sharded)
         return saved | {"first_step": self._first_step}
 
@@ -794,6 +797,7 @@ class GlobalModel(Collaboration):
         self._saving.advance()
         if not self._is_launched and (saved := self._saving.load(state if is_same_run else {})) is not None:
             self._state.resume(saved)
+            self._constants.load_state_dict(saved)
         self.has_start |= self._ranks.broadcast_object(self._state.start.is_resumed)
         if self.has_start:
             self._first_step = state.get("first_step", 0)

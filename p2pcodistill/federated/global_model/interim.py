@@ -64,8 +64,9 @@ def in_place(member: Member, part: ModelPart, constants: Constants) -> Iterator[
     vector_N = known.owners.new_vector()
     known.owners.each(known.sum().fill, vector_N)
     buffers = known.buffers() | constants.own_buffers(member)
-    with weights.kept():
+    with constants.writing(), weights.kept():
         weights.write((layout.split(as_tensor(known.owners.gathered(vector_N))) | buffers).items())
+        constants.put_back()
         yield
 
 
@@ -81,6 +82,7 @@ def global_model_in(
         known.owners.each(known.sum().fill, vector_N)
         buffers |= known.buffers() | constants.own_buffers(member)
     weights.barrier()
-    with weights.kept():
+    with constants.writing(), weights.kept():
         weights.write_with_buffers(weights.from_owners(vector_N), buffers)
+        constants.put_back()
         yield

@@ -8,6 +8,7 @@ from p2pcodistill.core.telemetry.training_events import (
     FinalMeanAwaited,
     FinalMeanTried,
     TeachersAwaited,
+    TensorsLeftOut,
     WaitEnded,
     WeightsAdopted,
 )
@@ -32,6 +33,16 @@ def given_up_in_words(ended: WaitEnded) -> str | None:
     """Without whom a site goes on; None if all have come."""
     names = " and ".join(map(named, ended.given_up))
     return f"has waited {ended.waited_s:.0f} s, and goes on without {names}" if names else None
+
+
+def left_out_in_words(left: TensorsLeftOut) -> str:
+    """Which tensors keep the site's own values."""
+    kinds = (
+        left.untrained and f"the tensors that its updates do not change ({left.untrained})",
+        left.local and f"its local tensors ({left.local})",
+        "the running statistics of its norms" if left.has_statistics else "",
+    )
+    return printable(f"does not average {' or '.join(filter(None, kinds))}: these keep the site's own values")
 
 
 def adoption_in_words(adopted: WeightsAdopted) -> str:

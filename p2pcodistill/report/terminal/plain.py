@@ -52,6 +52,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherGated,
     TeacherReadmitted,
     TeachersAwaited,
+    TensorsLeftOut,
     WaitEnded,
     WeightsAdopted,
     WeightsKept,
@@ -84,6 +85,7 @@ from p2pcodistill.report.terminal.averaging import (
     awaited_in_words,
     final_mean_in_words,
     given_up_in_words,
+    left_out_in_words,
     wait_in_words,
 )
 from p2pcodistill.report.terminal.progress import (
@@ -319,6 +321,8 @@ def _news(event: Event, progress: SiteState) -> str | None:
             of := progress.learning.of(event.teacher)
         ).num_unmoved == 1 and not of.num_averaged:
             return f"does not average its weights with {named(event.teacher)} for now: {event.why}"
+        case TensorsLeftOut():
+            return left_out_in_words(event)
         case WeightsAdopted():
             return adoption_in_words(event)
         case WaitEnded():

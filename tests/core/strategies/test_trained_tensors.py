@@ -18,10 +18,12 @@ from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     FinalMeanTried,
+    TensorsLeftOut,
     WeightsAdopted,
     WeightsAveraged,
     WorkerWarned,
 )
+from p2pcodistill.report.terminal.averaging import left_out_in_words
 from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_STEPS = 60
@@ -322,3 +324,77 @@ def test_two_biases_that_move_by_opposite_amounts_are_trained() -> None:
     trained.after_update(1)
     model.bias.data += torch.tensor([0.25, -0.25])
     assert trained.names() == ["bias"]
+
+
+def take_turn(site: Site, part: nn.Module, *, switches: bool) -> None:
+    """As in a GAN: only `part` is updated."""
+    if switches:
+        site.model.requires_grad_(False)
+        part.requires_grad_(True)
+    site.model.zero_grad()
+    site.loss(site.model).backward()
+    descend(part, 0.1)
+
+
+@pytest.mark.parametrize(("gap", "known_step"), [(1, 0), (3, 6), (7, 25)])
+@pytest.mark.parametrize(("switches", "make"), [(False, by_hand), (True, by_hand), (True, without_gradient)])
+def test_networks_that_take_turns_are_both_averaged(
+    gap: int, known_step: int, switches: bool, make: Any
+) -> None:
+    """Once their pauses are known. With a gap of 7, the first whole interval without a turn ends at step 20."""
+    board, moved = MemoryBoard(), {"backbone": 0, "head": 0}
+    sites = [Site(board, name, Network(0, 1.0), make) for name in "ab"]
+    for step in range(41):
+        for site in sites:
+            if step % gap == 0:
+                take_turn(site, site.model.backbone, switches=switches)
+            take_turn(site, site.model.head, switches=switches)
+            before = {name: site.model.get_submodule(name).weight.clone() for name in moved}
+            site.codistiller.step()
+            for name in moved:
+                moved[name] += step >= known_step and not before[name].equal(
+                    site.model.get_submodule(name).weight
+                )
+    assert moved["backbone"] == moved["head"] > 5
+
+
+def test_a_network_that_rests_in_the_last_update_is_in_the_final_mean() -> None:
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+    trained = TrainedTensors(ModelPart.of(model), Ranks())
+    for step in range(1, 14):
+        model(torch.ones(2)).sum().backward()
+        descend(model[1] if step % 3 else model, 0.01)
+        trained.after_update(step)
+        if step % 6 == 0:
+            trained.look()
+    assert trained.last_names() == trained.last_names() == [*model.state_dict()]
+
+
+@pytest.mark.parametrize("requires_grad", [False, True])
+@pytest.mark.parametrize("gap", [1, 2, 5])
+def test_a_parameter_without_gradient_is_only_averaged_if_each_update_changes_it(
+    gap: int, requires_grad: bool
+) -> None:
+    board, models = MemoryBoard(), [Network(0, 1.0), Network(0, 1.0)]
+    for model in models:
+        model.threshold = nn.Parameter(torch.tensor(0.0), requires_grad)
+    sites = [Site(board, name, model, share=0.5) for name, model in zip("ab", models, strict=True)]
+    for _ in range(30 // gap):
+        models[0].threshold.data += 1
+        train(gap, *sites)
+    assert sites[0].has(WeightsAveraged) and (models[0].threshold == 30 // gap) == (gap > 1)
+
+
+def test_each_tensor_that_is_left_out_is_named_once() -> None:
+    board = MemoryBoard()
+    site, other = (Site(board, name, Network(0, 1.0), local=["head.bias"]) for name in "ab")
+    site.model.norm.eval()  # or it would cancel the bias before it
+    train(30, site, other)
+    site.model.backbone.requires_grad_(False)
+    train(30, site, other)
+    other.codistiller.publish()
+    site.end(other)
+    first, last = (each for each in site.events if isinstance(each, TensorsLeftOut))
+    assert first == TensorsLeftOut("'criterion.pos_weight', 'offset', 'running'", "'head.bias'", True)
+    assert last == TensorsLeftOut("'backbone.bias', 'backbone.weight'", "", False)
+    assert all(word in left_out_in_words(first) for word in ("'offset'", "'head.bias'", "statistics"))

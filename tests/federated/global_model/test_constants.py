@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.codistill.saved_state import unpack
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -34,7 +35,13 @@ class Model(nn.Module):
 
 class Member:
     def __init__(
-        self, name: str, board: MemoryBoard, model: Model, options: dict[str, Any] | None = None, **table: Any
+        self,
+        name: str,
+        board: MemoryBoard,
+        model: Model,
+        options: dict[str, Any] | None = None,
+        state: Any = None,
+        **table: Any,
     ) -> None:
         self.model, self._events, self._seed = model, [], 100 * len(name)
         self._optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
@@ -50,6 +57,8 @@ class Member:
             weight=10,
             **options or {},
         )
+        if state is not None:
+            self.codistiller.load_state_dict(state)
         self.codistiller.wait()
 
     def update(self) -> None:
@@ -160,3 +169,65 @@ def test_a_member_with_another_frozen_backbone_is_refused(published: str) -> Non
     train(berlin, tokyo)
     assert torch.equal(first.backbone.weight, before)
     assert any(word in berlin.codistiller.global_model.refused["tokyo"] for word in ("Frozen", "freeze"))
+
+
+THRESHOLDS = {
+    "buffer": lambda: nn.Buffer(torch.tensor(0.0)),
+    "whole number": lambda: nn.Buffer(torch.tensor(0)),
+    "frozen parameter": lambda: nn.Parameter(torch.tensor(0.0), requires_grad=False),
+    "unused parameter": lambda: nn.Parameter(torch.zeros(1)),
+}
+
+
+def with_threshold(kind: str) -> Model:
+    model = Model()
+    model.threshold = THRESHOLDS[kind]()
+    return model
+
+
+@pytest.mark.parametrize("epoch_steps", [2, 3])
+@pytest.mark.parametrize("kind", THRESHOLDS)
+def test_a_threshold_that_the_script_sets_between_epochs_stays_its_own(kind: str, epoch_steps: int) -> None:
+    members = pair(with_threshold(kind), with_threshold(kind))
+    for epoch in range(3):
+        for own, member in zip((1, 4), members, strict=True):
+            for _ in range(epoch_steps):
+                member.update()
+            member.model.threshold.data.fill_(own + epoch)
+            with member.codistiller.global_weights():
+                assert member.model.threshold == own + epoch
+    train(*members)
+    assert [each.model.threshold.item() for each in members] == [3, 6]
+    assert torch.equal(*(each.model.head.weight for each in members))
+    (warning,) = [why for why in members[1].warnings if "threshold" in why]
+    assert "keeps its own" in warning
+
+
+@pytest.mark.parametrize("kind", ["buffer", "frozen parameter"])
+def test_what_each_update_changes_is_shared_also_in_a_launch_that_only_finishes(kind: str) -> None:
+    board = MemoryBoard()
+    berlin, tokyo = (Member(name, board, with_threshold(kind)) for name in ("berlin", "tokyo"))
+    berlin.after_update = lambda: berlin.model.threshold.data.add_(0.01)
+    tokyo.after_update = lambda: tokyo.model.threshold.data.add_(0.03)
+    train(berlin, tokyo)
+    assert berlin.model.threshold == tokyo.model.threshold and not berlin.warnings
+    again = Member("berlin", board, with_threshold(kind), state=berlin.codistiller.state_dict())
+    again.codistiller.finish()
+    assert again.model.threshold == tokyo.model.threshold
+
+
+def test_a_state_of_0_8_0_says_what_is_trained_without_a_gradient() -> None:
+    state = torch.load(Path(__file__).parents[2] / "golden" / "steady-buffer-0.8.0.pt", weights_only=True)
+    resumed = Member("berlin", MemoryBoard(), with_threshold("buffer"), state=state)
+    assert unpack(resumed.codistiller.state_dict())["global_model"]["trained_without_gradient"] == [
+        "threshold"
+    ]
+
+
+def test_a_layer_that_is_switched_on_for_its_updates_is_not_called_frozen() -> None:
+    first = Model()
+    first.backbone.requires_grad_(False)
+    berlin, tokyo = pair(first, Model(), uses_importance=False)
+    berlin.after_update = lambda: first.backbone.requires_grad_(berlin.codistiller.num_steps == 2)
+    train(berlin, tokyo)
+    assert not berlin.warnings

@@ -1,112 +1,124 @@
-"""Which tensors a site's own training changes. Averaging leaves all others as they are.
+"""Which tensors a site is training at present, by the rule of `teachers.updates`. Averaging leaves all others as they are.
 
-A frozen backbone, the class weights of a criterion, or the mean by which inputs are normalised belong to the site. There
-are many ways to freeze a tensor, so this looks at what happens to its values. A layer that is unfrozen later joins in.
+There are many ways to freeze a weight, so this also looks at what happens to its values. A layer that is unfrozen later
+joins in.
 """
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn.modules.loss import _Loss
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
-from p2pcodistill.core.strategies.averaging.moves import floats_of, on_host_at_once, running_statistics
+from p2pcodistill.core.strategies.averaging.moves import floats_of, on_host_at_once
 from p2pcodistill.core.strategies.optimizers import Optimizers
-from p2pcodistill.core.teachers.bank import buffers_of
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.teachers.updates import Turns, Updates, checksum
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import TensorsLeftOut
+from p2pcodistill.core.words import some_of
 
 FIRST_STEPS = 10
 """For so long, a trained parameter may not have moved yet, as in a warm-up or behind a layer of zeros."""
-_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class TrainedTensors:
-    """Watches `part`. All ranks make the same calls, and get the same answers.
+    """Watches `part`, and will `report` what it leaves out. All ranks make the same calls, and get the same answers."""
 
-    A parameter is trained if it has changed between the last two calls of `look`, and so are running statistics. Other
-    buffers have to change in two updates in a row, since a script may set its constants anew for each epoch.
-    """
-
-    def __init__(self, part: ModelPart, ranks: Ranks) -> None:
-        self._part, self._ranks = part, ranks
-        self._buffers = part.read().buffers - running_statistics(part)
-        self._of_criteria = buffers_of(part.module, _Loss)
-        self._with_gradient: set[str] = set()  # in the first update
-        self._hooks = [
-            weight.register_post_accumulate_grad_hook(functools.partial(self._note_gradient, name))  # type: ignore[no-untyped-call]
-            for name, weight in part.parameters().items()
-            if weight.requires_grad
-        ]
+    def __init__(
+        self, part: ModelPart, ranks: Ranks, report: Callable[[Event], None] = lambda _: None
+    ) -> None:
+        self._part, self._ranks, self._report = part, ranks, report
+        self._updates = Updates(part)
+        self._updates.watch()
+        self._buffers = part.read().buffers - self._updates.statistics
         self._first_step: int | None = None
         self._checksums: dict[str, int] = {}
         self._changed: set[str] = set()  # since the last look
-        self._of_buffers: list[Tensor] = []  # their checksums after consecutive updates, still on the device
-        self._watched_buffers: list[str] = []
+        self._changes = Turns()
         self._trained = {name for name, weight in part.parameters().items() if weight.requires_grad}
+        self._steady: set[str] | None = None  # those of them that need no gradient for that
         self._saved: set[str] = set()
-
-    def _note_gradient(self, name: str, _weight: Tensor) -> None:
-        self._with_gradient.add(name)
+        self._told: set[str] | None = None
 
     def after_update(self, step: int) -> None:
         """Call this after every update. What a script has loaded or set before its first one is no training."""
+        self._updates.after_update()
         if self._first_step is None:
             self._first_step = step
-            while self._hooks:
-                self._hooks.pop().remove()
-            if self._ranks.min_max(bool(self._with_gradient))[1]:
+            if self._with_gradient():
                 self._trained &= self._buffers  # a resumed run may train other parameters
             state = self._state()
-            self._watched_buffers = sorted(state.keys() & self._buffers - self._of_criteria)
             self._checksums = _checksums({name: state[name] for name in state if name not in self._buffers})
-        if self._watched_buffers and len(self._of_buffers) < 3:
-            state = self._state()
-            sums = [_checksum(state[name]) for name in self._watched_buffers]
-            self._of_buffers.append(torch.stack([each.to(sums[0].device) for each in sums]))
 
     def look(self) -> None:
-        """Decide anew. If nothing has changed, as at a learning rate of zero, the last result stands."""
+        """Decide anew. If no weight has changed, as at a learning rate of zero, the last result stands."""
         state = self._state()
         self.note_training(state, self._checksums)
-        found = self._on_any_rank(self._changed, state)
-        weights = self._part.parameters()
-        if not found.isdisjoint(weights):
-            self._trained = found | (self._trained & self._buffers)
-            self._with_gradient |= {name for name in found & weights.keys() if weights[name].requires_grad}
+        changed, self._changed = self._on_any_rank(self._changed, state), set()
+        weights = self._with_gradient() or {*self._part.parameters()}  # a script may never call `backward`
+        learnt = changed & (weights | self._updates.statistics)
+        if learnt & weights:
+            self._changes.note(learnt, self._updates.count)
+            self._trained = (
+                self._changes.ongoing() | (self._trained & self._buffers) | (self._steady or set())
+            )
         else:
-            self._trained |= found
-        self._changed = set()
-        if len(self._of_buffers) == 3:
-            first, second, third = self._of_buffers
-            flags = ((first != second) & (second != third)).tolist()
-            changing = {name for name, flag in zip(self._watched_buffers, flags, strict=True) if flag}
-            self._trained = (self._trained - self._buffers) | self._on_any_rank(changing, state)
-            self._of_buffers = []
+            self._trained |= learnt
+        self._take_steady()
+        self._updates.watch((self._buffers & state.keys()) | (changed - learnt) | (self._steady or set()))
+        if self._told is None and self._updates.count >= FIRST_STEPS:
+            self._tell()
+
+    def _take_steady(self) -> None:
+        if (found := self._updates.take_steady()) is not None:
+            self._trained -= self._buffers | ((self._steady or set()) - self._changes.ongoing())
+            self._steady = self._on_any_rank(found, floats_of(self._part))
+            self._trained |= self._steady
+
+    def _with_gradient(self) -> set[str]:
+        return self._on_any_rank(self._updates.with_gradient, self._part.parameters())
 
     def names(self) -> list[str]:
         """The trained tensors. Until the second update, none is known."""
-        if self._trained <= self._buffers | running_statistics(self._part):
+        if self._trained <= self._buffers | self._updates.statistics:
             self.look()
-        frozen = {name for name, weight in self._part.parameters().items() if not weight.requires_grad}
-        trained = self._trained - self._on_any_rank(frozen & self._with_gradient, frozen)
-        return [name for name in floats_of(self._part) if name in trained]
+        elif self._steady is None:
+            self._take_steady()
+        return self._names()
+
+    def _names(self) -> list[str]:
+        with_gradient = self._with_gradient()
+        frozen = with_gradient - self._on_any_rank(self._updates.switched_on(), with_gradient)
+        return [name for name in floats_of(self._part) if name in self._trained and name not in frozen]
 
     def last_names(self) -> list[str]:
         """After the last update. A script may have loaded a moving average by now, which rounds even its frozen weights."""
         known = {*self.names()}
         if self._trained.isdisjoint(self._part.parameters()):  # a resumed run may have made a single update
-            self._trained |= self._saved & self._with_gradient
+            self._trained |= self._saved & self._with_gradient()
             known |= self._trained
         self.look()
         self._trained &= known
+        if self._steady is not None:
+            self._tell()
         return self.names()
+
+    def _tell(self) -> None:
+        """Name each tensor once: early in a launch, or at its end if it has been frozen in between."""
+        floats, trained = floats_of(self._part).keys(), {*self._names()}
+        if trained <= self._buffers | self._updates.statistics:
+            return
+        statistics, told = floats & self._updates.statistics, self._told or set()
+        untrained, local = floats - trained - statistics - told, self._part.local - told
+        self._told = told | untrained | local | statistics
+        if self._told != told:
+            self._report(TensorsLeftOut(some_of(untrained), some_of(local), bool(statistics - told)))
 
     def names_to_adopt(self, step: int, optimizers: Optimizers) -> list[str]:
         """Those of `names` and, in the `FIRST_STEPS` of a launch, the parameters that are about to move."""
@@ -117,17 +129,21 @@ class TrainedTensors:
             ] or optimizers.param_groups
             held = {id(weight) for group in groups for weight in group["params"]}
             updated = {name for name, weight in weights.items() if id(weight) in held} or {*weights}
-            names |= self._on_any_rank(updated & self._with_gradient, weights)
+            names |= self._on_any_rank(updated & self._updates.with_gradient, weights)
         return [name for name in floats_of(self._part) if name in names]
 
     def note_training(self, state: Mapping[str, Tensor], names: Collection[str]) -> None:
         """Whatever has happened to these tensors of `state` so far was training. Call it before averaging changes them."""
         before = self._checksums
-        self.note_move(state, names)
+        self._read(state, names)
         self._changed |= {name for name in before if before[name] != self._checksums[name]}
 
     def note_move(self, state: Mapping[str, Tensor], names: Collection[str]) -> None:
         """Averaging has just changed these tensors of `state`, which is no training."""
+        self._read(state, names)
+        self._updates.after_write()
+
+    def _read(self, state: Mapping[str, Tensor], names: Collection[str]) -> None:
         moved = {name: state[name] for name in names if name in self._checksums and name in state}
         self._checksums = self._checksums | _checksums(moved)
 
@@ -157,16 +173,8 @@ class TrainedTensors:
         """Continue from `state`, whose weights the script loads."""
         if "trained" in state:
             self._trained, self._saved = {*state["trained"]}, {*state["trained"]}
-        self._first_step, self._checksums, self._changed, self._of_buffers = None, {}, set(), []
-
-
-def _checksum(tensor: Tensor) -> Tensor:
-    """The sum of the bits, which is exact and needs no memory. The halves count differently, since the rows for two classes
-    move by opposite amounts."""
-    bits = (tensor if tensor.ndim else tensor[None]).view(_INTEGERS[tensor.itemsize])
-    first, second = (half.sum(dtype=bits.dtype).long() for half in bits.tensor_split(2))
-    return first + 3 * second
+        self._first_step, self._checksums, self._changed, self._changes = None, {}, set(), Turns()
 
 
 def _checksums(tensors: Mapping[str, Tensor]) -> dict[str, int]:
-    return dict(zip(tensors, on_host_at_once([*map(_checksum, tensors.values())]).tolist(), strict=True))
+    return dict(zip(tensors, on_host_at_once([*map(checksum, tensors.values())]).tolist(), strict=True))

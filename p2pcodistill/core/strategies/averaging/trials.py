@@ -82,7 +82,7 @@ class MeanTrials:
         self._shares = shares_of(context.schedule, context.config.averaging_share)
         self._buffers, self._statistics = student.read().buffers, running_statistics(student)
         self.origins = Origins(self._bank.teachers)
-        self.trained = TrainedTensors(student, context.ranks)
+        self.trained = TrainedTensors(student, context.ranks, context.report)
         self.validation = MoveValidation(context)
         self._trial: _Proposal | None = None
         self._first_loss: float | None = None  # of the weights that the student came with

@@ -1,28 +1,43 @@
-"""What a member's own training does not change, although it travels: class weights, for example, or frozen layers.
+"""What a member does not train, by the rule of `teachers.updates`, although it travels: class weights, or frozen layers.
 
-A constant buffer in which the members differ is a setting of the site, and a mean of such settings suits nobody. So the site
-keeps its own. Frozen weights belong to the one model of all, and follow the members that train them.
+A threshold or another constant in which the members differ is a setting of the site, and a mean of such settings suits
+nobody. So the site keeps its own. Frozen layers belong to the one model of all, and follow the members that train them.
 The site is told of both.
 """
 
 from __future__ import annotations
 
+import contextlib
 import glob
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn.modules.batchnorm import _NormBase
-from torch.nn.modules.loss import _Loss
 
-from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.checkpoint.snapshot import own_tensors
+from p2pcodistill.core.distributed.shards import is_sharded, to_local
 from p2pcodistill.core.strategies.offers import PoolsBuffers
-from p2pcodistill.core.teachers.bank import buffers_of
 from p2pcodistill.core.teachers.copying import sample_of
 from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.teachers.updates import Updates
+from p2pcodistill.core.words import some_of
 from p2pcodistill.federated.global_model.member import Member
 
 _NUM_NAMED = 3
+
+
+class _Setting:
+    """What the script has last put into a parameter that the global model also writes to. It never waits for the device."""
+
+    def __init__(self, weight: Tensor) -> None:
+        self.written = self.own = weight.clone()
+        self.is_set = torch.zeros((), dtype=torch.bool, device=weight.device)
+
+    def note(self, weight: Tensor) -> None:
+        has_changed = (weight != self.written.to(weight)).any()
+        self.own = torch.where(has_changed, weight, self.own.to(weight))
+        self.is_set = has_changed | self.is_set.to(weight.device)
 
 
 class Constants:
@@ -30,20 +45,25 @@ class Constants:
 
     def __init__(self, part: ModelPart, warn: Callable[[str], None]) -> None:
         self._part, self._warn = part, warn
-        state = part.read()
-        self.of_losses = buffers_of(part.module, _Loss) & state.buffers
-        """The buffers of PyTorch's loss functions, which are known to be settings before any update."""
-        self._statistics = buffers_of(part.module, _NormBase)
+        self._updates = Updates(part)
+        self.of_losses = self._updates.of_losses
+        """The buffers that are known to be settings before any update."""
+        self._steady: set[str] = set()
+        travelling = part.read().tensors
+        weights = {name: weight for name, weight in part.parameters().items() if name in travelling}
         self._frozen = [
-            name
-            for name, weight in part.parameters().items()
-            if name in state.tensors and not weight.requires_grad and to_local(weight).numel()
+            name for name, each in weights.items() if not each.requires_grad and to_local(each).numel()
         ]
-        self._num_updates = 0
+        # Scripts also keep settings as parameters. Layers that they copy now and then, as for a target network, are none.
+        self._loose = {
+            name
+            for name, each in weights.items()
+            if each.ndim < 2 and not is_sharded(each) and name.rpartition(".")[2] not in ("weight", "bias")
+        }
+        self._settings: dict[str, _Setting] = {}
         self._after_first: Mapping[str, Tensor] = {}
         self._replaced: Collection[str] = ()
         self._first_samples: dict[str, Tensor] = {}
-        self._samples: dict[str, Tensor] = {}
         self._told: set[tuple[str, str]] = set()
 
     def note_replaced(self, own: Mapping[str, Tensor], loaded: Mapping[str, Tensor]) -> None:
@@ -52,32 +72,61 @@ class Constants:
 
     def after_update(self, read_buffers: Callable[[], Mapping[str, Tensor]]) -> None:
         """On every rank, before the global model changes any weight. Scripts may set buffers up to their first update."""
-        self._num_updates += 1
-        if self._num_updates == 1:
+        if (self._updates.count + 1).bit_count() == 1:  # ever fewer updates are looked at
+            self._updates.watch()
+        self._updates.after_update()
+        self._loose -= self._updates.with_gradient
+        if self._updates.count == 1:
             self._after_first = read_buffers()
-        if self._samples:  # the site's training moves some without a gradient, as in a momentum encoder
-            now = self._sample()
-            self._frozen = [name for name in now if torch.equal(now[name], self._samples[name].to(now[name]))]
-            self._samples = {}
+            if not self._updates.with_gradient:  # the script does without `backward`
+                self._loose &= {*self._frozen}
 
-    def before_update(self) -> None:
-        """When the global model changes nothing more before the next update. Ever fewer updates are looked at."""
-        if self._num_updates.bit_count() <= 1 and self._frozen:
-            self._samples = self._sample()
-            self._first_samples = self._first_samples or self._samples
+    def state_dict(self) -> dict[str, Any]:
+        """For a launch with too few updates to see what is trained without a gradient."""
+        steady = sorted(self._trained() - self._updates.with_gradient)
+        return {"trained_without_gradient": steady} if steady else {}
 
-    def after_write(self) -> None:
-        """The global model has changed the weights between two updates."""
-        if self._samples:
-            self._samples = self._sample()
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from `state`."""
+        self._steady.update(state.get("trained_without_gradient", ()))
+
+    def _trained(self) -> set[str]:
+        """What the site has trained at any time, apart from running statistics."""
+        self._steady |= self._updates.take_steady() or set()
+        return self._steady | self._updates.with_gradient
+
+    @contextlib.contextmanager
+    def writing(self) -> Iterator[None]:
+        """What happens to the weights within this context is the work of the global model, and not of the script."""
+        if self._updates.count and not self._first_samples:
+            self._first_samples = self._sample()
+        for name, weight in self._present(self._loose & self._settings.keys()).items():
+            self._settings[name].note(weight)
+        yield
+        self._updates.after_write()
+        for name, weight in self._present(self._loose).items():
+            self._settings.setdefault(name, _Setting(weight)).written = weight.clone()
+
+    def put_back(self) -> None:
+        """Within `writing`, once the model is the global one: restore the parameters that the script has set."""
+        if not (self._loose and self._updates.count):
+            return
+        mixed = []
+        for name, weight in self._present(self._loose & self._settings.keys() - self._trained()).items():
+            if (setting := self._settings[name]).is_set:
+                self._frozen = [each for each in self._frozen if each != name]
+                if not torch.allclose(weight, setting.own):
+                    mixed.append(name)
+                    weight.copy_(setting.own)
+        self._tell_of_kept(mixed)
+
+    def _present(self, names: Collection[str]) -> dict[str, Tensor]:
+        tensors = own_tensors(self._part.module) if names else ()
+        return {name: each.detach() for name, each in tensors if name in names and not is_sharded(each)}
 
     def _sample(self) -> dict[str, Tensor]:
-        weights = self._part.parameters()
-        return {
-            name: sample_of(to_local(weights[name]))
-            for name in self._frozen
-            if not weights[name].requires_grad
-        }
+        weights = self._part.parameters() if self._frozen else {}
+        return {name: sample_of(to_local(weights[name])) for name in self._frozen}
 
     def own_buffers(self, member: Member) -> dict[str, Tensor]:
         """On rank 0: those that the site keeps in place of the global model's."""
@@ -85,37 +134,45 @@ class Constants:
             return {}
         own, of_all = member.own.buffers, member.known.buffers()
         constant = [name for name in own if self._is_constant(name, member)]
-        kept = {
-            name: own[name] for name in constant if not _are_equal(own[name], of_all.get(name, own[name]))
-        }
-        if self._is_new("kept", kept):
-            self._warn(
-                f"the members differ in {_named(kept)}, which this site's training does not change. So it keeps its own, "
-                "but the global model's digest and checkpoints have a mixture: give all sites the same, or pass "
-                f"{_as_local(kept)} at all of them"
-            )
+        self._tell_of_kept(
+            [name for name in constant if not _are_equal(own[name], of_all.get(name, own[name]))]
+        )
+        kept = {name: own[name] for name in constant}
+        if self._updates.count:  # the script may have set them since the last exchange
+            kept |= {name: each.to(own[name], copy=True) for name, each in self._present(kept).items()}
         if self._is_new("replaced", replaced := [name for name in self._replaced if name in constant]):
             self._warn(
-                f"the checkpoint from which the run has started has replaced this site's {_named(replaced)}, which its "
+                f"the checkpoint from which the run has started has replaced this site's {some_of(replaced)}, which its "
                 f"training does not change: to keep it, pass {_as_local(replaced)} at all sites of a new run"
             )
         return kept
 
+    def _tell_of_kept(self, kept: Collection[str]) -> None:
+        if self._is_new("kept", kept):
+            self._warn(
+                f"the members differ in {some_of(kept)}, which this site has not been seen to train. So it keeps its own, "
+                "but the global model's digest and checkpoints have a mixture: give all sites the same, or pass "
+                f"{_as_local(kept)} at all of them"
+            )
+
     def _is_constant(self, name: str, member: Member) -> bool:
         if name in self.of_losses:
             return True
-        # Without updates, nothing shows: the site may have no data, or have loaded the weights with which it had ended.
-        if not member.own.metadata.step or (name in self._statistics and not self._num_updates):
+        if not member.own.metadata.step:  # a site without data has nothing of its own
             return False
-        earlier = [member.origin.empty.buffers, *([self._after_first] if self._num_updates > 1 else [])]
+        if name not in self._updates.statistics:
+            return name not in self._trained()
+        # Without updates, nothing shows: the site may have loaded the weights with which it had ended.
+        earlier = [member.origin.empty.buffers, self._after_first][: self._updates.count]
         return any(_are_equal(member.own.buffers[name], each[name]) for each in earlier)
 
     def tell_of_frozen(self) -> None:
         """Once the model is the final one: say if other members have changed what is frozen here."""
         first, now = self._first_samples, self._sample() if self._first_samples else {}
-        if moved := [name for name in now if not torch.equal(now[name], first[name].to(now[name]))]:
+        frozen = now.keys() - self._trained()
+        if moved := [name for name in frozen if not _are_equal(now[name], first[name])]:
             self._warn(
-                f"other members have trained {_named(moved)}, which this site has frozen. The global model has their "
+                f"other members have trained {some_of(moved)}, which this site has frozen. The global model has their "
                 "changes, so save all of it, and not only the layers that were trained here; or freeze the same at all sites"
             )
 
@@ -127,11 +184,6 @@ class Constants:
 
 def _are_equal(one: Tensor, other: Tensor) -> bool:
     return torch.equal(one, other.to(one))
-
-
-def _named(names: Collection[str]) -> str:
-    shown = ", ".join(map(repr, sorted(names)[:_NUM_NAMED]))
-    return shown if len(names) <= _NUM_NAMED else f"{shown} and {len(names) - _NUM_NAMED} more"
 
 
 def _as_local(names: Collection[str]) -> str:

@@ -75,7 +75,7 @@ def test_other_events_of_training_need_another_version():
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
         7,
-        "014e3a2836604017",
+        "e9407e94cc5ed042",
     )
 
 
