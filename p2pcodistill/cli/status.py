@@ -30,7 +30,7 @@ def add_status(commands: Commands) -> None:
         "run",
         metavar="RUN",
         type=Path,
-        help="the run folder of a node, or of a simulation: a line for each site",
+        help="the run folder of a node, or of a simulation: a line for each site; or of a study: a row for each run",
     )
     status.add_argument(
         "--all",
@@ -42,8 +42,16 @@ def add_status(commands: Commands) -> None:
 
 
 def _status(options: argparse.Namespace) -> int:
+    from p2pcodistill.core.runfolder import STUDY_FILE
     from p2pcodistill.report.terminal.status import show_status
 
+    if (options.run / STUDY_FILE).is_file():
+        from p2pcodistill.consortium.study.runs import read_study
+        from p2pcodistill.report.study import show_study
+        from p2pcodistill.report.study_results import StudyResults
+
+        show_study(StudyResults.of(read_study(options.run)), as_json=options.json, stream=sys.stdout)
+        return 0
     if options.all:
         from p2pcodistill.report.federation import show_federation
 

@@ -7,6 +7,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import TextIO
 
+from p2pcodistill.consortium.study.runs import is_study, read_study
 from p2pcodistill.core.runfolder import EVENTS_FILE
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.report.outgoing import Outgoing
@@ -19,6 +20,8 @@ from p2pcodistill.report.site_run import (
     report_outgoing,
     report_site,
 )
+from p2pcodistill.report.study import report_study
+from p2pcodistill.report.study_results import StudyResults
 from p2pcodistill.simulation.files import SCENARIO_FILE, create_run_folder
 from p2pcodistill.simulation.outcome import report
 from p2pcodistill.simulation.recorded import load_recorded_scenario, read_scenario_run
@@ -44,6 +47,10 @@ def report_runs(
     given = [_parse_run(text) for text in texts]
     for _, folder in given:
         _require_run(folder)
+        if is_study(folder) and (len(given) > 1 or baseline is not None):
+            raise ConfigError(
+                f"{folder} is a study, which compares its own runs: give it alone, without --baseline"
+            )
     if out is not None and (_is_run(out) and (len(given) > 1 or out.resolve() != given[0][1].resolve())):
         raise RunFolderError(
             f"--out {out} is a run folder, whose own report would be overwritten: choose another"
@@ -71,7 +78,7 @@ def _parse_run(text: str) -> tuple[str | None, Path]:
 
 
 def _is_run(folder: Path) -> bool:
-    return (folder / SCENARIO_FILE).exists() or is_site_run(folder)
+    return (folder / SCENARIO_FILE).exists() or is_site_run(folder) or is_study(folder)
 
 
 def _require_run(folder: Path) -> None:
@@ -96,6 +103,9 @@ def _report_one(
     name: str | None, folder: Path, baseline: str | None, out: Path | None, stream: TextIO
 ) -> None:
     out = out or folder
+    if is_study(folder):
+        report_study(StudyResults.of(read_study(folder)), out, stream)
+        return
     if is_site_run(folder):
         if baseline is not None:
             raise ConfigError(

@@ -1,0 +1,197 @@
+"""`status` and `report` of a study: a row for each run. This imports no matplotlib."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TextIO
+
+from rich.console import Console
+from rich.text import Text
+
+from p2pcodistill.consortium.study.runs import StudyRun
+from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.core.words import counted
+from p2pcodistill.errors import escaped
+from p2pcodistill.federated.cross_site.status import figure_in_words
+from p2pcodistill.report.columns import Column, FittedTable
+from p2pcodistill.report.figure_words import ABSENT
+from p2pcodistill.report.html.page import render
+from p2pcodistill.report.model_tables import write_tables
+from p2pcodistill.report.results import REPORT_FILE, tell, write_summary
+from p2pcodistill.report.study_results import Replicates, StudyResults
+from p2pcodistill.training.data.writing import write_table
+
+RUNS_FILE = "runs.csv"
+MAX_TABLES = 32
+"""Each site names its own figures. JSON and CSV have all of them."""
+_PIPED_WIDTH = 10_000
+_TITLES = {
+    "val_": "Validation {}, as each script last logged it",
+    "test_": "Test {} of the model with which each site has ended",
+    "consensus_test_": "Test {} of the consensus model",
+    "lone_test_": "Test {} of each site's lone model",
+    "lone_val_": "Validation {} of each site's lone model",
+}
+
+
+def show_study(results: StudyResults, *, as_json: bool, stream: TextIO) -> None:
+    """Print all runs, with the first validation figure and the first test figure."""
+    if as_json:
+        print(json.dumps(results.as_json(), indent=2), file=stream)
+        return
+    console = Console(file=stream, width=None if stream.isatty() else _PIPED_WIDTH)
+    print(_headline(results), end="\n\n", file=stream)
+    firsts = (next((name for name in results.figures if name.startswith(of)), "") for of in ("val_", "test_"))
+    for table in _tables(results, [*filter(None, firsts)]):
+        console.print(table)
+    print(*map(escaped, _notes(results)), sep="\n", file=stream)
+
+
+def report_study(results: StudyResults, out: Path, stream: TextIO) -> None:
+    """Write the page, the summary and the tables as CSV into `out`, and print the main ones."""
+    out.mkdir(parents=True, exist_ok=True)
+    models = {_group_in_words(group): table for group in results.groups if (table := group.model_table)}
+    page = render(
+        Path(__file__).parent / "html" / "study.html",
+        title=f"The study {results.study.name}, seen from {results.study.site}",
+        headline=_headline(results),
+        notes=[*_notes(results)],
+        tables=_tables(results, results.figures[:MAX_TABLES]),
+        model_tables=models,
+        tiles=[],
+        configurations={},
+        versions={},
+    )
+    (out / REPORT_FILE).write_text(page, encoding="utf-8")
+    write_summary(results.as_json(), out)
+    written = [*_write_runs(results, out / RUNS_FILE), *write_tables(models, "runs", out)]
+    show_study(results, as_json=False, stream=stream)
+    shown = [
+        Text("\n".join(["", f"Every model at every site, {of}:", *table.lines(), ""]))
+        for of, table in models.items()
+    ]
+    tell(shown, written, out, stream)
+
+
+def _headline(results: StudyResults) -> str:
+    study, states = results.study, Counter(run.state for run in results.study.runs)
+    counts = ", ".join(f"{count} {state}" for state, count in states.items()) or "the lead has submitted none"
+    stale = (
+        "" if study.is_following else f" The node of {study.site} is not running, so this may be out of date."
+    )
+    runs = counted(len(study.runs), "run")
+    return f"{study.name} has {runs}: {counts}. The sites have agreed to {study.num_left} more.{stale}"
+
+
+def _without(run: StudyRun) -> str:
+    return f" without {', '.join(run.without)}" if run.without else ""
+
+
+def _group_in_words(group: Replicates) -> str:
+    numbers = [str(result.run.number) for result in group.complete]
+    runs = f"{'mean of runs' if numbers[1:] else 'run'} {', '.join(numbers)}{_without(group.complete[0].run)}"
+    values = ", ".join(f"{name}={value}" for name, value in group.values.items())
+    return escaped(f"{runs} ({values})" if values else runs)
+
+
+def _tables(results: StudyResults, figures: Sequence[str]) -> list[FittedTable]:
+    return [_table(results, figure) for figure in figures or [""] if results.runs]
+
+
+def _table(results: StudyResults, figure: str) -> FittedTable:
+    """A row for each run, and three for each group of folds or seeds."""
+    parameters = results.study.parameters
+    sites = [*dict.fromkeys(site for result in results.runs for site in result.figures.get(figure, {}))]
+    rows, ends = [], set()
+    for result in results.runs:
+        run, told, mean = result.run, result.figures.get(figure, {}), result.mean(figure)
+        values = [printable(str(run.values.get(name, ABSENT))) for name in parameters]
+        cells = [figure_in_words(told[site]) if site in told else ABSENT for site in sites]
+        cells.append(ABSENT if mean is None else figure_in_words(mean))
+        rows.append([str(run.number), *values, run.state + _without(run), *cells])
+    for group in results.groups:
+        if sites and group.num_submitted > 1:
+            ends.add(len(rows) - 1)
+            spreads = [group.spread(figure, site) for site in (*sites, None)]
+            labels = [printable(str(group.values.get(name, ""))) for name in parameters]
+            labels.append(
+                f"{len(group.complete)} of {group.num_submitted} complete{_without(group.complete[0].run)}"
+            )
+            for kind in ("mean", "min", "max"):
+                rows.append(
+                    [kind, *labels, *(figure_in_words(getattr(of, kind)) if of else ABSENT for of in spreads)]
+                )
+                labels = [""] * len(labels)
+    texts = ["run", *parameters, "state"]
+    by_column = iter(zip(*rows, strict=True))
+    columns = [Column(heading, next(by_column), is_text=True) for heading in texts]
+    columns += [Column(site, next(by_column), leaves=-index) for index, site in enumerate(sites)]
+    columns.append(Column("mean of\nthe sites", next(by_column), leaves=1))
+    titles = (title.format(figure.removeprefix(of)) for of, title in _TITLES.items() if figure.startswith(of))
+    return FittedTable(next(titles, "Runs"), columns, ends=frozenset(ends))
+
+
+def _notes(results: StudyResults) -> Iterator[str]:
+    study = results.study
+    repeats = {run.repeats: run.number for run in study.runs if run.state != "cancelled"}
+    for result in results.runs:
+        run = result.run
+        yield from (
+            f"Run {run.number} is incomplete because of {site}: {why}."
+            for site, why in result.failures.items()
+        )
+        yield from (f"Run {run.number} waits for {site}: {why}." for site, why in run.awaited.items())
+        if run.number in repeats:
+            yield f"Run {repeats[run.number]} repeats run {run.number}."
+        elif run.state == "incomplete" and study.lead_file is not None and study.num_left:
+            file = shlex.quote(os.path.relpath(study.lead_file))
+            yield f"To repeat run {run.number}: p2pcodistill submit {file} --repeat {run.number}"
+        if result.outstanding:
+            yield f"The last figures of run {run.number} have yet to come from {', '.join(result.outstanding)}."
+    yield from _scripts(results)
+    complete = [result for result in results.runs if result.run.state == "complete"]
+    heard = {site for of in complete for sites in (*of.figures.values(), of.outstanding) for site in sites}
+    if silent := sorted({site for of in complete for site in of.run.members} - heard):
+        yield (
+            f'No figures have come from {", ".join(silent)}. A site tells them if it has "scores" or "test" in '
+            "cards.fields, and its script tells of at least cards.min_rows rows."
+        )
+
+
+def _scripts(results: StudyResults) -> Iterator[str]:
+    """Who has run which script, if these differ between sites or between runs."""
+    used: dict[str, dict[str, list[int]]] = {}
+    for result in results.runs:
+        for site, card in result.cards.items():
+            if card.script:
+                used.setdefault(printable(card.script), {}).setdefault(site, []).append(result.run.number)
+    if len(used) > 1:
+        num_scripts = Counter(site for sites in used.values() for site in sites)
+
+        def where(site: str, numbers: list[int]) -> str:
+            runs = f"run{'s' if numbers[1:] else ''} {', '.join(map(str, numbers))}"
+            return f"{site} ({runs})" if num_scripts[site] > 1 else site
+
+        told = (
+            f"{digest} at {', '.join(map(where, sites, sites.values()))}" for digest, sites in used.items()
+        )
+        yield f"The scripts differ: {'; '.join(told)}."
+
+
+def _write_runs(results: StudyResults, path: Path) -> Iterator[str]:
+    rows = [
+        {"run": of.run.number}
+        | {f"parameter {name}": of.run.values.get(name) for name in results.study.parameters}
+        | {"state": of.run.state, "site": site, "figure": figure, "value": value}
+        for of in results.runs
+        for figure, by_site in (of.figures or {"": {"": None}}).items()
+        for site, value in by_site.items()
+    ]
+    if rows:
+        write_table(path, [{heading: [row[heading] for row in rows] for heading in rows[0]}])
+        yield f"All figures of all runs are in {path}"

@@ -1,0 +1,151 @@
+"""What `status` and `report` show of a study."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import math
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from consortium.cards.states import cross_site_events, state_of
+
+from p2pcodistill.consortium.cards.card import Card, full_card
+from p2pcodistill.consortium.study.runs import Study, StudyRun
+from p2pcodistill.core.telemetry.node_events import GroupExited
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
+from p2pcodistill.federated.cross_site.events import ModelTested
+from p2pcodistill.report.study import RUNS_FILE, report_study, show_study
+from p2pcodistill.report.study_results import StudyResults
+
+SITES = ("berlin", "tokyo", "lima")
+ENDED = TrainingEnded(9, True, 0, 1)
+
+
+def card(loss: float, *events: Any) -> Card:
+    begun = [TrainingStarted(0, 9, 10, 1, "cpu", "float32"), Evaluated(9, loss, 0, {"num_rows": 80})]
+    return full_card(state_of("any", [*begun, *events]), 0)
+
+
+def run(
+    number: int, fold: Any, loss: float, *, rate: float = 0.1, lima: Card | None = None, **fields: Any
+) -> StudyRun:
+    """The sites have `loss`, 1 more and 2 more."""
+    cards = {
+        site: card(loss + at, *cross_site_events(site, SITES, base=loss / 10), ENDED)
+        for at, site in enumerate(SITES)
+    }
+    cards |= {"lima": lima} if lima else {}
+    values = {"fold": fold, "rate": rate}
+    return replace(
+        StudyRun(number, f"s-{number}", values, SITES, (), "complete", {}, {}, None, Path("absent"), cards),
+        **fields,
+    )
+
+
+def results(*runs: StudyRun) -> StudyResults:
+    study = Study(
+        name="s",
+        site="berlin",
+        max_runs=20,
+        num_left=9,
+        parameters=("fold", "rate"),
+        replicates=("fold",),
+        is_following=True,
+        runs=runs,
+        lead_file=Path("my site.toml").absolute(),
+    )
+    return StudyResults.of(study)
+
+
+def status(*runs: StudyRun, as_json: bool = False) -> Any:
+    show_study(results(*runs), as_json=as_json, stream=(out := io.StringIO()))
+    return json.loads(out.getvalue()) if as_json else out.getvalue()
+
+
+def folds() -> list[StudyRun]:
+    crashed = card(99, GroupExited(1, None, exception="KeyError"))
+    return [
+        run(1, 0, 1),
+        run(2, 1, 50, lima=crashed, state="incomplete", failures={"lima": "it failed"}),
+        run(3, 2, 3),
+    ]
+
+
+def test_means_are_of_complete_runs_only() -> None:
+    told = status(*folds(), as_json=True)
+    assert [of["figures"]["val_loss"]["mean"] for of in told["runs"]] == [2, None, 4]
+    assert "lima" not in told["runs"][1]["figures"]["val_loss"]["sites"]
+    (group,) = told["groups"]
+    assert (group["runs"], group["num_submitted"], group["parameters"]) == ([1, 3], 3, {"rate": 0.1})
+    assert group["figures"]["val_loss"]["sites"]["lima"] == {"mean": 4, "min": 3, "max": 5}
+    assert group["figures"]["consensus_test_auc"]["mean"] == pytest.approx(0.4)
+    assert group["cross_site"][1]["sites"]["berlin"]["figures"]["auc"] == pytest.approx(0.21)
+
+
+def test_the_lead_sees_why_a_run_is_incomplete_until_and_after_it_is_repeated() -> None:
+    told = status(*folds())
+    assert "mean 0.1 2 of 3 complete 2.000 3.000 4.000 3.000" in " ".join(told.split())
+    assert (
+        "lima: it has failed at step 9 with KeyError" in told and "submit 'my site.toml' --repeat 2" in told
+    )
+    told = status(*folds(), run(4, 1, 2, repeats=2))
+    assert "3 of 3 complete" in told and "KeyError" in told and "--repeat" not in told
+
+
+def test_other_parameters_or_members_are_not_mixed_and_a_fold_counts_once() -> None:
+    more = [
+        run(4, 0, 7, rate=0.2),
+        run(5, 1, 7, members=SITES[:2], without=("lima",)),
+        run(6, 0, 5),
+        run(7, 3, 1, state="cancelled"),
+    ]
+    groups = status(*folds(), *more, as_json=True)["groups"]
+    assert [(of["runs"], of["num_submitted"]) for of in groups] == [([6, 3], 3), ([4], 1), ([5], 1)]
+
+
+def test_a_late_card_or_an_undefined_figure_leaves_no_mean_of_the_rest() -> None:
+    undefined = card(1, ModelTested("own", "lima", "", 60, {"auc": math.nan}), ENDED)
+    for lima, outstanding in ((card(99), ["lima"]), (undefined, [])):
+        told = status(run(1, 0, 1), run(2, 1, 1, lima=lima), as_json=True)
+        assert (told["runs"][1]["outstanding"], told["runs"][1]["figures"]["test_auc"]["mean"]) == (
+            outstanding,
+            None,
+        )
+        auc = told["groups"][0]["figures"]["test_auc"]
+        assert (auc["mean"], auc["sites"]["lima"]["mean"], auc["sites"]["berlin"]["mean"]) == (
+            None,
+            None,
+            0.4,
+        )
+
+
+def test_a_site_without_a_card_sees_its_own_figures(tmp_path: Path) -> None:
+    (tmp_path / "events.jsonl").write_text(
+        "".join(f"{json.dumps(to_record(of))}\n" for of in (Evaluated(9, 0.25, 0, {}), ENDED))
+    )
+    told = status(run(1, 0, 1, cards={}, folder=tmp_path))
+    assert "0.2500" in told and "from lima, tokyo" in told
+
+
+def test_a_script_that_has_changed_between_runs_is_named() -> None:
+    assert "old at lima (run 1); new at lima (run 2)" in status(
+        run(1, 0, 1, lima=Card(script="old")), run(2, 1, 1, lima=Card(script="new"))
+    )
+
+
+@pytest.mark.parametrize("has_runs", [False, True])
+def test_the_report_keeps_the_text_of_the_lead_as_text(tmp_path: Path, has_runs: bool) -> None:
+    runs = [*folds(), run(4, "=<script>\x1b[2J", 0, state="queued", cards={})] if has_runs else []
+    report_study(results(*runs), tmp_path, out := io.StringIO())
+    page = (tmp_path / "report.html").read_text("utf-8")
+    assert "<script" not in page and "\x1b" not in page + out.getvalue()
+    assert ('class="heat' in page) == (tmp_path / "cross-site.csv").exists() == has_runs
+    if has_runs:
+        first, *_, last = csv.DictReader((tmp_path / RUNS_FILE).read_text("utf-8-sig").splitlines())
+        assert [*first.values()] == ["1", "0", "0.1", "complete", "berlin", "val_loss", "1.0"]
+        assert last["parameter fold"].startswith("'=")
