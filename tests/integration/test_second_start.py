@@ -11,6 +11,7 @@ from helpers.ports import free_ports
 
 from p2pcodistill.core.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.core.group.job.key import JobKey
+from p2pcodistill.report.federation import read_overview
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.terminal.status import SiteStatus
 from p2pcodistill.simulation.reporting import report_runs
@@ -155,3 +156,30 @@ async def test_a_baseline_gives_the_verdict_and_changes_no_file(sites, monkeypat
     for text in (last_lines, report.getvalue(), (berlin.run_folder / "report.html").read_text()):
         assert "site berlin ended better than alone" in text and "No site has told" not in text
         assert ("only holds if" in text) == is_asked_later
+
+
+def members_in(folder):
+    return read_overview(folder, SiteStatus.read(folder).state).members
+
+
+async def test_a_gain_reaches_the_other_site_and_a_crash_has_its_exact_step(sites, monkeypatch):
+    monkeypatch.chdir(sites.folder)
+    script = TRAIN.replace(
+        "    time.sleep(0.1)", "    assert site.number == 0 or codistiller.num_steps < 7 or not sys.argv[1:]"
+    )
+    (sites.folder / "train.py").write_text(script + "codistiller.log(val_loss=loss_of(model), num_rows=1000)")
+    group, cards = {"script": "train.py", "max_restarts": 0}, {"fields": ["gain", "failure"]}
+    berlin, lagos = sites.make(
+        "berlin", "lagos", group=group, cards=cards, linger_s=600.0, **WAYS["averaging"]
+    )
+    berlin.set(trains_baseline=True)
+    await sites.start_together(berlin, lagos)
+    assert (await berlin.wait(), await lagos.wait()) == (0, 0), berlin.log() + lagos.log()
+    here, there = members_in(berlin.run_folder)[0], members_in(lagos.run_folder)[0]
+    assert there.card.gain == here.card.gain and there.verdict
+    assert there.evidence in dict(SiteStatus.read(berlin.run_folder).lines())["gain"]
+
+    lagos.set(run="crash", run_folder="crash", linger_s=0.0, group=group | {"script_arguments": ["--crash"]})
+    await lagos.start()
+    assert await lagos.wait() == 3, lagos.log()
+    assert members_in(sites.folder / "crash")[1].failure == "failed at step 7 with AssertionError"

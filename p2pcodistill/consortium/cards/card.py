@@ -6,6 +6,7 @@ A card is its signer's own claim. Its texts and numbers are bounded here, and ma
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, TypeAlias
 
@@ -249,8 +250,12 @@ def _gain_of_script(state: SiteState) -> dict[str, Any] | None:
     compared = state.script_compared
     if compared is None or compared.why or "val_loss" not in compared.together.keys() & compared.alone.keys():
         return None
+    scores = state.scores
+    is_of_scores = not scores.is_outdated and math.isclose(
+        compared.together["val_loss"], scores.figures.get(LOSS, math.nan), rel_tol=1e-4
+    )
     return {
-        "num_rows": None if state.scores.is_outdated else state.scores.num_rows,
+        "num_rows": scores.num_rows if is_of_scores else None,
         "metric": LOSS,
         "loss_name": "validation loss",
         "alone": _rounded(compared.alone["val_loss"]),

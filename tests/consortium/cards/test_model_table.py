@@ -124,8 +124,9 @@ def test_the_gain_of_a_script_needs_a_fair_comparison_on_enough_known_rows() -> 
     assert tokyo.verdict == "lost" and "0.500 against 0.400 alone" in tokyo.evidence
     unfair = [*logged, replace(compared, verdict="unknown", why="the seeds differ")]
     of_other_rows = [*logged, Evaluated(9, 0.5, 0, {}, is_logged=False), compared]
+    of_validate = [*logged, replace(compared, together={"val_loss": 0.7})]
     extended = [*logged, compared, Evaluated(19, 0.3, 0, {"num_rows": 80})]
-    assert [sent("a", events).gain for events in (unfair, of_other_rows, extended)] == [None] * 3
+    assert [sent("a", events).gain for events in (unfair, of_other_rows, of_validate, extended)] == [None] * 4
     assert "the seeds differ" in gain_in_words(state_of("a", unfair))
     assert "lost" in gain_in_words(state_of("a", of_other_rows))
 
