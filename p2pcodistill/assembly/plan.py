@@ -92,7 +92,10 @@ class SitePlan(CorePlan[NodeConfig]):
     def __init__(self, config: NodeConfig, *, base_folder: Path) -> None:
         super().__init__(config, base_folder=base_folder)
         self.script_digest = digest_script(self.script, config.group.module)
-        self.logged_at_start["script_digest"] = self.script_digest
+        self.logged_at_start |= {
+            "script_digest": self.script_digest,
+            "testing_members": [*config.testing_members],
+        }
         config.require_script_for_cross_site()
         if config.cross_site:  # any member may then pass the kept weights on to any other
             self.revocable_students = (*self.training_members, *config.testing_members)

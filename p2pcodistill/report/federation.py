@@ -29,7 +29,8 @@ def read_overview(folder: Path, state: SiteState) -> Overview:
         raise RunFolderError(f"cannot read the members and cards in {folder}: {error!r}") from None
     cards = read_cards({each.signer: each for each in statements if each.topic == TOPIC_NAME})
     relays = sorted((state.connected_peers | state.last_peers).difference(names))
-    overview = Overview.of(run, [*names, *relays], state, cards, time.time())
+    overview = Overview.of(run, [*names, *state.testing_members, *relays], state, cards, time.time())
+    overview = replace(overview, relays=tuple(name for name in relays if name not in state.testing_members))
     return replace(overview, lacks_baseline=False) if (folder / BASELINE_FOLDER).is_dir() else overview
 
 
@@ -37,6 +38,7 @@ def overview_lines(overview: Overview) -> Iterator[str]:
     """For people: a few lines for each member, then who gained and who contributed."""
     for member in overview.members:
         step = f", step {member.step}" if member.step and not overview.is_exact else ""
+        step = ", only tests" if member.name in overview.testing_members else step
         lacking = ", no card" if overview.has_cards and not member.card else ""
         yield f"{member.name}{' (here)' if member.is_here else ''}: {member.state}{step}{lacking}"
         linked = [

@@ -150,6 +150,7 @@ class CardService(Service[NodeConfig, SiteState]):
         cards = read_cards(self.site.gossip.statements.newest(TOPIC_NAME))
         members = tuple(self.site.role.members)
         overview = Overview.of(self._config.run, members, node.state, cards, time.time())
+        overview = replace(overview, relays=self._config.relay_members)
         if self._config.uses_task:
             overview = replace(overview, examples=self._config.task.examples_name)
         return render_page(overview)

@@ -197,6 +197,9 @@ class Overview:
     examples: str = "rows"
     """What the task calls its examples."""
     consensus: ConsensusSaved | None = None
+    testing_members: tuple[str, ...] = ()
+    relays: tuple[str, ...] = ()
+    """The members that only relay."""
 
     @classmethod
     def of(
@@ -227,6 +230,7 @@ class Overview:
             state.is_exact,
             state.lacking_in_words,
             consensus=state.consensus,
+            testing_members=state.testing_members,
         )
 
     @property
@@ -253,6 +257,8 @@ class Overview:
             )
         by_verdict: dict[str, list[str]] = {}
         for member in self.members:
+            if member.name in self.testing_members:
+                continue
             unknown = "still training alone" if member.trains_baseline else "not known"
             by_verdict.setdefault(member.verdict or unknown, []).append(member.name)
         parts = [f"{verdict}: {', '.join(names)}" for verdict, names in sorted(by_verdict.items())]
@@ -287,7 +293,7 @@ class Overview:
                 + (f" It is the same at {where}." if len(same) > 1 else "")
             )
         tests = {of.name: of.card.test for of in self.members if of.card and of.card.test}
-        if tests and (silent := [of.name for of in self.members if of.name not in tests]):
+        if tests and (silent := [of.name for of in self.members if of.name not in (*tests, *self.relays)]):
             notes.append(
                 f'No test figures have come from {", ".join(silent)}. A site tells them at its end, if it has "test" in '
                 "cards.fields and at least cards.min_rows test rows."
@@ -349,6 +355,8 @@ def _seen(state: SiteState, name: str) -> str:
 
 def _lacks_baseline(state: SiteState) -> bool:
     if not state.has_finished or state.privacy is not None or state.script_compared is not None:
+        return False
+    if state.site in state.testing_members:
         return False
     if (compared := state.scores.compared) is not None:
         return "lone" not in compared.losses

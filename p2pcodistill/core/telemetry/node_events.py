@@ -30,6 +30,7 @@ class NodeStarted(Event):
     distant_members: list[str] = field(default_factory=list)
     """Members that train and are no neighbours; the first of them, if there are many."""
     script_digest: str | None = None
+    testing_members: list[str] = field(default_factory=list)
     only_tests: bool = False
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, NodeStarted, NodeStopped
 from p2pcodistill.core.telemetry.state.site import CoreState, printable
+from p2pcodistill.core.telemetry.training_events import TrainingRefused
 from p2pcodistill.core.words import counted
 from p2pcodistill.federated.cross_site.events import (
     GLOBAL,
@@ -40,13 +41,18 @@ class CrossSiteStatus(CoreState):
     untested: dict[str, ModelNotTested] = field(default_factory=dict)
     consensus: ConsensusSaved | None = None
     kept_awaited: KeptWeightsAwaited | None = None
+    testing_members: tuple[str, ...] = ()
+    _of_last_launch: tuple[dict[str, Cell], ConsensusSaved | None] | None = None
 
     def take(self, event: Event) -> None:
         """See `CoreState`."""
         super().take(event)
         match event:
             case GroupJoined():  # it will end with other models, or test them again
+                self._of_last_launch = self.tested, self.consensus
                 self.tested, self.untested, self.consensus = {}, {}, None
+            case TrainingRefused() if self._of_last_launch is not None:
+                self.tested, self.consensus = self._of_last_launch
             case ModelTested(kind, owner):
                 self.untested.pop(model := model_in_words(kind, owner), None)
                 self.tested[model] = Cell(kind, owner, event.digest, event.num_rows, {**event.figures})
@@ -57,7 +63,9 @@ class CrossSiteStatus(CoreState):
                 self.consensus = event
             case KeptWeightsAwaited():
                 self.kept_awaited = event if event.members else None
-            case GroupExited() | NodeStarted() | NodeStopped():
+            case NodeStarted():
+                self.testing_members, self.kept_awaited = tuple(event.testing_members), None
+            case GroupExited() | NodeStopped():
                 self.kept_awaited = None
 
     @property

@@ -22,14 +22,21 @@ from p2pcodistill.consortium.cards.card import MAX_CARD_BYTES, Card, allowed_car
 from p2pcodistill.consortium.cards.model_table import LINE_CHARS, TABLE_FILE
 from p2pcodistill.consortium.cards.overview import Overview
 from p2pcodistill.consortium.cards.page import render_page
-from p2pcodistill.core.telemetry.node_events import GroupExited
+from p2pcodistill.core.gossip.messages import Statement
+from p2pcodistill.core.statement_store import StatementStore
+from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, NodeStarted
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.state.saving import saved
-from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
+from p2pcodistill.core.telemetry.training_events import (
+    Evaluated,
+    TrainingEnded,
+    TrainingRefused,
+    TrainingStarted,
+)
 from p2pcodistill.federated.cross_site.events import ConsensusSaved, ModelNotTested, ModelTested
 from p2pcodistill.report.against_alone import against_alone
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.federation import overview_lines
+from p2pcodistill.report.federation import overview_lines, read_overview
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.model_tables import tables_of_arms, write_tables
 from p2pcodistill.report.site_baseline import baseline_lines
@@ -225,3 +232,20 @@ def test_a_stored_card_of_a_script_opens() -> None:
     ]
     assert notices.failure_in_words(card) == "failed at step 9 with KeyError"
     assert (card.script, card.gain.verdict, card.progress.consensus) == ("0123456789ab", "worse", "c0" * 8)
+
+
+def test_a_new_launch_voids_the_table_unless_it_is_refused() -> None:
+    again = [*three_sites()["tokyo"], GroupJoined()]
+    assert sent("tokyo", again).test is None
+    assert sent("tokyo", [*again, TrainingRefused(1)]).test == sent("tokyo", again[:-1]).test
+
+
+def test_a_member_that_only_tests_keeps_its_column_after_it_has_left(tmp_path: Path) -> None:
+    events = three_sites()
+    (tmp_path / "config.json").write_text(json.dumps({"run": "run", "members": OWNERS}))
+    StatementStore(tmp_path / "store").keep(
+        Statement("card", "lima", 1, sent("lima", events["lima"]).encode(), bytes(64))
+    )
+    started = NodeStarted("berlin", "run", "", 1, ["tokyo"], 1, testing_members=["lima"])
+    overview = read_overview(tmp_path, state_of("berlin", [started, *events["berlin"]]))
+    assert overview.model_table.sites == ("berlin", "lima")
