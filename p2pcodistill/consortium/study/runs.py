@@ -53,6 +53,8 @@ class Study:
     is_following: bool
     """Whether the site's node is running. Otherwise, all of this may be out of date."""
     runs: tuple[StudyRun, ...]
+    lead_file: Path | None = None
+    """What to give `submit`; None if this site's key cannot sign."""
 
 
 def is_study(folder: Path) -> bool:
