@@ -17,6 +17,7 @@ from p2pcodistill.consortium.study.runs import StudyRun
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.words import counted
 from p2pcodistill.errors import escaped
+from p2pcodistill.federated.cross_site.events import OWN
 from p2pcodistill.federated.cross_site.status import figure_in_words
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import ABSENT
@@ -131,7 +132,11 @@ def _table(results: StudyResults, figure: str) -> FittedTable:
     by_column = iter(zip(*rows, strict=True))
     columns = [Column(heading, next(by_column), is_text=True) for heading in texts]
     columns += [Column(site, next(by_column), leaves=-index) for index, site in enumerate(sites)]
-    columns.append(Column("mean of\nthe sites", next(by_column), leaves=1))
+    counts = {len(result.figures[figure]) for result in results.runs if result.mean(figure) is not None}
+    whom = (
+        counted(counts.pop(), "site") if len(counts) == 1 else "the sites"
+    )  # a terminal may lack room for some
+    columns.append(Column(f"mean of\n{whom}", next(by_column), leaves=1))
     titles = (title.format(figure.removeprefix(of)) for of, title in _TITLES.items() if figure.startswith(of))
     return FittedTable(next(titles, "Runs"), columns, ends=frozenset(ends))
 
@@ -160,6 +165,14 @@ def _notes(results: StudyResults) -> Iterator[str]:
         yield (
             f'No figures have come from {", ".join(silent)}. A site tells them if it has "scores" or "test" in '
             "cards.fields, and its script tells of at least cards.min_rows rows."
+        )
+    training = {
+        site for of in complete for site, cells in of.cells.items() if any(cell.kind == OWN for cell in cells)
+    }
+    if silent := sorted(training.difference(*(of.figures.get("val_loss", ()) for of in complete))):
+        yield (
+            f'The validation figures lack {", ".join(silent)}. A site tells them if it has "scores" in cards.fields, and '
+            "its script calls codistiller.log(val_loss=..., num_rows=...) with at least cards.min_rows rows."
         )
 
 

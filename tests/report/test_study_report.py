@@ -149,3 +149,9 @@ def test_the_report_keeps_the_text_of_the_lead_as_text(tmp_path: Path, has_runs:
         first, *_, last = csv.DictReader((tmp_path / RUNS_FILE).read_text("utf-8-sig").splitlines())
         assert [*first.values()] == ["1", "0", "0.1", "complete", "berlin", "val_loss", "1.0"]
         assert last["parameter fold"].startswith("'=")
+
+
+def test_a_mean_says_whose_validation_it_lacks() -> None:
+    lima = run(1, 0, 1).cards["lima"].model_copy(update={"scores": None})
+    told = status(run(1, 0, 1, lima=lima))
+    assert "2 sites" in told and "lack lima" in told
