@@ -19,6 +19,7 @@ _MODULES = (
     "learning.natural_sites",
     "learning.photos",
     "learning.photo_graphs",
+    "learning.weak_links",
     "learning.unlike_sites",
     "learning.written_text",
     "learning.skewed_labels",
@@ -60,6 +61,7 @@ BENCHMARKS = {module.rpartition(".")[2]: f"benchmarks.{module}" for module in _M
 _ONLY_IF_NAMED = (
     "natural_sites",
     "photo_graphs",
+    "weak_links",
     "head_membership",
     "fragment_turns",
     "large_fine_tuning",
@@ -69,6 +71,7 @@ _WITH_ARGUMENTS = (
     "natural_sites",
     "photos",
     "photo_graphs",
+    "weak_links",
     "averaging_memory",
     "slow_links",
     "wan_goodput",

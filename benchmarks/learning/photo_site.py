@@ -9,6 +9,7 @@ import json
 import statistics
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -51,12 +52,12 @@ class PhotoSite(Learner):
         self._result.write_text(json.dumps(self.accuracies(*self._test_set) | more))
 
 
-def worker() -> None:
+def worker(make_site: Callable[[Path], PhotoSite] = PhotoSite) -> None:
     """Train under a node. The sites begin together, and a slow one keeps to its share of the others' steps.
 
     A pause of a fixed length would not give that share, since the sites compete for the cores."""
     result = Path(sys.argv[1])
-    site = PhotoSite(result)
+    site = make_site(result)
     own = result.with_suffix(".steps")  # it has a byte for each step
     others = {each.with_suffix(".steps") for each in result.parent.glob("*.npz")} - {own}
     slowness, num_steps = site.settings["slowness"], site.settings["num_steps"]
@@ -72,11 +73,11 @@ def worker() -> None:
     site.test()
 
 
-def flower_client(result: Path, address: str) -> None:
+def flower_client(result: Path, address: str, make_site: Callable[[Path], PhotoSite] = PhotoSite) -> None:
     """Train for one interval in each round, and keep the optimizer's state. The last round only brings the final model."""
     from benchmarks.learning.flower_peer import take_part
 
-    site = PhotoSite(result)
+    site = make_site(result)
     buffers = [each for each in site.model.buffers() if each.is_floating_point()]
     arrays = [each.detach().numpy() for each in (*buffers, *site.model.parameters())]
     num_steps, interval_steps = site.settings["num_steps"], site.settings["interval_steps"]

@@ -57,6 +57,8 @@ class Job:
     has_own_seeds: bool = False
     rate: float = cifar10.Learner.learning_rate
     momentum: float = 0.0
+    width: int = 0
+    """Of the layers that `wide_photo_site` adds."""
 
     @property
     def sites(self) -> tuple[str, ...]:
@@ -135,6 +137,7 @@ def deal(folder: Path, data: dict[str, Any], job: Job, seed: int, *, pools: bool
             num_steps=job.num_steps,
             interval_steps=job.interval_steps,
             slowness=1 if index else job.slowness,
+            width=job.width,
             step_ms=job.step_ms[index > 0],
         )
 

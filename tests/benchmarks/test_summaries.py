@@ -22,6 +22,7 @@ NO_BENCHMARKS = {
     "flower_peer",
     "natural_site",
     "photo_site",
+    "wide_photo_site",
     "hivemind_peer",
     "topologies",
     "torchft_peer",
