@@ -217,7 +217,7 @@ def test_what_each_update_changes_is_shared_also_in_a_launch_that_only_finishes(
 
 
 def test_a_state_of_0_8_0_says_what_is_trained_without_a_gradient() -> None:
-    state = torch.load(Path(__file__).parent / "golden" / "steady-buffer-0.8.0.pt", weights_only=True)
+    state = torch.load(Path(__file__).with_name("stored-state-0.8.0.pt"), weights_only=True)
     resumed = Member("berlin", MemoryBoard(), with_threshold("buffer"), state=state)
     assert unpack(resumed.codistiller.state_dict())["global_model"]["trained_without_gradient"] == [
         "threshold"
