@@ -33,6 +33,7 @@ from p2pcodistill.federated.cross_site.events import (
     ModelTested,
 )
 from p2pcodistill.federated.cross_site.folder import CrossSiteFolder, CrossSiteSpec
+from p2pcodistill.federated.cross_site.status import model_in_words
 
 Test: TypeAlias = Callable[[Any], tuple[Mapping[str, Any], Any] | None]
 """`test(model)` returns named figures, and the number of rows that they were measured on."""
@@ -129,9 +130,7 @@ class Tester:
             except (ConfigError, MalformedError) as caught:
                 error = caught
             except (Exception, SystemExit) as caught:
-                _logger.warning(
-                    "test has failed on the %s model%s", kind, owner and f" of {owner}", exc_info=True
-                )
+                _logger.warning("test has failed on %s", model_in_words(kind, owner), exc_info=True)
                 error = RuntimeError(f"test has raised {type(caught).__name__}: {caught}")
             has_failed = has_any_failed(context.ranks, error)
         if has_failed:
@@ -145,7 +144,7 @@ class Tester:
         """Say why there are no figures of this model."""
         if self.test is not None and not self._context.ranks.rank:
             line = reason.partition("\n")[0][:_MAX_REASON_CHARS].encode(errors="replace").decode()
-            _logger.warning("the %s model%s was not tested: %s", kind, owner and f" of {owner}", line)
+            _logger.warning("the site could not test %s: %s", model_in_words(kind, owner), line)
             self._context.report(ModelNotTested(kind, owner, line))
 
 

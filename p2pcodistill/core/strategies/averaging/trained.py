@@ -109,6 +109,11 @@ class TrainedTensors:
             self._tell()
         return self.names()
 
+    def names_ever_trained(self) -> set[str]:
+        """The `last_names`, and the weights that have had a gradient. These may be frozen by now, or never move, as a bias
+        before batch norm."""
+        return {*self.last_names(), *self._with_gradient()}
+
     def _tell(self) -> None:
         """Name each tensor once: early in a launch, or at its end if it has been frozen in between."""
         floats, trained = floats_of(self._part).keys(), {*self._names()}
