@@ -1,11 +1,14 @@
 """Real sites with `--cross-site`: one consensus, and a table whose cells are what the saved files give."""
 
 import asyncio
+import json
 import runpy
 
 import pytest
 import torch
 from safetensors.torch import load_file
+
+from p2pcodistill.cli.commands import main
 
 TRAIN = """
 import os, sys, torch, p2pcodistill
@@ -104,8 +107,10 @@ def check_consensus_and_cells(made):
     check_cells(made, files | {"": paths[0]})
 
 
-async def test_four_sites_on_a_ring_and_a_fifth_that_only_tests(make):
-    *training, external = made = make("a", "b", "c", "d", "external", topology="ring")
+async def test_four_sites_on_a_ring_and_a_fifth_that_only_tests(make, capsys):
+    *training, external = made = make(
+        "a", "b", "c", "d", "external", topology="ring", cards={"fields": ["progress", "test"]}
+    )
     for site, way in zip(training, ("ddp", "fsdp"), strict=False):
         site.set(group={"num_ranks": 2, "script_arguments": [way]})
     for site in training:
@@ -116,6 +121,11 @@ async def test_four_sites_on_a_ring_and_a_fifth_that_only_tests(make):
     await end(*made)
     check_consensus_and_cells(made)
     assert not training[0].all("peer-connected", peer="c") and not external.all("frame-published")
+    tables = []
+    for site in made:
+        main(["status", str(site.run_folder), "--all", "--json"])
+        tables.append(json.loads(capsys.readouterr().out)["cross_site"])
+    assert tables == [tables[0]] * len(made) and "external" in str(tables[0])
 
 
 async def test_a_site_that_is_killed_in_its_ending_keeps_the_weights_that_it_has_sent(make):

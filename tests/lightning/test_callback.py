@@ -311,3 +311,14 @@ def test_a_verdict_is_about_the_best_checkpoint_if_that_is_kept(
     last = [event for event in exchange.events if isinstance(event, Evaluated)][-1]
     assert (last.step, last.val_loss) == (4, 2.0 if monitor else 4.0)
     assert any("best checkpoint" in getattr(event, "why", "") for event in exchange.events) == bool(monitor)
+
+
+def test_a_test_gets_the_best_checkpoint_and_not_the_last_weights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = lightning.pytorch.callbacks.ModelCheckpoint(tmp_path / "best", monitor="val_accuracy", mode="max")
+    callback = integration.Codistillation(test=lambda module: ({"weight": module.layer.weight[0, 0]}, 1))
+    model = fit(exchange := ScriptedExchange(), tmp_path, monkeypatch, callback, first, max_epochs=2)
+    (own,) = (event for event in exchange.events if event.name == "model-tested")
+    saved = torch.load(first.best_model_path, weights_only=True)["state_dict"]["layer.weight"]
+    assert own.figures["weight"] == saved[0, 0] != model.layer.weight[0, 0]

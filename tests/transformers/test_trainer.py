@@ -897,3 +897,18 @@ def test_dropout_does_not_raise_a_teachers_weight_on_training_batches(site: Site
     trainer.train()
     (fit,) = site.all(TeachersWeighed)
     assert (fit.batches, fit.weights) == ("training", {"tokyo": 0.0}), "a twin adds nothing"
+
+
+def test_a_test_may_use_the_trainer_and_is_not_taken_for_a_validation(site: Site, tmp_path: Path) -> None:
+    rows = texts(list, 24)
+
+    def test(_: nn.Module) -> tuple[dict[str, float], int]:
+        return {"loss": trainer.evaluate(rows[16:])["eval_loss"]}, 8
+
+    options = arguments(tmp_path, learning_rate=0.01, eval_strategy="steps")
+    trainer = Trainer(lora(), options, train_dataset=rows[:8], eval_dataset=rows[8:16])
+    integration.codistil(trainer, test=test)
+    trainer.train()
+    (own,) = trainer.codistiller.tested
+    assert own in site.events and own.figures["loss"] not in [each.val_loss for each in site.all(Evaluated)]
+    assert own.figures == test(trainer.model)[0]
