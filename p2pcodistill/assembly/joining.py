@@ -102,8 +102,8 @@ def join(
 
     Under a node, SIGTERM sets `Codistiller.stop_requested` from now on, unless the script handles that signal itself.
 
-    `optimizer`, `weight`, `class_counts` and `num_steps` are for a site whose file has the table `[global_model]`. With
-    `[privacy]`, the last three are not used.
+    `optimizer`, `weight` and `class_counts` are for a site whose file has the table `[global_model]`. With `[privacy]`, a
+    global model uses neither the last two nor `num_steps`.
 
     Args:
         model: The student, on its device. It may be wrapped, as by DDP, before or after. A sharded model has to be sharded
@@ -148,7 +148,8 @@ def join(
         strategies: Ways of learning of your own (see `Strategy`), besides those that the site's file selects.
         weight: The site's number of training examples, unless `[global_model]` gives one. Without either, it is 1.
         class_counts: The training examples of each class, for `Codistiller.correct`.
-        num_steps: The updates that the site will make. Give it if sites make different numbers of them.
+        num_steps: The updates that the site will make; with early stopping, your best guess. Sites that average, wait or
+            train a global model are compared by their share of these steps. The default burn-in follows from them, too.
         num_tokens: The tokens that all members together train on, unless `[global_model]` gives them. They replace
             `num_steps`: train until `Codistiller.progress` is 1. Without a global model, they are the site's own.
         private: The site's private rows. Pass it if the site's file has the table `[privacy]`, and only then.

@@ -417,6 +417,6 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
         table = override(table, [f"{way}.wait_s={options.wait}"])
         # Earlier releases had `global_model.wait_s`, so that key is no consent to more exchanges. The flag is.
         keys = table.get("codistillation", {})
-        if options.wait and isinstance(keys, dict) and CHOSEN_PACE.isdisjoint(keys):
+        if options.wait and way == "global_model" and isinstance(keys, dict) and CHOSEN_PACE.isdisjoint(keys):
             table = override(table, [f"codistillation.min_exchanges={USUAL_MIN_EXCHANGES}"])
     return table, base_folder, source

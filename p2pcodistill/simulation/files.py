@@ -35,6 +35,7 @@ from typing import Any, TypeAlias
 import tomli_w
 
 from p2pcodistill.assembly.config import NodeConfig, PeerConfig, TrainingConfig
+from p2pcodistill.core.config.codistillation import CHOSEN_PACE
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.runfolder import SCENARIO_FILE as SCENARIO_FILE
@@ -160,12 +161,11 @@ def scenario_toml(scenario: ScenarioConfig) -> str:
             table["data"].pop(key, None)
     # There can be thousands of links, and files have a maximum size.
     table["links"] = [link.model_dump(mode="json", exclude_defaults=True) for link in scenario.links]
-    for arm, entry in zip(scenario.arms, table["arms"], strict=True):
-        # Its default follows from other keys, which look chosen once they are written out.
-        if (
-            least := scenario.of_arm(arm).codistillation.min_exchanges
-        ) != scenario.codistillation.min_exchanges:
-            entry["codistillation"]["min_exchanges"] = least
+    if any(scenario.of_arm(arm).codistillation.wait_s for arm in scenario.arms):
+        for key in (
+            CHOSEN_PACE - scenario.codistillation.model_fields_set
+        ):  # written out, they would look chosen
+            table["codistillation"].pop(key, None)
     table["arms"] = [
         {key: value for key, value in arm.items() if value != {} or key == "global_model"}
         for arm in table["arms"]

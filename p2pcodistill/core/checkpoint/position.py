@@ -1,6 +1,7 @@
-"""What the checkpoints of a site that waits for its neighbours tell of its progress.
+"""What a site that waits for its neighbours tells of its progress: a `Position` in each checkpoint, and its `Pace` in
+between.
 
-It travels as the tensor `METADATA`, which is no part of the schema, so that releases without waiting pass over it
+A position travels as the tensor `METADATA`, which is no part of the schema, so that releases without waiting pass over it
 in a whole checkpoint. They refuse a checkpoint in fragments that has it.
 """
 
@@ -18,6 +19,7 @@ from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
 
 _LAYOUT = struct.Struct("<4sdd?")
 _MAGIC = b"pos1"
+_PACE_LAYOUT = struct.Struct("<dddd?")
 POSITION_BYTES = _LAYOUT.size
 
 
@@ -26,7 +28,7 @@ class Position(NamedTuple):
 
     progress: float
     interval: float
-    """The time between two exchanges."""
+    """The usual time between two exchanges."""
     is_last: bool
 
     def add_to(self, snapshot: Snapshot) -> Snapshot:
@@ -44,3 +46,29 @@ class Position(NamedTuple):
         magic, progress, interval, is_last = _LAYOUT.unpack(bytes(note.tolist()))
         is_valid = magic == _MAGIC and 0 <= progress < math.inf and 1e-12 < interval <= 1
         return cls(progress, interval, is_last) if is_valid else None
+
+
+class Pace(NamedTuple):
+    """All numbers are fractions of the site's run."""
+
+    progress: float
+    published: float
+    """The progress at its last exchange."""
+    interval: float
+    """The present time between two exchanges: shorter than usual at the start, and longer on a weak link."""
+    shortest: float
+    """The shortest interval that the site can follow."""
+    is_last: bool
+
+    def encode(self) -> bytes:
+        """What `gossip.messages.Pace` carries."""
+        return _PACE_LAYOUT.pack(*self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> Pace | None:
+        """The pace in a peer's bytes, to which later releases may add; None for anything else."""
+        if len(data) < _PACE_LAYOUT.size:
+            return None
+        pace = cls(*_PACE_LAYOUT.unpack_from(data))
+        is_valid = all(0 <= each < math.inf for each in pace) and 1e-12 < pace.shortest <= 1
+        return pace if is_valid else None

@@ -53,6 +53,19 @@ class Inbox:
         }
 
 
+@dataclass(frozen=True, slots=True)
+class Links:
+    """What is on its way. Neighbours before 0.8.0 do not appear here, nor do those without a session."""
+
+    paces: Mapping[str, bytes] = field(default_factory=dict)
+    """What each teacher has last given to `tell_pace`."""
+    lacking: Sequence[str] = ()
+    """The students that this site's last checkpoint has yet to reach."""
+    fetching: Sequence[str] = ()
+    """The teachers of which this site is fetching one."""
+    num_students: int = 0
+
+
 class Exchange(Protocol):
     """A group's connection to its neighbours. Nothing here waits for the network."""
 
@@ -77,6 +90,20 @@ class Exchange(Protocol):
 
     def close(self) -> None:
         """Deliver everything published and reported, then end. Safe to call twice."""
+
+
+@runtime_checkable
+class PacedExchange(Protocol):
+    """An exchange that knows its links. On any other, checkpoints are published as planned."""
+
+    def tell_pace(self, data: bytes) -> None:
+        """Rank 0: pass a few bytes on to the students, ahead of any frames. Never blocks."""
+
+    def allow_frames(self, duration_s: float, min_bytes: int) -> None:
+        """Rank 0: a delta frame only gets coarser if it would take longer than this, and has more than `min_bytes`."""
+
+    def links(self) -> Links:
+        """Rank 0, once it has called `tell_pace`, if only with no bytes."""
 
 
 @runtime_checkable

@@ -1,8 +1,14 @@
 """With `codistillation.wait_s`, a site waits for its teachers: for their first checkpoints, whenever it is ahead of them,
 and for their last weights.
 
-Sites cannot wait for each other in a circle. Each tells its progress at least once an interval, and only waits for one
-that has told more than an interval less than its own. So the site that has told the least never waits.
+In between, it waits for their progress, and not for their weights. It only stands still for a transfer if the run would
+otherwise get too few exchanges, or if that takes no more than a moment (see `deliveries`).
+
+Sites cannot wait for each other in a circle. Nodes finish a transfer whether or not anybody trains, and a site that is held
+still loads checkpoints, and makes an exchange that it has put off. So all waits for transfers end. After that, each site
+that is held has told its exact progress, and has a checkpoint that is less than an interval old. A site only waits for one
+that has told less than its own progress or, before 0.8.0, whose checkpoint is more than an interval behind. So the site
+with the least progress never waits.
 
 A site must not look gone to those that wait for it. So it publishes at the latest after half of its limit, and makes one
 step for that if it is waiting itself.
@@ -14,21 +20,26 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from p2pcodistill.core.checkpoint.initial_weights import tells_last
+from p2pcodistill.core.codistill.deliveries import Deliveries
 from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.run_clock import RunClock
-from p2pcodistill.core.telemetry.training_events import TeachersAwaited, WaitEnded
+from p2pcodistill.core.telemetry.training_events import TeachersAwaited, WaitEnded, WorkerWarned
+from p2pcodistill.core.words import named
 
 MAX_LEAD_EXCHANGES = 1.25
-"""A site trains on for a quarter of an interval while a neighbour's checkpoint is due. More would hide slower transfers, but
-late means teach less."""
+"""A site never waits for a teacher whose loaded checkpoint is at most so many intervals behind."""
+MAX_LEAD_OVER_PACE = 0.5
+"""Nor for one that has told a progress so near to its own. Sites tell it four times an interval, and it has to travel."""
+MIN_TOLD_COST_S = 10.0
+_LONG_WAIT_S = 60.0
 _MAX_LEAD_WITH_SIGNS = 2.01
 
 
 @dataclass(slots=True)
 class _Silence:
-    """The site has `waited_s`, perhaps in several waits, for a teacher to get beyond the `furthest` checkpoint that is
-    loaded, or the highest step that it has announced."""
+    """The site has `waited_s`, perhaps in several waits, for a teacher to get beyond the `furthest` progress that it has
+    told, or the highest step that it has announced."""
 
     furthest: float | None = None
     announced_step: int = -1
@@ -38,34 +49,80 @@ class _Silence:
 class Waiting:
     """Whom the student of `context` waits for. All ranks make the same calls, and the clock of rank 0 counts."""
 
-    def __init__(self, context: Context, run_clock: RunClock, rounds: TeacherRounds) -> None:
+    def __init__(
+        self, context: Context, run_clock: RunClock, rounds: TeacherRounds, deliveries: Deliveries
+    ) -> None:
         self._bank, self._ranks, self._limits = context.teachers, context.ranks, context.limits
         self._wait_s, self._report, self._now_s = context.config.wait_s, context.report, context.clock
-        self._clock, self._rounds = run_clock, rounds
+        self._clock, self._rounds, self._deliveries = run_clock, rounds, deliveries
+        self._fewest = context.config.fewest_exchanges
         self._absent: dict[str, float | None] = {}  # not waited for until they get further than this
+        self._unconfirmed: dict[str, int] = {}  # nor are their links, until they complete more exchanges
         self._silences: dict[str, _Silence] = {}
         self._awaited: list[str] = []
         self._polled_s = 0.0
         self._began_s: float | None = None
-        self._is_end = False
+        self._phase = ""
+        self._uses_grace = self._has_told_cost = False
+        self._first: tuple[int, float] | None = None  # the step and time of the first update
+        self._waited_s = self._waited_for_link_s = 0.0  # in all, and since the last exchange
+        self._last_slow_exchange = -1  # the number of the last one for which the site has stood still
+        self._slow_links: set[str] = set()
 
     def holds(self, step: int) -> bool:
         """After `step` updates: whether to `poll` before the next."""
+        self._first = self._first or (step, self._now_s())
+        if self.behind(step):
+            self._deliveries.look(step)
         return self._began_s is not None or bool(self.behind(step))
 
+    def step_s(self, step: int) -> float | None:
+        """By this rank's time: how long an update takes without waiting; None until the second."""
+        if self._first is None or step <= self._first[0]:
+            return None
+        return (self._now_s() - self._first[1] - self._waited_s) / (step - self._first[0])
+
     def behind(self, step: int) -> list[str]:
-        """The teachers that the next update has to wait for. One that is far behind has to catch up by itself."""
-        clock, versions = self._clock, self._bank.versions
-        if not self._wait_s or clock.published is None:
+        """The neighbours that the next update has to wait for."""
+        if not self._wait_s or self._clock.published is None:
             return []
+        return [name for name in self.training() if self._reason(name, step)] or self._undelivered(step)
+
+    def _reason(self, name: str, step: int) -> str:
+        """Why the site waits for this teacher; empty if it does not. One that is far behind has to catch up by itself."""
+        clock, version, pace = self._clock, self._bank.versions.get(name), self._clock.paces.get(name)
+        if version is None:
+            return "start"
+        lead, interval = clock.lead(name, version.step, step), clock.interval_with(name, step)
+        is_due = MAX_LEAD_EXCHANGES * interval < lead <= clock.far(name, step)
+        if pace is None:
+            return "pace" if is_due else ""
+        if pace.is_last or lead <= MAX_LEAD_EXCHANGES * clock.planned_with(name, step):
+            return ""
+        if MAX_LEAD_OVER_PACE * interval < clock.progress(step - 1) - pace.progress <= clock.far(name, step):
+            return "pace"
+        if not (is_due and self._deliveries.is_quick):
+            return ""
+        if name in clock.told and pace.published > clock.told[name].progress:
+            return "grace"
+        return "pace" if pace.progress < clock.progress(step) else ""
+
+    def _undelivered(self, step: int) -> list[str]:
+        """The neighbours for whose links the site has to stand still."""
+        if not (self._clock.is_put_off and self._clock.is_at_floor(step)):
+            return []
+        ended = self._bank.teachers.keys() - self.training()
+        completed = self._deliveries.num_completed
         return [
             name
-            for name in self.training()
-            if name not in versions
-            or MAX_LEAD_EXCHANGES * clock.interval_with(name, step)
-            < clock.lead(name, versions[name].step, step)
-            <= clock.far(name, step)
+            for name in self._deliveries.pending
+            if name not in ended and self._unconfirmed.get(name) != completed[name]
         ]
+
+    def _furthest(self, name: str) -> float | None:
+        """All that a site hears of a mere student is that checkpoints have reached it."""
+        is_teacher = name in self._bank.teachers
+        return self._clock.furthest.get(name) if is_teacher else self._deliveries.num_completed[name]
 
     def training(self) -> list[str]:
         """The teachers from which more is to be expected."""
@@ -74,45 +131,87 @@ class Waiting:
             name
             for name, teacher in self._bank.teachers.items()
             if name not in gone
-            and (name not in self._absent or self._absent[name] != self._clock.furthest.get(name))
+            and (name not in self._absent or self._absent[name] != self._furthest(name))
             and not (told.is_last if (told := self._clock.told.get(name)) else tells_last(teacher.start))
         ]
 
     def poll(self, step: int, names: Iterable[str], *, is_end: bool = False) -> bool:
-        """After a round of agreement: whether to go on waiting for any of these teachers."""
+        """After a round of agreement: whether to go on waiting for any of these neighbours."""
         now_s, before = self._now_s(), self._awaited
         passed_s = now_s - self._polled_s if before else 0.0
-        for name in before:
-            self._silences[name].waited_s += passed_s
+        self._count(step, passed_s)
         self._awaited, self._polled_s = [*names], now_s
         finished = self._rounds.finished.intersection(self._awaited)
         silent = {name for name in self._awaited if self._silence_of(name).waited_s >= self._wait_s}
+        if self._waited_for_link_s >= self._wait_s:  # however well these neighbours get on
+            silent |= self._slow_links.intersection(self._awaited)
+            self._waited_for_link_s, self._slow_links = 0.0, set()
         finished, silent = self._ranks.broadcast_object([sorted(finished), sorted(silent - finished)])
         for name in (*finished, *silent):
-            self._absent[name] = self._clock.furthest.get(name)
+            self._absent[name] = self._furthest(name)
             self._awaited.remove(name)
+            if name in self._deliveries.pending:
+                self._unconfirmed[name] = self._deliveries.num_completed[name]
         if silent or (self._began_s is not None and not self._awaited):
             waited_s = 0.0 if self._began_s is None else now_s - self._began_s
             self._report(WaitEnded(step, max(waited_s, self._wait_s) if silent else waited_s, silent))
             self._began_s, before = None, []
+        reasons = {self._reason(name, step) for name in self._awaited if name in self._bank.teachers}
+        phase = "end" if is_end else "start" if "start" in reasons else "pace" if any(reasons) else "link"
         if self._awaited:
             self._began_s = now_s if self._began_s is None else self._began_s
-            if (self._awaited, is_end) != (before, self._is_end):
-                phase = (
-                    "end" if is_end else "start" if {*self._awaited} - self._bank.versions.keys() else "pace"
-                )
+            if (self._awaited, phase) != (before, self._phase):
                 self._report(TeachersAwaited(step, [*self._awaited], phase, self._wait_s))
-        self._is_end = is_end
+        self._phase, self._uses_grace = phase, reasons == {"grace"}
         if self._awaited and all(map(self._is_under_way, self._awaited)):
             self._clock.postpone_sign_of_life(passed_s)  # it would only add to a link that is too slow
-        return bool(self._awaited) and (is_end or not (self._clock.owes_exchange and self._may_step(step)))
+        owes_step = self._clock.owes_exchange and not self._clock.is_put_off
+        return bool(self._awaited) and (is_end or not (owes_step and self._may_step(step)))
+
+    def _count(self, step: int, passed_s: float) -> None:
+        """The site has waited so long since the last poll."""
+        for name in self._awaited:
+            self._silences[name].waited_s += passed_s
+        self._waited_s += passed_s
+        self._deliveries.used_grace_s += passed_s * self._uses_grace
+        if self._phase == "link":
+            self._waited_for_link_s += passed_s
+            self._slow_links.update(self._awaited)
+        if self._slow_links and not self._clock.is_put_off:
+            self._tell_cost(step)
+            self._waited_for_link_s, self._slow_links = 0.0, set()
+
+    def _tell_cost(self, step: int) -> None:
+        """Once, after an exchange for which the site has stood still: those that remain will take as long. A single
+        short wait proves nothing, since the link may still have been busy with a keyframe."""
+        clock, step_s = self._clock, self.step_s(step)
+        is_again, self._last_slow_exchange = (
+            self._last_slow_exchange + 1 == clock.num_exchanges,
+            clock.num_exchanges,
+        )
+        if self._has_told_cost or step_s is None or not (is_again or self._waited_for_link_s >= _LONG_WAIT_S):
+            return
+        run_s, left = step_s * clock.length(step), max(0.0, 1 - clock.progress(step))
+        transfer_s = clock.real_interval(step) * run_s + self._waited_for_link_s
+        num_exchanges = min(self._fewest, round(1 / clock.usual_interval(step)))
+        if (cost_s := left * (num_exchanges * transfer_s - run_s)) < MIN_TOLD_COST_S:
+            return
+        self._has_told_cost = True
+        self._report(
+            WorkerWarned(
+                f"the link to {' and '.join(map(named, sorted(self._slow_links)))} is too slow for {num_exchanges} "
+                f"exchanges, so waiting for it will add about {_in_words(cost_s)} to the remaining "
+                f"{_in_words(left * run_s)} of training. To wait less and learn less, lower "
+                "codistillation.min_exchanges at all sites"
+            )
+        )
 
     def _may_step(self, step: int) -> bool:
         """Signs of life must not carry a site with few steps through its run."""
         clock, versions = self._clock, self._bank.versions
         return all(
             clock.lead(name, versions[name].step if name in versions else 0, step + 1)
-            <= _MAX_LEAD_WITH_SIGNS * clock.interval_with(name, step)
+            <= _MAX_LEAD_WITH_SIGNS * max(clock.usual_interval(step), clock.interval_with(name, step))
             for name in self._awaited
         )
 
@@ -120,7 +219,7 @@ class Waiting:
         """A peer that keeps restarting has ever newer versions, but makes no progress."""
         known, newest = self._silences.get(name, _Silence()), self._rounds.newest.get(name)
         reached = (
-            self._clock.furthest.get(name),
+            self._furthest(name),
             max(known.announced_step, -1 if newest is None else newest.step),
         )
         self._silences[name] = (
@@ -129,4 +228,10 @@ class Waiting:
         return self._silences[name]
 
     def _is_under_way(self, name: str) -> bool:
-        return self._rounds.newest.get(name) not in (None, self._bank.teachers[name].version)
+        return self._rounds.newest.get(name) not in (None, self._bank.versions.get(name))
+
+
+def _in_words(duration_s: float) -> str:
+    if duration_s < 120:
+        return f"{duration_s:.0f} s"
+    return f"{duration_s / 60:.0f} min" if duration_s < 7200 else f"{duration_s / 3600:.1f} h"

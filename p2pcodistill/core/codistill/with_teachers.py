@@ -16,10 +16,12 @@ from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.initial_weights import Start, tells_last
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.codistill.collaboration import Collaboration
+from p2pcodistill.core.codistill.deliveries import Deliveries
 from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
 from p2pcodistill.core.codistill.master_weights import watch_optimizers
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.publishing import FragmentPublisher, Publisher
+from p2pcodistill.core.codistill.run_length import LengthWarnings
 from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
 from p2pcodistill.core.codistill.waiting import Waiting
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -32,7 +34,7 @@ from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.schedule import agreement_is_due
-from p2pcodistill.core.telemetry.training_events import EndedAhead, StartTaken, WorkerWarned
+from p2pcodistill.core.telemetry.training_events import EndedAhead, StartTaken
 from p2pcodistill.errors import GroupError
 
 
@@ -65,7 +67,7 @@ class WithTeachers(Collaboration):
         self._has_students = has_students
         self._snapshots_on_device = snapshots_on_device
         self._progress, self._named_optimizers = progress, optimizers
-        self._is_held = self._has_stepped = False
+        self._is_held = False
         self._step = 0
         self._at_end: tuple[int, Mapping[str, Version]] | None = (
             None  # the last step, and what was announced then
@@ -115,7 +117,9 @@ class WithTeachers(Collaboration):
         context = replace(
             context, schedule=self._schedule, teachers=bank, gate=gate, link=self, exchange=None
         )
-        self._waiting = Waiting(context, clock, self.rounds)
+        self._deliveries = Deliveries(context, self._exchange, clock, self.rounds, averages=mixes_weights)
+        self._waiting = Waiting(context, clock, self.rounds, self._deliveries)
+        self._length_warnings = LengthWarnings(context, clock, self._progress)
         return context
 
     def _make_publisher(self, ranks: Ranks, *, tells_start: bool) -> None:
@@ -187,6 +191,7 @@ class WithTeachers(Collaboration):
 
     def awaits_last(self, step: int, teachers: Collection[str]) -> bool:
         """See `Link`."""
+        self._deliveries.look(step)
         names = [name for name in self._waiting.training() if name in teachers]
         return self._waiting.poll(step, names, is_end=True)
 
@@ -214,10 +219,8 @@ class WithTeachers(Collaboration):
 
     def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:
         """Do what is due after an update. Returns the seconds that it took."""
-        if not self._has_stepped:
-            self._has_stepped = True
-            self._tell_of_assumed_length(step)
-        is_due = self._run_clock.exchange_is_due(step)
+        self._length_warnings.after_update(step)
+        is_due = self._run_clock.exchange_is_due(step) and (is_last or self._deliveries.admits_exchange(step))
         if is_due or self.rounds.may_swap:
             self._wait_for_training()
         start_s = time.perf_counter()
@@ -225,28 +228,24 @@ class WithTeachers(Collaboration):
             self._publisher.update_average(step, self._progress.length(step))
         self.rounds.conclude(step)
         if is_due:
-            self._run_clock.note_exchange(step)
-            if may_publish := self._may_publish(step):
-                self._bank.student.check_frozen()
-            if self._publisher is not None:
-                self._publisher.position = self._run_clock.position(step, is_last=is_last)
-                self._publisher.publish(step, is_last=is_last, is_declined=not may_publish)
+            self._publish(step, is_last=is_last)
         if self.rounds.has_news or (is_due and self._config.wait_s):  # a checkpoint may have come early
             self.rounds.run(step)
         elif self.rounds.is_impatient or agreement_is_due(self._config, step):
             self.rounds.begin(step)
         self._step, self._is_held = step, not is_last and self._waiting.holds(step)
+        self._deliveries.tell(step, is_held=self._is_held, is_last=is_last)
         return time.perf_counter() - start_s
 
-    def _tell_of_assumed_length(self, step: int) -> None:
-        goes_by_progress = self._config.wait_s or self._config.averaging_share == "auto"
-        if goes_by_progress and self._bank.teachers and self._run_clock.is_assumed(step):
-            self._exchange.report(
-                WorkerWarned(
-                    f"the run is assumed to have {self._run_clock.length(step):.0f} steps, and sites learn less from each "
-                    "other if that is wrong: pass join num_steps="
-                )
-            )
+    def _publish(self, step: int, *, is_last: bool) -> None:
+        self._run_clock.note_exchange(step)
+        self._deliveries.note_exchange(step, self._waiting.step_s(step))
+        self._deliveries.tell(step, is_last=is_last)
+        if may_publish := self._may_publish(step):
+            self._bank.student.check_frozen()
+        if self._publisher is not None:
+            self._publisher.position = self._run_clock.position(step, is_last=is_last)
+            self._publisher.publish(step, is_last=is_last, is_declined=not may_publish)
 
     @property
     def is_held(self) -> bool:
@@ -255,8 +254,12 @@ class WithTeachers(Collaboration):
 
     def poll(self) -> None:
         """See `Collaboration`."""
-        self.sync(self._step)
-        self._is_held = self._waiting.poll(self._step, self._waiting.behind(self._step))
+        step = self._step
+        self.sync(step)
+        self._deliveries.look(step)
+        if self._run_clock.is_put_off and self._deliveries.is_complete:
+            self._publish(step, is_last=False)
+        self._is_held = self._waiting.poll(step, self._waiting.behind(step))
 
     def _may_publish(self, step: int) -> bool:
         """Ask every strategy, even after one has declined. One that forgets to answer does not decline."""
@@ -311,6 +314,9 @@ class WithTeachers(Collaboration):
     def publish_last(self, step: int, *, has_changed: bool) -> float:
         """Publish the student at the end of training. Returns the seconds that it took."""
         self._is_held = False
+        if self._at_end is None and not self.stop_requested:
+            self._deliveries.tell(step, is_last=True)
+            self._length_warnings.after_training(step)
         self._at_end = self._at_end or (step, self.rounds.newest)
         if self._publisher is None or (self.stop_requested and step < self._run_clock.burn_in_steps(step)):
             return 0.0
@@ -362,7 +368,7 @@ class WithTeachers(Collaboration):
 
     def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
         """Wait until the teachers that `state` lists are loaded again."""
-        self._is_held, self._run_clock.published = False, None
+        self._is_held, self._run_clock.is_put_off, self._run_clock.published = False, False, None
         teachers = state.get("teachers", {}) if is_same_run else {}
         self._bank.load_state_dict(teachers)
         if state.get("teacher_batch_share", 1.0) != self._config.teacher_batch_share:

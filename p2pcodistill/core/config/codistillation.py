@@ -17,6 +17,8 @@ from p2pcodistill.errors import ConfigError
 
 USUAL_MIN_EXCHANGES = 30
 """What a site agrees to with `codistillation.wait_s` or `--wait`, unless it sets a key of `CHOSEN_PACE`."""
+FEWEST_EXCHANGES = 15
+"""A site that waits stands still for a weak link rather than make fewer, unless it sets `min_exchanges`."""
 CHOSEN_PACE = frozenset({"exchange_interval_steps", "min_exchanges"})
 USUAL_BURN_IN_STEPS = 200
 
@@ -40,13 +42,14 @@ class CodistillationConfig(StrictModel):
     exchange_interval_steps: PositiveInt = 50
     """Steps between published checkpoints. The first one is published at the end of burn-in, if there is any."""
     wait_s: NonNegativeFloat = 0.0
-    """Keep pace with the neighbours: wait for them at the start, when this site is an exchange ahead in progress, and for
+    """Keep pace with the neighbours: wait for them at the start, when this site is ahead in progress, and for
     their last weights. One that makes no progress for this long is given up. Neighbours learn the site's number of steps.
     0: never wait while training."""
     min_exchanges: NonNegativeInt = 0
     """Consent to shorten the interval, so that a run has at least this many exchanges. It applies with `wait_s`, and to
     members of a global model whose numbers of steps differ by an interval or more. With `wait_s` in this table or with
-    `--wait`, the default is 30, unless the file sets `exchange_interval_steps`. 0: always keep to the interval."""
+    `--wait`, the default is 30, unless the file sets `exchange_interval_steps`. 0: never shorten it. If the file
+    sets this key, a site with `wait_s` stands still for a weak link to get so many exchanges, and otherwise to get 15."""
     weight: NonNegativeFloat | Literal["fitted"] = "fitted"
     """Factor by which the distillation loss is multiplied; the paper uses 1. `fitted`: each teacher gets the weight that it
     earns on this site's validation data. With 0 and an `averaging_share`, sites only average."""
@@ -116,16 +119,31 @@ class CodistillationConfig(StrictModel):
         return self.burn_in_steps == USUAL_BURN_IN_STEPS and "burn_in_steps" not in self.model_fields_set
 
     @model_serializer(mode="wrap")
-    def _leave_burn_in_open(self, serialize: SerializerFunctionWrapHandler) -> Any:
-        """Written out, the default would look chosen to the ranks, and only they know the length of a script's run."""
+    def _leave_defaults_open(self, serialize: SerializerFunctionWrapHandler) -> Any:
+        """Written out, these would look chosen to the ranks, and only they know the length of a script's run."""
         table = serialize(self)
         if self._has_usual_burn_in:
             table.pop("burn_in_steps", None)
+        for key in CHOSEN_PACE - self.model_fields_set if self.wait_s else ():
+            table.pop(key, None)
         return table
 
     def burn_in_of(self, length: float | None) -> int:
         """The steps of burn-in in a run of `length` steps; None if that is unknown."""
         return burn_in_within(self.burn_in_steps, length if self._has_usual_burn_in else None)
+
+    @property
+    def fewest_exchanges(self) -> int:
+        """The exchanges for which a site with `wait_s` stands still."""
+        return ("min_exchanges" in self.model_fields_set and self.min_exchanges) or FEWEST_EXCHANGES
+
+    @property
+    def exchanges_early(self) -> bool:
+        """Whether exchanges begin close together."""
+        return (
+            bool(self.wait_s and self.min_exchanges)
+            and "exchange_interval_steps" not in self.model_fields_set
+        )
 
     @property
     def fixed_weight(self) -> float:

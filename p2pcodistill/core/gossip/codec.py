@@ -24,6 +24,9 @@ packed array.
     16    Statement topic, signer, serial number, signature                                 its body
     17    Subscribe topic                                                                   [[signer, serial], ...]
     18    Route     origin, is it slow?, does the sender pass on?
+    19    Pace      -                                                                       what the ranks have told
+    20    AskReceipt      number
+    21    Receipt   number
     24    Outdated  member, is it?
     32    ServiceMessage  -                                                                 the service's own bytes
     33    ServicePiece    id of a body, index                                               the piece
@@ -58,6 +61,7 @@ from p2pcodistill.core.gossip.events import SendPayload
 from p2pcodistill.core.gossip.messages import (
     HELLO_VERSION,
     MAX_HAVE_BYTES,
+    MAX_PACE_BYTES,
     MAX_REASON_CHARS,
     MAX_SIGNERS,
     MAX_STATEMENT_BYTES,
@@ -65,6 +69,7 @@ from p2pcodistill.core.gossip.messages import (
     MAX_WHY_CHARS,
     MODEL_DIGEST_BYTES,
     Announce,
+    AskReceipt,
     Ballast,
     CatchUp,
     Chunk,
@@ -76,9 +81,11 @@ from p2pcodistill.core.gossip.messages import (
     Message,
     NoPath,
     Outdated,
+    Pace,
     Payload,
     Ping,
     Pong,
+    Receipt,
     Refusal,
     Route,
     ServiceMessage,
@@ -123,6 +130,9 @@ class _Code(IntEnum):
     STATEMENT = 16
     SUBSCRIBE = 17
     ROUTE = 18
+    PACE = 19
+    ASK_RECEIPT = 20
+    RECEIPT = 21
     SERVICE_MESSAGE = 32
     SERVICE_PIECE = 33
     OUTDATED = 24
@@ -184,6 +194,12 @@ def encode_message(message: Message) -> Payload:
             return *_pack(_Code.SERVICE_PIECE, bytes.fromhex(body_id), index), data
         case Route(origin, is_slow, passes_on):
             return _pack(_Code.ROUTE, origin, is_slow, passes_on)
+        case Pace(data):
+            return *_pack(_Code.PACE), data
+        case AskReceipt(number):
+            return _pack(_Code.ASK_RECEIPT, number)
+        case Receipt(number):
+            return _pack(_Code.RECEIPT, number)
         case Outdated(member, is_outdated):
             return _pack(_Code.OUTDATED, member, is_outdated)
 
@@ -468,6 +484,9 @@ _FORMS: dict[int, _Form] = {
             _origin(origin), _exactly(is_slow, bool, "claim"), _exactly(passes_on, bool, "claim")
         ),
     ),
+    _Code.PACE: _Form(0, Pace, MAX_PACE_BYTES),
+    _Code.ASK_RECEIPT: _Form(1, lambda number: AskReceipt(_number(number, "receipt's number"))),
+    _Code.RECEIPT: _Form(1, lambda number: Receipt(_number(number, "receipt's number"))),
     _Code.OUTDATED: _Form(2, lambda member, is_it: Outdated(_origin(member), _exactly(is_it, bool, "claim"))),
     _Code.PING: _Form(1, lambda nonce: Ping(_number(nonce, "nonce"))),
     _Code.PONG: _Form(1, lambda nonce: Pong(_number(nonce, "nonce"))),

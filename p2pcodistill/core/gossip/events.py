@@ -164,6 +164,13 @@ class StatementFound:
 
 
 @dataclass(frozen=True, slots=True)
+class PaceChanged:
+    """The ranks want receipts for their checkpoints, and their students to be told `data`, unless that is empty."""
+
+    data: bytes
+
+
+@dataclass(frozen=True, slots=True)
 class Ticked:
     """Time has passed; fed about once a second, so that stalled requests are noticed."""
 
@@ -187,6 +194,7 @@ Event: TypeAlias = (
     | MemberRekeyed
     | Declared
     | StatementFound
+    | PaceChanged
     | Ticked
 )
 

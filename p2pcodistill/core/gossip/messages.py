@@ -11,7 +11,7 @@ from typing import TypeAlias
 from p2pcodistill.core.checkpoint.manifest import DIGEST_BYTES, MAX_MANIFEST_BYTES, Version
 from p2pcodistill.core.transport.bandwidth import Lane as Lane
 
-PROTOCOL_VERSION = 10
+PROTOCOL_VERSION = 11
 """The newest version of the protocol that this release speaks."""
 OLDEST_PROTOCOL_VERSION = 6
 """The oldest version that this release speaks, so that sites can be updated one at a time. Each release speaks at least
@@ -24,12 +24,15 @@ SPLICING_VERSION = 9
 """The first version in which a relay need not read what it passes on, and which has `Outdated`."""
 ROUTES_VERSION = 10
 """The first version that has `Route`."""
+PACING_VERSION = 11
+"""The first version that has `Pace`, `AskReceipt` and `Receipt`."""
 HELLO_VERSION = 6
 """What every `Hello` says first. Nodes that only speak version 6 insist on it; newer ones add `Terms`."""
 MODEL_DIGEST_BYTES = 16
 MAX_WANT_INDICES = 1024
 MAX_HAVE_BYTES = MAX_MANIFEST_BYTES // DIGEST_BYTES // 8 + 1
 """A bit for every chunk that a manifest can name."""
+MAX_PACE_BYTES = 128
 MAX_REASON_CHARS = 32
 MAX_WHY_CHARS = 1000
 MAX_STATEMENT_BYTES = 128 << 10
@@ -195,6 +198,28 @@ class Route:
 
 
 @dataclass(frozen=True, slots=True)
+class Pace:
+    """How far the sender's training is, for the ranks of a student; see `pacing`. It may be empty. Since version 11."""
+
+    data: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class AskReceipt:
+    """Asks for a `Receipt` with the same number, once the receiver has nothing more to fetch of the sender's own frames.
+    It replaces earlier requests. Since version 11."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """The answer to an `AskReceipt`."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
 class Ping:
     """Asks for a sign of life: a `Pong` with the same nonce."""
 
@@ -280,6 +305,9 @@ Message: TypeAlias = (
     | Follow
     | Unfollow
     | Route
+    | Pace
+    | AskReceipt
+    | Receipt
     | Ping
     | Pong
     | Ballast

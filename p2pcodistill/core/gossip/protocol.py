@@ -7,6 +7,7 @@ is refused, reported and forgotten.
 This module hands each event to whoever keeps the state that it concerns: `sessions` who may speak, `announcements`,
 `finishing` and `statements` what others have signed, `fetching` and `serving` which chunks are under way, and `publishing`
 and `relaying` who is told of frames, and `withholding`, `relay_filter` and `finished_run` who must not be.
+`pacing` knows how far the teachers are, and which students are still fetching.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from p2pcodistill.core.checkpoint.chain import bypasses
 from p2pcodistill.core.checkpoint.manifest import (
     MAX_CHUNK_BYTES,
     MAX_CREDIBLE_INCARNATION,
+    Part,
     SignedManifest,
     claimed_origin,
     verify_manifest,
@@ -30,6 +32,7 @@ from p2pcodistill.core.gossip.finished_run import FinishedRun
 from p2pcodistill.core.gossip.finishing import Finishing
 from p2pcodistill.core.gossip.handshake import Handshake, common_version
 from p2pcodistill.core.gossip.messages import Announce, Hello
+from p2pcodistill.core.gossip.pacing import Pacing
 from p2pcodistill.core.gossip.publishing import Publishing
 from p2pcodistill.core.gossip.recovering import Recovery
 from p2pcodistill.core.gossip.relay_filter import OlderMembers, RelayFilter
@@ -139,6 +142,8 @@ class Gossip:
         self._ready, self._revoked = self._sessions.ready, self._sessions.revoked
         self._retired: set[str] = set()  # those of the revoked whose frames still travel
         self._withholding = Withholding(self.statements, self._ready)
+        self.pacing = Pacing(role, self._transfers.is_fetching, lambda peer: self._ready[peer].is_suspect)
+        """Callers only read it."""
         is_student = frozenset(role.students)
         students = [member for member in members if member in is_student]
         self._publishing = Publishing(
@@ -250,6 +255,7 @@ class Gossip:
             actions.append(action)
             if type(action) is events.AbandonFrame:
                 actions += self._sharing.abandon(action.frame_id)
+        actions += self.pacing.next_actions(now_s)
         return self._relay_filter.screen(self._withholding.screen(self._finished_run.screen(actions), now_s))
 
     def _handle(self, event: events.Event, now_s: float) -> list[Action]:
@@ -280,7 +286,9 @@ class Gossip:
                 self._recovery.publish(signed)
                 actions = [*self._finished_run.publish(), *self._publishing.publish(signed)]
                 self._serving.hold(self._site, self._publishing.served, now_s)
-                return actions
+                return actions if signed.part is Part.FRAGMENT else actions + self.pacing.publish()
+            case events.PaceChanged(data):
+                self.pacing.own = data
             case events.PeerOpened(peer):
                 return self._sessions.open(peer, now_s)
             case events.PeerClosed(peer, why):
@@ -306,6 +314,7 @@ class Gossip:
                 return [*kept, *self._sharing.finish_training(now_s), *self._publishing.finish()]
             case events.IncarnationRaised(incarnation):
                 self._publishing.incarnation = max(self.incarnation, incarnation)
+                self.pacing.own = None
             case events.Declared(topic, body):
                 return self.statements.declare(topic, body)
             case events.StatementFound(statement):
@@ -383,6 +392,8 @@ class Gossip:
                 if origin != self._site:
                     return self._sharing.hear_route(peer, message)
                 self._on_detour[peer] = is_slow
+            case messages.Pace() | messages.AskReceipt() | messages.Receipt():
+                self.pacing.hear(peer, message)
             case messages.Finished():
                 return [*self._sharing.finish(peer, message), *self._finished_run.hear(peer, message, now_s)]
             case messages.Outdated():
@@ -506,6 +517,7 @@ class Gossip:
             *(self._recovery.open(peer, now_s) if may_hold_own else ()),
             *self._publishing.open(peer, _credible(hello.known_incarnation_of_you, self.incarnation), now_s),
             *self._sharing.open(peer),
+            *(self.pacing.open(peer) if version >= messages.PACING_VERSION else ()),
         ]
 
     def _leave(self, peer: str, why: str, now_s: float) -> list[Action]:
@@ -517,6 +529,7 @@ class Gossip:
         self._transfers.close(peer)
         self._publishing.close(peer)
         self._recovery.close(peer)
+        self.pacing.close(peer)
         self._serving.close(peer, now_s)
         gone = node_events.PeerDisconnected(peer, why, self._finishing.statement_of(peer) is not None)
         return [*self._sharing.close(peer, now_s), Report(gone)]

@@ -31,7 +31,7 @@ from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
-from p2pcodistill.core.codistill.exchange import NO_VERSION, Inbox
+from p2pcodistill.core.codistill.exchange import NO_VERSION, Inbox, Links
 from p2pcodistill.core.config.site import CoreSpec, LaunchSpec
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.shards import Cut
@@ -45,9 +45,11 @@ from p2pcodistill.core.group.link_messages import (
     FrameOffered,
     FrameTaken,
     KeyframeWanted,
+    LinksKnown,
     LinksMeasured,
     NodeOrder,
     OwnFramesRecovered,
+    PaceTold,
     ServiceAnswer,
     ServiceRequest,
     Stepping,
@@ -115,9 +117,11 @@ class RankExchange:
         self._finished: frozenset[str] = frozenset()
         self._stop_requested = self._has_recovered = False
         self._run_finished: RunFinished | None = None
+        self._pace: bytes | None = None
+        self._links: LinksKnown | None = None
         self.trains = True
         """Ranks that train nothing cannot inherit anything, so they are not told that the run has finished before."""
-        self.ask_service: Callable[[ServiceRequest | CheckpointWanted], None] | None = None
+        self.ask_service: Callable[[ServiceRequest | CheckpointWanted | PaceTold], None] | None = None
         """Sends a request to the node without waiting; None on ranks other than 0."""
         self.service_client: ServiceClient | None = None
         """Hears the answers. Whoever asks sets it first."""
@@ -146,6 +150,26 @@ class RankExchange:
                 self._has_recovered,
                 self._run_finished if self.trains else None,
             )
+
+    def tell_pace(self, data: bytes) -> None:
+        """See `PacedExchange`."""
+        self._pace = data
+        if self.ask_service is not None:
+            self.ask_service(PaceTold(data))
+
+    def allow_frames(self, duration_s: float, min_bytes: int) -> None:
+        """See `PacedExchange`. Without receipts, frames have to fit the plan."""
+        if self._sender is not None:
+            self._sender.allow((duration_s, min_bytes) if self.links().num_students else None)
+
+    def links(self) -> Links:
+        """See `PacedExchange`."""
+        # In this order: the node tells who lacks a frame before it says that it has taken it.
+        is_encoding, known = self._sender is not None and self._sender.is_busy, self._links
+        if known is None:
+            return Links()
+        lacking = known.students if is_encoding else known.lacking
+        return Links(known.paces, lacking, known.fetching, len(known.students))
 
     def prepare(self, offer: Offer) -> Future[Reference]:
         """Read and decode a teacher's frames on the decoding thread; see `FrameReceiver.prepare` for what the caller must
@@ -249,6 +273,8 @@ class RankExchange:
                 self.service_client.hear(order)
             case LinksMeasured(rate_bytes_per_s):
                 self._sender.set_link_rate(rate_bytes_per_s)
+            case LinksKnown():
+                self._links = order
             case KeyframeWanted():
                 self._sender.want_keyframe()
             case CopyWanted():
@@ -406,6 +432,8 @@ class GroupExchange(RankExchange):
         """The node of a job is back, and may have forgotten everything."""
         assert self._sender is not None and isinstance(self._link, JobLink)
         self.greet(welcome)
+        if self._pace is not None:
+            self.tell_pace(self._pace)
         self._sender.begin_again(self._link.take_frames)
         if self.service_client is not None:
             self.service_client.ask_again()

@@ -197,10 +197,27 @@ class CheckpointWanted:
     index: bytes
 
 
+@dataclass(frozen=True, slots=True)
+class PaceTold:
+    """rank -> node: send `LinksKnown` from now on, and pass `data` on to the students, unless it is empty."""
+
+    data: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class LinksKnown:
+    """node -> rank, at each change and each tick: see `gossip.pacing.Pacing`."""
+
+    paces: dict[str, bytes]
+    students: tuple[str, ...]
+    lacking: tuple[str, ...]
+    fetching: tuple[str, ...]
+
+
 _FirstRankMessage: TypeAlias = (
     Joined | FrameReady | ReferenceReady | ChainBroken | EventHappened | Stepping | Left | ServiceRequest
 )
-RankMessage: TypeAlias = _FirstRankMessage | CheckpointWanted
+RankMessage: TypeAlias = _FirstRankMessage | CheckpointWanted | PaceTold
 _FirstNodeOrder: TypeAlias = (
     FrameOffered
     | VersionKnown
@@ -214,7 +231,7 @@ _FirstNodeOrder: TypeAlias = (
     | OwnFramesRecovered
     | CopyWanted
 )
-NodeOrder: TypeAlias = _FirstNodeOrder | RunFinished
+NodeOrder: TypeAlias = _FirstNodeOrder | RunFinished | LinksKnown
 """What the node sends after its welcome."""
 NodeMessage: TypeAlias = Welcome | NodeOrder
 _TYPES: tuple[type[Any], ...] = (
@@ -223,6 +240,8 @@ _TYPES: tuple[type[Any], ...] = (
     *get_args(_FirstNodeOrder),
     CheckpointWanted,
     RunFinished,
+    PaceTold,
+    LinksKnown,
 )
 """New types go last, since a job and its node may be of different releases."""
 _PLAIN_TYPES: dict[str, tuple[type, ...]] = {
@@ -270,6 +289,9 @@ def decode_link_message(data: bytes, event_types: EventTypes = CORE_EVENTS) -> R
             return FrameOffered(_read_offer(*fields[0]))
         if cls is TeachersFinished:
             return TeachersFinished(tuple(map(str, fields[0])))
+        if cls is LinksKnown:
+            paces, *groups = fields
+            return LinksKnown(dict(paces), *(tuple(map(str, names)) for names in groups))
         if cls is EventHappened:
             event_types.from_record(dict(fields[0]))
         if cls in (ServiceRequest, ServiceAnswer):
@@ -292,7 +314,7 @@ def _read_offer(*fields: Any) -> Offer:
 
 def _check_types(message: RankMessage | NodeMessage) -> None:
     """Check the types of a rank's message, which may come from a user's own script: nothing else may get into the node."""
-    if isinstance(message, FrameReady | ReferenceReady | ChainBroken | CheckpointWanted):
+    if isinstance(message, FrameReady | ReferenceReady | ChainBroken | CheckpointWanted | PaceTold):
         for field in dataclasses.fields(message):
             value = getattr(message, field.name)
             if type(value) not in _PLAIN_TYPES[str(field.type)]:

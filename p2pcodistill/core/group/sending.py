@@ -92,6 +92,11 @@ class FrameSender:
         self._thread.put(self._encode_next)
         return None if skipped is None else skipped.number
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a checkpoint has yet to be encoded, or to be taken by the node."""
+        return any(each is not None for each in (self._waiting, self._series, self._untaken))
+
     def report(self, event: Event) -> None:
         """Send an event after everything handed over before it, but without waiting for the node to take a frame."""
         message = EventHappened(to_record(event))
@@ -118,6 +123,10 @@ class FrameSender:
     def set_link_rate(self, rate_bytes_per_s: float) -> None:
         """Set the capacity of the links to the students, which limits frames to what can be sent between two snapshots."""
         self._budget.rate_bytes_per_s = rate_bytes_per_s
+
+    def allow(self, allowance: tuple[float, int] | None) -> None:
+        """See `LinkBudget.allowance`."""
+        self._budget.allowance = allowance
 
     def mark_taken(self, taken: FrameTaken) -> None:
         """Take the node's answer to a `FrameReady`."""

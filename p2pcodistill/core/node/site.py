@@ -40,8 +40,10 @@ from p2pcodistill.core.group.link_messages import (
     ChainBroken,
     FrameOffered,
     KeyframeWanted,
+    LinksKnown,
     LinksMeasured,
     OwnFramesRecovered,
+    PaceTold,
     RankMessage,
     TeachersFinished,
 )
@@ -151,6 +153,7 @@ class Site:
             keep_checkpoint=self._keep_checkpoint,
         )
         self._finished_teachers: tuple[str, ...] = ()
+        self._told_links: LinksKnown | None = None
         self._told_of_finish_by = ""
         self._series_bytes: dict[str, int] = {}  # by origin: the size of its checkpoints in fp16
         self._fitting: set[str] = set()  # those of these origins for which the store has room
@@ -203,6 +206,7 @@ class Site:
     async def tick(self) -> None:
         """Let time pass: notice what has stalled, measure, and remove the frames that nobody needs any more."""
         async with self._lock:
+            self._told_links = None  # a job may have missed it
             await self.feed_locked(gossip.Ticked())
             for service in self._services:
                 await service.tick()
@@ -235,6 +239,7 @@ class Site:
             await self.world.aside(self._store.save_incarnation, incarnation)
             await self.feed_locked(gossip.IncarnationRaised(incarnation))
             self.signer.begin_launch()
+            self._told_links = None
             for service in self._services:
                 await service.begin_launch()
             # The last ranks may have been asked for a keyframe, and have ended without it.
@@ -263,7 +268,10 @@ class Site:
                 await self.feed_locked(gossip.ChainBroken(broken.origin))
 
     async def pass_to_services(self, message: RankMessage) -> None:
-        """Give the services a message of rank 0. If no service takes it, nothing of the message leaves the site."""
+        """Give the services a message of rank 0, or gossip its pace. If nobody takes it, nothing of it leaves the site."""
+        if isinstance(message, PaceTold):
+            await self.feed(gossip.PaceChanged(message.data))
+            return
         async with self._lock:
             for service in self._services:
                 await service.hear_ranks(message)
@@ -284,6 +292,11 @@ class Site:
                     world.transport.send(action.peer, action.lane, action.payload)
                 else:
                     events += await self.perform(action)
+        if (pacing := self.gossip.pacing).own is not None:
+            links = LinksKnown(dict(pacing.paces), pacing.students, pacing.lacking, pacing.fetching)
+            if links != self._told_links:
+                self._told_links = links
+                await world.ranks.send(links)
         self.moved.set()
 
     async def _announce(self, signed: SignedManifest) -> None:

@@ -1,8 +1,10 @@
 """The clock by which unequal sites are compared: a site's progress is its steps divided by the length of its run.
 
-A site that waits for its neighbours also exchanges by this clock, and tells its progress in each checkpoint. A neighbour
-that tells none is taken to make as many steps as this site. Unless they say otherwise, all figures are the same on every
-rank.
+A site that waits for its neighbours also exchanges by this clock, and tells its progress. A neighbour that tells none is
+taken to make as many steps as this site. Unless they say otherwise, all figures are the same on every rank.
+
+There are three intervals. The *usual* one follows from the length of the run. The *planned* one is shorter at the start,
+since a run may stop long before its length. The *real* one is longer while a weak link puts exchanges off.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from p2pcodistill.core.checkpoint.position import Position
+from p2pcodistill.core.checkpoint.position import Pace, Position
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.teachers.schedule import exchange_is_due
 
@@ -19,6 +21,8 @@ ASSUMED_EXCHANGES = 30
 FAR = 0.2
 """Sites are far apart if their progress differs by more than this, and by more than `FAR_EXCHANGES`."""
 FAR_EXCHANGES = 3
+EARLY_SHARE = 0.25
+"""With early exchanges, an interval is at most this share of the progress so far."""
 _ROUNDING = 1e-9
 
 
@@ -42,6 +46,17 @@ class RunClock:
         """The site's progress at its last exchange; None before the first of this launch."""
         self.owes_exchange = False
         """Whether a site that waits publishes after the next update in any case."""
+        self.paces: dict[str, Pace] = {}
+        """What the teachers that are connected now have told ahead of their checkpoints."""
+        self.is_put_off = False
+        """Whether an exchange is due, but the last one is not complete."""
+        self.exchanged = 0.0
+        """The progress that the last exchange stands for. Signs of life leave it as it is."""
+        self.num_exchanges = self.num_put_off = 0
+        """Those of this launch."""
+        self._shortest: dict[str, float] = {}  # outlasts a teacher's connection
+        self._first = 0.0  # the progress at the first exchange
+        self._stretched = 0.0  # the last interval, if its exchange was put off
 
     def is_assumed(self, step: int) -> bool:
         """Whether the length of the run is unknown."""
@@ -67,7 +82,9 @@ class RunClock:
     def _goes_by_progress(self) -> bool:
         return self._config.wait_s > 0 and self._config.min_exchanges > 0
 
-    def interval(self, step: int) -> float:
+    # --- the site's own exchanges ----------------------------------------------------------------------------------------
+
+    def usual_interval(self, step: int) -> float:
         """The fraction of the run between two exchanges. Sites that wait follow the neighbour with the fewest exchanges,
         so that a long run does not raise the upload of a short one."""
         length = self.length(step)
@@ -77,28 +94,67 @@ class RunClock:
             interval = max(1 / max(self._config.min_exchanges, round(1 / longest)), 1 / length)
         return min(interval, 1.0)
 
+    def _shortest_interval(self, step: int) -> float:
+        """One step of the site with the fewest."""
+        usual = self.usual_interval(step)
+        if not self._config.exchanges_early:
+            return usual
+        return min(usual, max([1 / self.length(step), *self._shortest.values()]))
+
+    def planned_interval(self, step: int) -> float:
+        """Early exchanges need a teacher that takes part in them."""
+        usual = self.usual_interval(step)
+        return _early(usual, self._shortest_interval(step), self.progress(step)) if self._shortest else usual
+
+    def real_interval(self, step: int) -> float:
+        """The last interval or the present one, if a link has made these longer than planned."""
+        present = self.progress(step) - (self.published or 0.0) if self.is_put_off else 0.0
+        return max(self.planned_interval(step), self._stretched, present)
+
     def interval_steps(self, step: int) -> float:
-        """The steps between two exchanges."""
-        if not self._goes_by_progress:
-            return self._config.exchange_interval_steps
-        return self.interval(step) * self.length(step)
+        """The steps of the `real_interval`."""
+        num_steps = round(self.real_interval(step) * self.length(step), 6)
+        return num_steps if self._goes_by_progress else max(num_steps, self._config.exchange_interval_steps)
 
     def exchange_is_due(self, step: int) -> bool:
         """Whether to publish after `step` updates. A site that waits begins with an exchange, once burn-in is over."""
+        if self.is_put_off:
+            return True
         if not self._config.wait_s or step < self.burn_in_steps(step):
             return exchange_is_due(self._config, step, self.known_length(step))
         if self.published is None or self.owes_exchange:
             return True
         if not self._goes_by_progress:
             return exchange_is_due(self._config, step, self.known_length(step))
-        return _exchange_at(self.progress(step), self.interval(step)) > self.last_exchange(step)
+        # Progress goes back if the run turns out to be longer.
+        return self._slot(self.progress(step), step) != self._slot(self.published, step)
 
-    def last_exchange(self, step: int) -> int:
-        """The number of the site's last exchange, counted from 0 at the start of the run."""
-        return _exchange_at(self.published or 0.0, self.interval(step))
+    def _slot(self, progress: float, step: int) -> float:
+        return _slot_of(progress, self.planned_interval(step))
+
+    def may_put_off(self, step: int) -> bool:
+        """A neighbour that never confirms a checkpoint must not keep them from all others. A site only trains past
+        its floor once it has given such a neighbour up."""
+        if self.published is None or (self.is_put_off and self.is_at_floor(step - 1)):
+            return False
+        return self.is_at_floor(step) or self.progress(step) < self.published + max(1 / 3, self.published)
+
+    def is_at_floor(self, step: int) -> bool:
+        """Whether a site that waits would get too few exchanges if it trained on without the next."""
+        latest = self._first + self.num_exchanges / self._config.fewest_exchanges
+        return self._config.wait_s > 0 and latest < 1 and self.progress(step + 1) > latest + _ROUNDING
 
     def note_exchange(self, step: int) -> None:
-        """Call this whenever an exchange is due."""
+        """Call this at each exchange."""
+        progress, last = self.progress(step), self.published
+        if last is None or progress < last:
+            self._first, self.num_exchanges = progress, 0
+        self._stretched = progress - last if self.is_put_off and last is not None else 0.0
+        if last is None or self._slot(last, step) != self._slot(progress, step):
+            self.exchanged = progress if self.is_put_off else self._slot(progress, step)
+            self.num_exchanges += 1
+        self.num_put_off += self.is_put_off
+        self.is_put_off = False
         self.published, self.owes_exchange = self.progress(step), False
         self._published_s = self._now_s()
 
@@ -111,6 +167,19 @@ class RunClock:
         """So much time does not count for that."""
         self._published_s = min(self._published_s + delay_s, self._now_s())
 
+    def position(self, step: int, *, is_last: bool) -> Position | None:
+        """What the checkpoint of `step` tells. Only a site whose file lets it wait has agreed to tell that."""
+        return (
+            Position(self.progress(step), self.usual_interval(step), is_last) if self._config.wait_s else None
+        )
+
+    def pace(self, step: int, *, is_last: bool) -> Pace:
+        """What such a site tells between its checkpoints."""
+        intervals = self.real_interval(step), self._shortest_interval(step)
+        return Pace(self.progress(step), self.published or 0.0, *intervals, is_last)
+
+    # --- the teachers ----------------------------------------------------------------------------------------------------
+
     def note_loaded(self, teacher: str, their_step: int, told: Position | None) -> None:
         """A checkpoint of `teacher` has been loaded, which has `told` this."""
         self.told.pop(teacher, None)
@@ -119,30 +188,60 @@ class RunClock:
         reached = their_step if told is None else told.progress
         self.furthest[teacher] = max(reached, self.furthest.get(teacher, reached))
 
-    def position(self, step: int, *, is_last: bool) -> Position | None:
-        """What the checkpoint of `step` tells. Only a site whose file lets it wait has agreed to tell that."""
-        return Position(self.progress(step), self.interval(step), is_last) if self._config.wait_s else None
+    def note_paces(self, paces: dict[str, Pace]) -> None:
+        """The progress of a teacher only counts once it has a checkpoint here: its frames may be refused."""
+        self.paces = paces
+        for name, pace in paces.items():
+            self._shortest[name] = pace.shortest
+            if name in self.told:
+                self.furthest[name] = max(self.furthest[name], pace.progress)
 
-    def exchange_of(self, teacher: str) -> int | None:
-        """The number of the exchange that the loaded checkpoint of `teacher` belongs to, if it tells that."""
+    def exchange_of(self, teacher: str) -> float | None:
+        """The progress at the exchange that the loaded checkpoint of `teacher` belongs to, if it tells that."""
         told = self.told.get(teacher)
-        return None if told is None else _exchange_at(told.progress, told.interval)
+        return None if told is None else _slot_of(told.progress, self._planned_by(teacher, told.progress))
+
+    def _planned_by(self, teacher: str, progress: float) -> float:
+        told = self.told.get(teacher)
+        return 0.0 if told is None else _early(told.interval, self._shortest.get(teacher, 1.0), progress)
 
     def lead(self, teacher: str, their_step: int, step: int) -> float:
         """How far the site is ahead of the loaded checkpoint of `teacher`, as a fraction of the run."""
         told = self.told.get(teacher)
         return self.progress(step) - (their_step / self.length(step) if told is None else told.progress)
 
-    def interval_with(self, teacher: str, step: int) -> float:
-        """The longer of the site's interval and the teacher's."""
+    def planned_with(self, teacher: str, step: int) -> float:
+        """The longer of the site's planned interval and the teacher's. Without the teacher's pace, the usual ones count."""
+        if teacher in self.paces:
+            return max(self.planned_interval(step), self._planned_by(teacher, self.progress(step)))
         told = self.told.get(teacher)
-        return max(self.interval(step), 0.0 if told is None else told.interval)
+        return max(self.usual_interval(step), 0.0 if told is None else told.interval)
 
-    def far(self, teacher: str, step: int) -> float:
+    def interval_with(self, teacher: str, step: int) -> float:
+        """The same for the real intervals."""
+        pace = self.paces.get(teacher)
+        return max(self.planned_with(teacher, step), self.real_interval(step), pace.interval if pace else 0.0)
+
+    def far(self, teacher: str, step: int, at_least: float = FAR) -> float:
         """The `lead` beyond which the two sites are far apart. What the site gains during burn-in does not count."""
         burn_in = self.burn_in_steps(step) / self.length(step)
-        return burn_in + max(FAR, FAR_EXCHANGES * self.interval_with(teacher, step))
+        return burn_in + max(at_least, FAR_EXCHANGES * self.interval_with(teacher, step))
+
+    def is_far(self, teacher: str, lead: float, step: int) -> bool:
+        """Whether weights with this `lead` are from another stage of training. The run may be nearly over, whatever its
+        length. So between sites that keep pace, half of the progress so far is far, too."""
+        half = (self.progress(step) - min(lead, 0.0)) / 2 if teacher in self.paces else FAR
+        return abs(lead) > self.far(teacher, step, min(FAR, half))
 
 
-def _exchange_at(progress: float, interval: float) -> int:
-    return math.floor(min(progress / interval, 1e18) + _ROUNDING)
+def _early(usual: float, shortest: float, progress: float) -> float:
+    """The planned interval at this `progress`. Halving lets all sites meet at the same points."""
+    interval = usual
+    while interval > max(shortest, EARLY_SHARE * progress * (1 + _ROUNDING)):
+        interval /= 2
+    return min(usual, max(interval, shortest))
+
+
+def _slot_of(progress: float, interval: float) -> float:
+    """The last multiple of `interval`."""
+    return interval * math.floor(min(progress / interval, 1e18) + _ROUNDING)

@@ -51,6 +51,7 @@ _WAITS = {
     "fork": "to settle whose model the run goes on from",
     "revert": "to take back steps that were made apart",
     "pace": "to catch up",
+    "link": "to complete an exchange over a slow link",
     "end": "to finish",
     "sum": "to add to a sum",
 }

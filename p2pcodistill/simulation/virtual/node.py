@@ -24,6 +24,7 @@ from p2pcodistill.core.group.link_messages import (
     FrameReady,
     KeyframeWanted,
     NodeOrder,
+    PaceTold,
     ReferenceReady,
     ServiceRequest,
     VersionKnown,
@@ -216,7 +217,7 @@ class VirtualNode:
         """The ranks could not decode a teacher's checkpoint."""
         self._run(Site.break_chain, broken)
 
-    def ask_service(self, request: ServiceRequest | CheckpointWanted) -> None:
+    def ask_service(self, request: ServiceRequest | CheckpointWanted | PaceTold) -> None:
         """The ranks ask a service, for example for a sum."""
         self._run(Site.pass_to_services, request)
 

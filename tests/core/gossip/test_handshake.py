@@ -37,9 +37,9 @@ def test_sites_that_agree_accept_each_others_hello(handshake: Handshake) -> None
     [
         (
             {"protocol_version": 1},
-            "tokyo .* version 1 .* 6 to 10.* newer release",
+            "tokyo .* version 1 .* 6 to 11.* newer release",
         ),
-        ({"terms": Terms(11, 11)}, "tokyo .* version 11 .* 6 to 10"),
+        ({"terms": Terms(12, 12)}, "tokyo .* version 12 .* 6 to 11"),
         ({"run": "other\x1b"}, r"run 'other\\x1b'.* run 'run'"),
         (
             {"members_digest": bytes(32), "topology_digest": bytes(32)},

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import struct
 from collections import defaultdict
@@ -43,15 +44,13 @@ TRUTH = torch.randn(8, 3, generator=torch.Generator().manual_seed(0))
 
 
 class Student:
-    def __init__(self, join: Join, num_steps: int, seed: int, *, tells_length: bool) -> None:
+    def __init__(self, join: Join, num_steps: int, seed: int, planned_steps: int | None) -> None:
         with torch.random.fork_rng():
             torch.manual_seed(seed)
             self.model = nn.Linear(8, 3)
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.03)
         self.num_steps, self.held_out = num_steps, torch.randn(64, 8)
-        self.codistiller = join(
-            self.model, validate=self.validate, num_steps=num_steps if tells_length else None
-        )
+        self.codistiller = join(self.model, validate=self.validate, num_steps=planned_steps)
 
     def validate(self, model: nn.Module) -> torch.Tensor:
         return functional.cross_entropy(model(self.held_out), (self.held_out @ TRUTH).argmax(1))
@@ -70,7 +69,8 @@ class Student:
 
 
 class Run:
-    """Sites on a ring, whose `lengths` are given by their names."""
+    """Sites on a ring, whose `lengths` are given by their names. Each `plans` so many times its steps. The uplinks of the
+    `thin` ones have `mbit`."""
 
     def __init__(
         self,
@@ -79,17 +79,22 @@ class Run:
         *,
         faults: Sequence[Mapping[str, Any]] = (),
         own_seeds: bool = False,
-        tells_length: bool = True,
+        plans: float = 1.0,
+        mbit: float | None = None,
+        thin: str = "abcd",
         **keys: Any,
     ) -> None:
         self._events: dict[str, list[tuple[float, Event]]] = defaultdict(list)
-        shape, config = LinkShape(latency_ms=40), {"averaging_share": "auto", "wait_s": WAIT_S, "weight": 0.0}
+        shapes = {name: LinkShape(mbit if name in thin else None, 40) for name in lengths}
+        config = {"averaging_share": "auto", "wait_s": WAIT_S, "weight": 0.0}
         Copies(
             build_topology("ring" if len(lengths) > 2 else "pair", [*lengths]),
-            lambda name, join: Student(join, lengths[name], own_seeds * ord(name), tells_length=tells_length),
+            lambda name, join: Student(
+                join, lengths[name], own_seeds * ord(name), round(plans * lengths[name]) or None
+            ),
             codistillation=CodistillationConfig(**config | keys),
             step_time_s=step_time_s,
-            shapes={(a, b): (shape, shape) for a in lengths for b in lengths if a < b},
+            shapes={(a, b): (shapes[a], shapes[b]) for a in lengths for b in lengths if a < b},
             faults=[FaultConfig.model_validate(fault) for fault in faults],
             on_event=lambda time_s, site, event: self._events[site].append((time_s, event)),
         ).run()
@@ -100,6 +105,15 @@ class Run:
     def published(self, site: str) -> list[int]:
         return sorted({each.step for each in self.told(site, FramePublished)})
 
+    def waited_s(self, site: str) -> float:
+        """Between the start and the end."""
+        told = [each for each in self._events[site] if isinstance(each[1], TeachersAwaited | WaitEnded)]
+        return sum(
+            end_s - begin_s
+            for (begin_s, event), (end_s, _) in itertools.pairwise(told)
+            if isinstance(event, TeachersAwaited) and event.phase in ("pace", "link")
+        )
+
     def given_up(self, site: str) -> list[str]:
         return [name for each in self.told(site, WaitEnded) for name in each.given_up]
 
@@ -108,7 +122,9 @@ def test_sites_of_unequal_length_and_speed_exchange_equally_often_and_take_every
     lengths = {"a": 300, "b": 150, "c": 60, "d": 90}
     run = Run(lengths, {"a": 0.1, "b": 0.05, "c": 0.1, "d": 0.25})
     for name, length in lengths.items():
-        assert run.published(name) == [1, *range(length // 30, length + 1, length // 30), length + 1]
+        usual = {1, *range(length // 30, length + 1, length // 30), length + 1}
+        early = {*run.published(name)} - usual - {length + 2}  # which is the final mean
+        assert usual <= {*run.published(name)} and max(early) < length * 4 / 30
         leads = [each.step / length - each.progress for each in run.told(name, ProgressTold)]
         assert max(leads) < 1.1 / 30 and not run.given_up(name)
         unjudged = [each for each in run.told(name, WeightsAveraged) if each.chosen_by == "rule"]
@@ -182,7 +198,7 @@ def test_sites_with_seeds_of_their_own_agree_on_a_start_before_they_have_trained
 
 
 def test_scripts_that_tell_no_length_keep_pace_by_steps_and_are_told_once() -> None:
-    run = Run({"a": 100, "b": 100}, {"a": 0.01, "b": 0.1}, tells_length=False, exchange_interval_steps=10)
+    run = Run({"a": 100, "b": 100}, {"a": 0.01, "b": 0.1}, plans=0, exchange_interval_steps=10)
     [warned] = run.told("a", WorkerWarned)
     assert "300 steps" in warned.why and "num_steps=" in warned.why
     assert len(run.told("a", WeightsAveraged)) >= 9 and not run.given_up("a")

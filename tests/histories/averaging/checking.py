@@ -12,7 +12,7 @@ from histories.averaging.playing import OLD_FINAL_WAIT_S, POLL_S, Launch, Play
 
 from p2pcodistill.errors import SecondTrainingError
 
-_MIN_EXCHANGES = 30
+_MIN_EXCHANGES, _MIN_EXCHANGES_ON_WEAK_LINKS = 30, 15
 _MAX_LEAD_EXCHANGES = 2
 _RECONNECT_S = 30.0
 """After a fault, a link may need so long to be open again."""
@@ -42,6 +42,7 @@ def notes(play: Play) -> set[str]:
     found |= {"gave up" for event in events if event.name == "wait-ended" and event.given_up}
     found |= {"inherited as a latecomer" for each in play.launches if each.training and each.first_mark}
     found |= {"second training" for launch in play.launches if launch.training}
+    found |= {"thin link" for _ in play.history.thin} | {"member of 0.7.0" for _ in play.history.unpaced}
     return found | {"refused" for _ in play.errors} | {"member of 0.6.0" for _ in play.history.old}
 
 
@@ -64,7 +65,8 @@ def _is_last(play: Play, teacher: str, _incarnation: int, step: int) -> bool:
 def _slack_s(play: Play) -> float:
     """A site has to look three times: to find a checkpoint, to load it, and to see that time is up. That checkpoint needs
     an announcement, a request and an answer, and may need a keyframe."""
-    return 3 * POLL_S + 5 * play.history.latency_ms / 1000
+    history = play.history
+    return 3 * POLL_S + 5 * history.latency_ms / 1000 + 2 * history.frame_s * bool(history.thin)
 
 
 def _old_waits(play: Play, launch: Launch) -> _Failures:
@@ -90,7 +92,7 @@ def _waits(play: Play, launch: Launch) -> _Failures:
             yield "untold", f"waits from {hold.begin_s:.1f} to {hold.end_s:.1f} s without saying for whom"
     # However many waits there are between two signs of progress, they share one limit.
     for teacher in play.topology.teachers_of(launch.site):
-        for quiet in itertools.pairwise([0.0, *_signs_s(launch, teacher), math.inf]):
+        for quiet in itertools.pairwise([0.0, *sorted(_signs_s(launch, teacher)), math.inf]):
             waited_s = sum(_overlap_s(*quiet, *span[:2]) for span in spans if teacher in span[2])
             if waited_s > play.history.wait_s + slack_s:
                 yield "limit", f"waits {waited_s:.1f} s for {teacher}, with no sign since {quiet[0]:.1f} s"
@@ -101,8 +103,13 @@ def _waits(play: Play, launch: Launch) -> _Failures:
 
 
 def _signs_s(launch: Launch, teacher: str) -> Iterator[float]:
-    """When a higher step of `teacher` than before was announced to the site, or loaded. The site cannot know when that step
-    was made, since a third site may pass it on much later."""
+    """When a higher step of `teacher` than before was told or announced to the site, or loaded. The site cannot know when
+    that step was made, since a third site may pass it on much later."""
+    furthest = 0.0
+    for at_s, name, progress in launch.paces:
+        if name == teacher and progress > furthest:
+            furthest = progress
+            yield at_s
     highest: Counter[str] = Counter()
     for at_s, event in launch.events:
         if event.name == "version-announced" and event.origin == teacher:
@@ -155,7 +162,8 @@ def _pace(play: Play, launch: Launch) -> _Failures:
     if history.faults or history.old or history.again:
         return
     lengths = {name: site.num_steps for name, site in zip(history.names, history.sites, strict=True)}
-    interval = max(1 / _MIN_EXCHANGES, (history.interval_steps or 1) / min(lengths.values()))
+    fewest = _MIN_EXCHANGES_ON_WEAK_LINKS if history.thin or history.latency_ms > 100 else _MIN_EXCHANGES
+    interval = max(1 / fewest, (history.interval_steps or 1) / min(lengths.values()))
     for theirs in (each for each in play.launches if each.site in play.topology.teachers_of(launch.site)):
         for at_s, step in launch.updates:
             num_theirs = sum(then_s <= at_s for then_s, _ in theirs.updates)

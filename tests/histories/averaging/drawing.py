@@ -51,6 +51,11 @@ class History(NamedTuple):
     linger_s: float = 1000.0
     """How long the node of a finished site stays up."""
     again: tuple[Again, ...] = ()
+    thin: str = ""
+    """The sites on whose uplinks a frame takes about `frame_s`."""
+    frame_s: float = 0.0
+    unpaced: str = ""
+    """The member that neither tells its pace nor sends receipts, as in 0.7.0. It waits for checkpoints."""
 
     @property
     def names(self) -> str:
@@ -93,6 +98,9 @@ def draw(seed: int) -> History:
         latency_ms=rng.choice([30, 30, 200, 600]),
         linger_s=rng.choice([6.0, 1000.0]),
         again=tuple(again) if rng.random() < 0.2 else (),
+        thin="".join(sorted(rng.sample(names, rng.randint(1, len(names))))) if rng.random() < 0.4 else "",
+        frame_s=rng.choice([0.3, 0.6, 1.2]),
+        unpaced=rng.choice(names) if rng.random() < 0.25 else "",
     )
 
 

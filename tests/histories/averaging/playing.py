@@ -20,6 +20,8 @@ from histories.averaging.drawing import ROUND_S, Again, History
 from histories.injecting import Injector, without_needless_work
 
 from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.checkpoint.position import Pace
+from p2pcodistill.core.gossip.messages import PACING_VERSION, Terms
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import SecondTrainingError, UserError
 from p2pcodistill.simulation.copies import Copies
@@ -29,6 +31,8 @@ from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 POLL_S = 0.5
 """How often a site that is held looks for what it waits for."""
 OLD_FINAL_WAIT_S = 10.0
+_FRAME_BYTES = 1000
+"""With the messages that go with it."""
 _INPUTS, _TARGETS = torch.eye(3), torch.arange(3)
 _TAKING = ("weights-averaged", "weights-adopted")
 _LINKING = ("peer-connected", "peer-disconnected")
@@ -57,6 +61,8 @@ class Launch:
     events: list[tuple[float, Any]] = field(default_factory=list)
     counted: list[tuple[str, int, int]] = field(default_factory=list)
     """The checkpoints that have moved its weights, also before it resumed: teacher, incarnation and step."""
+    paces: list[tuple[float, str, float]] = field(default_factory=list)
+    """When its node knew which progress of a teacher."""
     num_untold_moves: int = 0
     first_mark: float = 0.0
     """The most that its weights have ever had of the first training."""
@@ -126,6 +132,9 @@ class _Script:
             return call()
         launch, now_s = self._launch, self._play.clock.now_s
         before, num_events = self._weight.copy(), len(launch.events)
+        for name, data in self._site._exchange.links().paces.items():
+            if pace := Pace.decode(data):
+                launch.paces.append((now_s, name, pace.progress))
         self._is_watched = True
         try:
             call()
@@ -176,9 +185,7 @@ class Play:
             codistillation=CodistillationConfig(**keys, wait_s=history.wait_s),
             step_time_s=self._step_s,
             settings=VirtualSettings(traffic_interval_s=None),
-            shapes=dict.fromkeys(
-                itertools.combinations(names, 2), (LinkShape(latency_ms=history.latency_ms),) * 2
-            ),
+            shapes={(a, b): (self._shape(a), self._shape(b)) for a, b in itertools.combinations(names, 2)},
             on_event=self._hear,
             forget=lambda name: self.saved.pop(name, None),
             on_failure=self._fail,
@@ -190,6 +197,11 @@ class Play:
         self._nodes = self._copies.network.sites
         with without_needless_work():
             self._play()
+
+    def _shape(self, sender: str) -> LinkShape:
+        history = self.history
+        mbit = 8e-6 * _FRAME_BYTES / history.frame_s if sender in history.thin else None
+        return LinkShape(mbit, history.latency_ms)
 
     def _play(self) -> None:
         faults = Injector(self._copies.network, ROUND_S, lambda text: self._say("", text), self._restart)
@@ -209,6 +221,8 @@ class Play:
         self._latest[name] = launch = Launch(name, self._trainings[name], self.clock.now_s)
         self.launches.append(launch)
         self._say(name, f"begins training {launch.training}")
+        if name in (self.history.old, self.history.unpaced):
+            self._nodes[name]._site.gossip._handshake.terms = Terms(newest_version=PACING_VERSION - 1)
         return _Script(self, launch, join)
 
     def _step_s(self, name: str) -> float:

@@ -12,6 +12,7 @@ from histories.drawing import Fault
 from p2pcodistill.core.codistill import waiting
 from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
 from p2pcodistill.core.codistill.waiting import Waiting
+from p2pcodistill.core.gossip.fetching.transfers import Transfers
 from p2pcodistill.core.strategies.averaging import trials
 from p2pcodistill.core.strategies.averaging.moves import Origin
 from p2pcodistill.core.strategies.averaging.origins import Origins
@@ -21,6 +22,7 @@ from p2pcodistill.errors import SecondTrainingError
 
 PAIR = History((Site(10, 0.1), Site(10, 1.0)), graph="pair")
 LEAVER = PAIR._replace(faults=(Fault("leave", "b", 2.2),))
+THIN = History((Site(30, 0.1),) * 2, graph="pair", thin="b", frame_s=1.2)
 SECOND = PAIR._replace(again=(Again("a", 1.0), Again("b", 2.0, has_new_folder=True)))
 
 
@@ -47,6 +49,8 @@ def test_a_random_history(seed: int) -> None:
     [
         (PAIR, {"waited: start", "waited: pace", "waited: end", "weights-averaged"}),
         (PAIR._replace(old="a"), {"weights-averaged"}),
+        (THIN, {"waited: link", "weights-averaged"}),
+        (THIN._replace(unpaced="a"), {"waited: pace", "weights-averaged"}),
         (LEAVER, {"gave up"}),
         (SECOND, {"second training", "refused"}),
     ],
@@ -75,7 +79,7 @@ def test_a_second_wait_for_a_site_that_is_gone_is_found(monkeypatch: pytest.Monk
     training = Waiting.training
 
     def forgetful(self: Waiting) -> list[str]:
-        if self._absent and self._clock.published == 1 and not self._is_end:
+        if self._absent and self._clock.published == 1 and self._phase != "end":
             self._absent.clear()
             self._silences.clear()
         return training(self)
@@ -86,8 +90,15 @@ def test_a_second_wait_for_a_site_that_is_gone_is_found(monkeypatch: pytest.Monk
 
 def test_a_deadlock_is_found_although_the_limit_ends_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiting, "MAX_LEAD_EXCHANGES", -1)
+    monkeypatch.setattr(waiting, "MAX_LEAD_OVER_PACE", -2)
 
     assert "deadlock" in broken(Play(PAIR))
+
+
+def test_a_receipt_that_never_comes_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Transfers, "is_fetching", lambda *_: True)
+
+    assert "deadlock" in broken(Play(THIN))
 
 
 def test_a_site_that_runs_ahead_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -48,6 +48,8 @@ class LinkBudget:
     def __init__(self) -> None:
         self.rate_bytes_per_s: float | None = None
         """The capacity of the links to the students; None while it is unknown."""
+        self.allowance: tuple[float, int] | None = None
+        """If snapshots wait for the links: the seconds that a frame may take, and the bytes that it may have in any case."""
         self._published_s: float | None = None
         self._intervals_s: list[float] = []
 
@@ -63,8 +65,8 @@ class LinkBudget:
         if self.rate_bytes_per_s is None or not self._intervals_s:
             return None
         # The mean of the last two: the last frame of a run may come early, and no other follows it.
-        interval_s = sum(self._intervals_s) / len(self._intervals_s)
-        return int(_LINK_SHARE * self.rate_bytes_per_s * max(interval_s, _MIN_INTERVAL_S))
+        interval_s, min_bytes = self.allowance or (sum(self._intervals_s) / len(self._intervals_s), 0)
+        return max(min_bytes, int(_LINK_SHARE * self.rate_bytes_per_s * max(interval_s, _MIN_INTERVAL_S)))
 
 
 @dataclass(frozen=True)

@@ -291,6 +291,11 @@ class Transfers:
             del self._plans[origin]
         return actions
 
+    def is_fetching(self, origin: str) -> bool:
+        """Whether frames of `origin` are planned, or a path to them has been asked for."""
+        plan = self._plans.get(origin)
+        return plan is not None and bool(plan.frames or plan.asked)
+
     def plan(self, origin: str) -> Plan:
         """The plan for one origin."""
         plan = self._plans.get(origin)

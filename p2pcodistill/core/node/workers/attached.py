@@ -53,6 +53,7 @@ from p2pcodistill.core.group.link_messages import (
     FrameReady,
     Left,
     NodeOrder,
+    PaceTold,
     ReferenceReady,
     ServiceRequest,
     Stepping,
@@ -290,7 +291,14 @@ class AttachedWorkers:
                 # A site's time is the latest in its log: a machine whose clock is ahead would freeze it.
                 stamp = {"time_unix_s": min(record["time_unix_s"], time.time())}
                 await self._node.hear(EventHappened(record | stamp))
-            case FrameReady() | ReferenceReady() | ChainBroken() | ServiceRequest() | CheckpointWanted():
+            case (
+                FrameReady()
+                | ReferenceReady()
+                | ChainBroken()
+                | ServiceRequest()
+                | CheckpointWanted()
+                | PaceTold()
+            ):
                 await self._node.hear(message)
             case OutboxPart():
                 await self._keep(message)

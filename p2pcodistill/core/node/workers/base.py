@@ -13,6 +13,7 @@ from p2pcodistill.core.group.link_messages import (
     FrameReady,
     Left,
     NodeOrder,
+    PaceTold,
     ReferenceReady,
     ServiceRequest,
     Welcome,
@@ -20,7 +21,14 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes
 
 RankNews: TypeAlias = (
-    EventHappened | FrameReady | ReferenceReady | ChainBroken | ServiceRequest | CheckpointWanted | Left
+    EventHappened
+    | FrameReady
+    | ReferenceReady
+    | ChainBroken
+    | ServiceRequest
+    | CheckpointWanted
+    | PaceTold
+    | Left
 )
 """The messages of rank 0 that concern the node."""
 

@@ -86,8 +86,8 @@ class MeanTrials:
         self.validation = MoveValidation(context)
         self._trial: _Proposal | None = None
         self._first_loss: float | None = None  # of the weights that the student came with
-        self._early: dict[str, int] = {}  # the student's last exchange when these came early
-        self._exchanges: dict[str, int | None] = {}  # that of each teacher's last checkpoint
+        self._early: dict[str, float] = {}  # the student's last exchange when these came early
+        self._exchanges: dict[str, float | None] = {}  # that of each teacher's last checkpoint
         self._tried_steps = dict.fromkeys(self._bank.teachers, -1)
         self._unlike: dict[str, int] = {}  # since which step each has had another start
         self._told: set[str] = set()  # of whom it has been said that they only teach
@@ -163,8 +163,9 @@ class MeanTrials:
         clock = self._clock
         if clock.published is None or not self._config.wait_s or name not in clock.told:
             return False
-        last = clock.last_exchange(step)
-        if 0.5 < clock.told[name].progress / clock.interval(step) - last < 1.5 and self.is_like(name):
+        last = clock.exchanged
+        is_next = 0.5 < (clock.told[name].progress - last) / clock.real_interval(step) < 1.5
+        if is_next and not clock.is_put_off and self.is_like(name):
             return self._early.setdefault(name, last) == last
         return False
 
@@ -193,7 +194,8 @@ class MeanTrials:
             self._unlike.setdefault(name, step)
             self._tell_once(name, version, step, why)
             return
-        lead, far = clock.lead(name, version.step, step), clock.far(name, step)
+        lead = clock.lead(name, version.step, step)
+        is_far = clock.is_far(name, lead, step)
         origin: Origin | None = Origin()
         if is_like and is_new:
             like_step = step - lead * clock.length(step)
@@ -216,8 +218,8 @@ class MeanTrials:
                     has_same_start=is_like,
                     has_first_start=float(told.double().sum())
                     < float(self._link.start.describe().double().sum()),
-                    is_far_behind=lead > far,
-                    is_far_ahead=-lead > far,
+                    is_far_behind=is_far and lead > 0,
+                    is_far_ahead=is_far and lead < 0,
                     may_have_diverged=is_suspect,
                 )
             (self.suspected.add if is_suspect else self.suspected.discard)(name)
@@ -225,9 +227,8 @@ class MeanTrials:
                 move = Move(theirs, origin, self._shares[name] if is_like else 1.0, self._buffers)
                 self._propose(_Proposal(name, version, told, action, move, step))
         if not (is_like or self.is_like(name)):
-            patience_steps = (
-                3 * clock.interval_with(name, step) * clock.length(step)
-            )  # it may adopt this site's
+            interval = max(clock.usual_interval(step), clock.interval_with(name, step))
+            patience_steps = 3 * interval * clock.length(step)  # it may adopt this site's
             if step - self._unlike.setdefault(name, step) >= patience_steps:
                 why = "it started from other weights, and neither site has taken over the other's; a common seed avoids that"
                 self._tell_once(name, version, step, why)

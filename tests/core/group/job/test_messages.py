@@ -19,7 +19,7 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.telemetry import training_events
 from p2pcodistill.federated.sums.asking import SumAnswered, SumAsked
 
-OF_VERSION_7 = [
+OF_VERSION_8 = [
     "Attach version token host pid num_ranks",
     "TurnedAway why",
     "Attached spec",
@@ -51,6 +51,8 @@ OF_VERSION_7 = [
     "CopyWanted origin incarnation step copied_step",
     "CheckpointWanted index",
     "RunFinished why new_run is_complete refused_step",
+    "PaceTold data",
+    "LinksKnown paces students lacking fetching",
 ]
 
 
@@ -62,7 +64,7 @@ def test_other_messages_need_another_version():
         " ".join([kind.__name__, *(field.name for field in dataclasses.fields(kind))])
         for kind in (carried.get(kind, kind) for kind in kinds)
     ]
-    assert (JOB_LINK_VERSION, messages) == (7, OF_VERSION_7)
+    assert (JOB_LINK_VERSION, messages) == (8, OF_VERSION_8)
 
 
 def test_other_events_of_training_need_another_version():
@@ -74,7 +76,7 @@ def test_other_events_of_training_need_another_version():
         for field in dataclasses.fields(kind)
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
-        7,
+        8,
         "e9407e94cc5ed042",
     )
 

@@ -1,0 +1,108 @@
+"""What lets exchanges follow the links: a site tells its students how far it is, and asks them for receipts.
+
+A student answers a request for a receipt once it has nothing more to fetch from that teacher. The request travels right
+behind an announcement, so the answer means that the frame has arrived, or that it never will because it was refused.
+
+None of this is signed or passed on, and all of it ends with the session. A site only sends it once its ranks have asked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from p2pcodistill.core.gossip.codec import send
+from p2pcodistill.core.gossip.events import Action
+from p2pcodistill.core.gossip.messages import AskReceipt, Pace, Receipt
+from p2pcodistill.core.gossip.role import Role
+from p2pcodistill.core.transport.rate_limit import TokenBucket
+from p2pcodistill.errors import MalformedError, UnaskedError
+
+MAX_PACES_PER_S = 100.0
+"""Well below what peers take for a flood."""
+
+
+class Pacing:
+    """One site's side of it. `is_fetching` tells whether frames of a teacher are still to come, and `is_suspect` whether a
+    ready peer has stopped answering."""
+
+    def __init__(
+        self, role: Role, is_fetching: Callable[[str], bool], is_suspect: Callable[[str], bool]
+    ) -> None:
+        self._role, self._is_fetching, self._is_suspect = role, is_fetching, is_suspect
+        self.own: bytes | None = None
+        """What the ranks of this launch have told last; None if they take no part."""
+        self.paces: dict[str, bytes] = {}
+        """What each ready teacher has told last."""
+        self._told = b""
+        self._rate_limit = TokenBucket(MAX_PACES_PER_S, 10 * MAX_PACES_PER_S)
+        self._teachers: dict[
+            str, int | None
+        ] = {}  # ready ones, and the number of the receipt that each is owed
+        self._students: dict[str, bool] = {}  # ready ones, and whether each owes the newest receipt
+        self._number = 0
+
+    @property
+    def students(self) -> tuple[str, ...]:
+        """The students that can be asked for receipts now."""
+        return tuple(name for name in self._students if not self._is_suspect(name))
+
+    @property
+    def lacking(self) -> tuple[str, ...]:
+        """The students that are still fetching frames of this site."""
+        return tuple(name for name in self.students if self._students[name])
+
+    @property
+    def fetching(self) -> tuple[str, ...]:
+        """The teachers whose frames are on their way here."""
+        return tuple(
+            name for name in self._teachers if self._is_fetching(name) and not self._is_suspect(name)
+        )
+
+    def open(self, peer: str) -> list[Action]:
+        """`peer`, which knows these messages, has become ready, and has been told of the newest frame."""
+        if peer in self._role.teachers:
+            self._teachers[peer] = None
+        if peer not in self._role.students:
+            return []
+        self._students[peer] = self.own is not None
+        actions: list[Action] = [send(peer, Pace(self._told))] if self._told else []
+        return actions if self.own is None else [*actions, send(peer, AskReceipt(self._number))]
+
+    def close(self, peer: str) -> None:
+        """The session with `peer` is over."""
+        for known in (self._teachers, self._students, self.paces):
+            known.pop(peer, None)
+
+    def publish(self) -> list[Action]:
+        """A checkpoint of this site has been announced."""
+        if self.own is None:
+            return []
+        self._number += 1
+        self._students = dict.fromkeys(self._students, True)
+        return [send(name, AskReceipt(self._number)) for name in self._students]
+
+    def hear(self, peer: str, message: Pace | AskReceipt | Receipt) -> None:
+        """Take a message of a ready peer. Raises RefusedError."""
+        if peer not in (self._students if isinstance(message, Receipt) else self._teachers):
+            raise UnaskedError(f"it is not for {peer} to send {type(message).__name__} to this site")
+        match message:
+            case Pace(data):
+                self.paces[peer] = data
+            case AskReceipt(number):
+                self._teachers[peer] = number
+            case Receipt(number) if number > self._number:
+                raise MalformedError(f"{peer} sent a receipt that it was not asked for")
+            case Receipt(number):
+                self._students[peer] &= number < self._number
+
+    def next_actions(self, now_s: float) -> list[Action]:
+        """After any event: the receipts that are due, and the site's pace if it is new."""
+        actions: list[Action] = []
+        for name, number in self._teachers.items():
+            if number is not None and not self._is_fetching(name):
+                self._teachers[name] = None
+                actions.append(send(name, Receipt(number)))
+        if (own := self.own or b"") != self._told and self._rate_limit.take(now_s):
+            self._told = own
+            actions += [send(name, Pace(own)) for name in self._students]
+        return actions
