@@ -195,5 +195,5 @@ def test_files_of_the_second_format_still_verify_and_say_what_older_releases_nee
     assert StatementStore(folder).load() == [run_file.statement]
     assert (run_file.listed.lead_name, [one.name for one in run_file.listed.absent]) == ("tokyo", ["lima"])
     assert run_file.statement.body.startswith(f'{{"{NEWER}":2,'.encode())
-    edit(copy := Path(shutil.copy(folder / "trial.run.toml", desks.root)), f"{NEWER} = 2", f"{NEWER} = 4")
+    edit(copy := Path(shutil.copy(folder / "trial.run.toml", desks.root)), f"{NEWER} = 2", f"{NEWER} = 5")
     assert "newer release" in desks.refuse("rome", f"accept {copy} --name rome")
