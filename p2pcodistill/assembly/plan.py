@@ -26,7 +26,7 @@ from p2pcodistill.assembly.config.sums import has_head
 from p2pcodistill.assembly.config.tasks import TaskConfig
 from p2pcodistill.assembly.config.tasks.language_model import KEYS_OF_THE_TEXT
 from p2pcodistill.assembly.model_digest import digest_model
-from p2pcodistill.assembly.script import digest_script, ignored_in_words, ignored_keys
+from p2pcodistill.assembly.script import digest_script, ignored_in_words
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.config.strict import StrictModel, defaults_of, parse_model
 from p2pcodistill.core.gossip.handshake import MismatchAdvice
@@ -124,11 +124,7 @@ class SitePlan(CorePlan[NodeConfig]):
     def warning(self) -> str | None:
         """See `CorePlan`."""
         other = super().warning if self._config.global_model is None else self.revocation_warning
-        warnings = (
-            self.burn_in_warning or other,
-            self.averaging_warning,
-            ignored_in_words(ignored_keys(self._config)),
-        )
+        warnings = self.burn_in_warning or other, self.averaging_warning, ignored_in_words(self._config)
         return ". ".join(filter(None, warnings)) or None
 
     @property

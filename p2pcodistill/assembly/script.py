@@ -5,11 +5,10 @@ from __future__ import annotations
 import codecs
 import hashlib
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.core.config.strict import StrictModel
 
 _SEEDS = ("training.seed", "training.order_seed")
 """A script gets them as `site().seed`."""
@@ -39,21 +38,21 @@ def unread_by_scripts(keys: Iterable[str], *, is_private: bool) -> list[str]:
     return [key for key in keys if key.startswith(("task.", "training.")) and key not in read]
 
 
-def keys_set_in(task: StrictModel, training: StrictModel) -> list[str]:
-    """The dotted keys that a file or a flag has given in these tables."""
-    tables = {"task": task, "training": training}
-    return [f"{name}.{key}" for name, table in tables.items() for key in sorted(table.model_fields_set)]
-
-
 def ignored_keys(config: NodeConfig) -> list[str]:
     """The keys that are set for this site, although its own code trains."""
-    given = keys_set_in(config.task, config.training) if config.has_own_training else []
+    if not config.has_own_training:
+        return []
+    given = [
+        f"{name}.{key}"
+        for name in ("task", "training")
+        for key in sorted(getattr(config, name).model_fields_set)
+    ]
     return unread_by_scripts(given, is_private=config.privacy is not None)
 
 
-def ignored_in_words(keys: Sequence[str]) -> str | None:
-    """The warning of such `keys`; None if there are none."""
-    if not keys:
+def ignored_in_words(config: NodeConfig) -> str | None:
+    """The warning of `ignored_keys`."""
+    if not (keys := ignored_keys(config)):
         return None
     return (
         f"a script ignores {', '.join(keys)}, which only built-in tasks read: set such values in the script, or pass "

@@ -17,7 +17,7 @@ from p2pcodistill.assembly.config import NodeConfig, PeerConfig, identity_file_o
 from p2pcodistill.assembly.config.sums import fits_exactly
 from p2pcodistill.assembly.config.tasks.common_keys import pretrained_of, trains_adapters
 from p2pcodistill.assembly.plan import SitePlan
-from p2pcodistill.assembly.script import ignored_in_words, ignored_keys
+from p2pcodistill.assembly.script import ignored_in_words
 from p2pcodistill.cli.checking import batch_sizes
 from p2pcodistill.cli.checking.memory import ModelSize, needed_bytes
 from p2pcodistill.consortium.last_day import require_not_over
@@ -225,7 +225,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         yield f"advice: {advice}"
     if not is_known and batch_sizes.hides_unlike_batches(config):
         yield f"advice: {batch_sizes.ADVICE}"
-    warnings = plan.burn_in_warning, plan.averaging_warning, ignored_in_words(ignored_keys(config))
+    warnings = plan.burn_in_warning, plan.averaging_warning, ignored_in_words(config)
     yield from (f"warning: {why}" for why in warnings if why)
     if unknown := [peer.name for peer in config.peers if peer.identity is None]:
         yield f"public identities still to be filled in: {', '.join(unknown)}"

@@ -17,7 +17,7 @@ from p2pcodistill.assembly.config.study import read_value
 from p2pcodistill.assembly.config.sums import is_of_use, is_regression
 from p2pcodistill.assembly.config.tasks import TASKS
 from p2pcodistill.assembly.config.tasks.table import TableConfig
-from p2pcodistill.assembly.script import ignored_in_words, ignored_keys
+from p2pcodistill.assembly.script import ignored_in_words
 from p2pcodistill.cli.checking.batch_sizes import hides_unlike_batches
 from p2pcodistill.cli.consortium.accept import (
     OWN_FLAGS,
@@ -219,7 +219,7 @@ def _write_run(options: argparse.Namespace) -> None:
     )
     if config.cards is not None and "script" in config.cards.fields:
         tell("The members see a digest of your script (cards.fields), and are told if theirs differs.")
-    if ignored := ignored_in_words(ignored_keys(config)):
+    if ignored := ignored_in_words(config):
         tell(f"Warning: {ignored}.")
     if "sums" in settings:
         tell(f"Sums are made {among_whom(parse_model(SumsConfig, settings['sums'], source=source))}.")

@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from p2pcodistill.assembly.mirror.originals import Originals
-from p2pcodistill.assembly.script import ignored_in_words, keys_set_in, unread_by_scripts
 from p2pcodistill.core.node.workers.group_process import require_module
 from p2pcodistill.core.runfolder import lock_folder
 from p2pcodistill.errors import ConfigError, GroupError
@@ -99,9 +98,6 @@ def simulate(
     if scenario.group.script is not None and not scenario.group.script.is_file():
         raise ConfigError(f"no such script: {scenario.group.script}")
     require_module(scenario.group.module)
-    given = keys_set_in(scenario.task, scenario.training) if scenario.has_script else []
-    if warning := ignored_in_words(unread_by_scripts(given, is_private=False)):
-        print(f"warning: {warning}", file=stream)
     if in_namespaces:
         if scenario.mode == "virtual":
             raise ConfigError('--namespaces is for mode = "processes": sites in virtual time have no network')
