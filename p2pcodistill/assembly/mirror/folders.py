@@ -16,6 +16,7 @@ from p2pcodistill.assembly.mirror.guard.sitecustomize import MAX_COPIED_BYTES, M
 from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import START_FOLDER, StartFiles, Way
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths
+from p2pcodistill.federated.cross_site.folder import CrossSiteFolder
 
 _WORK_FOLDER = "work"
 _MAX_MIRRORED_FILES = 2000
@@ -74,8 +75,15 @@ def _paths_of(entry: Path) -> list[tuple[Path, Way]]:
 
 def files_of_script(site_folder: Path) -> list[Path]:
     """The files in a run folder and its mirror, without the checkpoints that the node keeps there."""
-    node = RunPaths(site_folder)
-    others = (node.store, node.outbox, node.training, mirrored(site_folder, Path("/")))
+    node, shared = RunPaths(site_folder), CrossSiteFolder(site_folder)
+    others = (
+        node.store,
+        node.outbox,
+        node.training,
+        shared.path,
+        shared.consensus,
+        mirrored(site_folder, Path("/")),
+    )
     return [
         path
         for entry in entries(site_folder)
