@@ -65,6 +65,8 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
             f"this p2pcodistill cannot read {folder}, which another version has written, or which is damaged: {error}"
         ) from None
     history = SiteHistory.read(folder / EVENTS_FILE)
+    if described.name in history.state.testing_members and not history.state.tested:
+        raise NoResultError(f"no model has been tested in {folder} yet: `p2pcodistill status` says why")
     if described.group.script and not (history.state.step or history.evaluations or history.state.tested):
         raise NoResultError(
             f"the training script has told of no step in {folder} yet: have it call codistiller.step() after each update"
@@ -182,7 +184,7 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
         print(*overview_lines(overview), sep="\n", end="\n\n", file=stream)
     report_outgoing(outgoing, out, stream)
     tell(
-        [table(summary)] if regression is None else [],
+        [table(summary)] if regression is None and overview.site not in overview.testing_members else [],
         [
             *run.unfinished,
             *endings,

@@ -125,6 +125,8 @@ def write_report(
 
 def _headline(summary: Summary, overview: Overview | None, regression: RegressionResults | None) -> str:
     outcome = "" if overview is None else overview.outcome
+    if overview is not None and overview.site in overview.testing_members:
+        return f"{overview.site} has trained nothing, and has tested the members' models on its own data."
     if "baseline" in summary:
         return " ".join(
             [*baseline_lines(summary["baseline"]), outcome if overview and overview.advice else ""]
