@@ -48,7 +48,7 @@ class ScriptBaseline:
         self._plan = SitePlan(config, base_folder=base_folder)
         self._run = RunPaths(self._plan.run_folder)
         self._folder = self._run.path / BASELINE_FOLDER
-        self._was_tried = False
+        self.was_tried = False
         self._report_progress: Callable[[Event], None] | None = None
 
     def is_all_that_is_left(self) -> bool:
@@ -71,7 +71,7 @@ class ScriptBaseline:
     async def conclude(self) -> int:
         """After the run: train the baseline if it is lacking, and print the verdict. Returns the exit status of a signal
         that has stopped it, or else 0, since the run has its model in any case."""
-        if not self._was_tried:
+        if not self.was_tried:
             with lock_folder(self._run.path, "node"), contextlib.closing(EventLog(self._run.events)) as log:
                 if status := await self._measure(log.write):
                     return status
@@ -82,7 +82,7 @@ class ScriptBaseline:
 
     async def train_beside_node(self, report: Callable[[Event], None]) -> int:
         """The `Afterwards` of the site's node, which is then still there to put the gain on its card."""
-        if self._was_tried:
+        if self.was_tried:
             return 0
         print(
             "The node stays while it trains the baseline, and up to linger_s longer, so that members hear who has gained."
@@ -92,7 +92,7 @@ class ScriptBaseline:
 
     async def _measure(self, report: Callable[[Event], None]) -> int:
         """Train the baseline if it is lacking, and `report` the verdict to the site's log. Returns as `conclude` does."""
-        self._was_tried, history = True, SiteHistory.read(self._run.events)
+        self.was_tried, history = True, SiteHistory.read(self._run.events)
         try:
             if compare_with_baseline(self._run.path, history) is None:
                 if status := await self._train(history):

@@ -264,8 +264,10 @@ def _node(options: argparse.Namespace) -> int:
             if options.describe:
                 print_table_one(node.run_folder)
         status = outcome.exit_status
-        if baseline is not None and not status:
-            status = await baseline.conclude()
+        if baseline is not None and (
+            baseline.was_tried or not status
+        ):  # it may have been stopped while it stayed
+            status = await baseline.conclude() or status
         elif not status and _could_compare(config, node.state):
             print(_UNMEASURED)
         folder, here = node.run_folder, Path.cwd()
