@@ -88,8 +88,11 @@ def model_in_words(kind: str, owner: str) -> str:
 
 
 def figure_in_words(value: float | None) -> str:
-    """With the four digits that a card has."""
-    return "undefined" if value is None else f"{value:#.4g}".rstrip(".")
+    """With the four digits that a card has, or with four decimals where that lines up shares and loses little."""
+    if value is None:
+        return "undefined"
+    is_share = abs(value) <= 1 and (abs(value) >= 0.01 or round(value, 4) == value)
+    return f"{value:.4f}" if is_share else f"{value:#.4g}".rstrip(".")
 
 
 def cross_site_news(event: Cell | ModelTested | ModelNotTested | ConsensusSaved | KeptWeightsAwaited) -> str:
