@@ -192,7 +192,9 @@ def test_an_early_measurement_is_told_as_one_of_predictions_and_without_the_last
 
 
 def test_a_frame_past_the_last_step_is_no_step() -> None:
-    state = state_of(*MET, *AVERAGED, *END, FramePublished(1, 1001, "delta", 10, 10))
+    state = state_of(
+        *MET, *AVERAGED, *END, *(FramePublished(1, step, "delta", 10, 10) for step in (1001, 1002))
+    )
     assert state.step == state.learning.step == 1000
 
 

@@ -213,8 +213,8 @@ class TeacherTracker:
                 self.step, self._is_over = event.step, True
             case FinalMeanAwaited() | TeachersAwaited(phase="end") | GroupExited(exit_status=0):
                 self._is_over = True
-            case FramePublished():  # the last one may be numbered one past the last step
-                if event.step != self._num_steps + 1 or not self._num_steps:
+            case FramePublished():  # those of the ending may be numbered past the last step
+                if not self._is_over and (event.step != self._num_steps + 1 or not self._num_steps):
                     self.step = max(self.step, event.step)
             case VersionAnnounced():
                 teacher = self.of(event.origin)
