@@ -193,6 +193,8 @@ class Ending:
     def _logged_at_end(self, step: int) -> Evaluated | None:
         """What the script has logged for the weights as they are now, beside the figure of `validate` if that matters."""
         own = self._validations.settle(step)
+        if not (self._combiners or (self._judge.is_scripts and self.needs_validate)):
+            return None  # nothing depends on it, so the ranks need not meet
         loss = self._context.ranks.broadcast_object(own.val_loss if own and own.is_logged else None)
         if loss is None:
             return None

@@ -36,6 +36,7 @@ class Site:
     ) -> None:
         self.model, self.events = nn.Linear(1, 1, bias=False), list[Event]()
         self.put(1)
+        self.wrap()
         self.codistiller = Codistiller(
             self.model,
             CodistillationConfig(burn_in_steps=2, exchange_interval_steps=2, **WAYS[way]),
@@ -45,6 +46,9 @@ class Site:
             progress=Progress(2),
             sleep=None if len(teachers) > 1 else lambda _: None,
         )
+
+    def wrap(self) -> None:
+        pass
 
     def put(self, weight: float) -> None:
         nn.init.constant_(self.model.weight, weight)
