@@ -120,7 +120,8 @@ class Validations:
 
     def keep_saved(self, validation: Validation | None) -> None:
         """The kept model is a file, whatever the module holds later. Its `validation` is None if that is unknown."""
-        self._saved = validation or (self.last and Validation(replace(self.last, is_outdated=True), {}))
+        if self.last is not None:
+            self._saved = validation or Validation(replace(self.last, is_outdated=True), {})
 
     def is_current(self, step: int) -> bool:
         """On every rank: whether the weights after `step` updates have been validated. This also `settle`s the log."""
