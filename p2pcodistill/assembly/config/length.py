@@ -23,7 +23,7 @@ def choose_passes(tables: _Tables) -> _Tables:
     found: dict[str, Any] = tables.__dict__
     training: TrainingConfig = found["training"]
     if found.get("privacy") is not None:  # its noise and its ledger are made for `num_steps`
-        found["training"] = training.model_copy(update={"num_passes": 0.0})
+        found["training"] = training.model_copy(update={"num_passes": 0.0} if training.num_passes else {})
     elif budget_of(found.get("global_model")):
         if training.num_passes or not training.num_steps:
             key = "num_passes" if training.num_passes else "num_steps = 0"

@@ -169,3 +169,9 @@ def test_only_keys_that_are_set_and_unread_are_warned_of() -> None:
         for of in (table, script | {"task": {}}, table | script)
     ]
     assert found == [[], [], ["task.data", "training.num_steps"]]
+    private = {
+        "global_model": {},
+        "privacy": {"epsilon": 3, "num_units": 1000, "unit": "row"},
+        "training": {"num_steps": 4},
+    }
+    assert ignored_keys(parse_model(NodeConfig, script | private, source="")) == []
