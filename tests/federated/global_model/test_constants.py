@@ -216,6 +216,16 @@ def test_what_each_update_changes_is_shared_also_in_a_launch_that_only_finishes(
     assert again.model.threshold == tokyo.model.threshold
 
 
+def test_a_threshold_stays_in_a_launch_that_only_finishes() -> None:
+    board = MemoryBoard()
+    berlin, tokyo = (Member(name, board, with_threshold("buffer")) for name in ("berlin", "tokyo"))
+    berlin.after_update = lambda: berlin.model.threshold.fill_(berlin.codistiller.num_steps // 2)
+    train(berlin, tokyo)
+    again = Member("berlin", board, with_threshold("buffer"), state=berlin.codistiller.state_dict())
+    again.codistiller.finish()
+    assert again.model.threshold == 2
+
+
 def test_a_state_of_0_8_0_says_what_is_trained_without_a_gradient() -> None:
     state = torch.load(Path(__file__).with_name("stored-state-0.8.0.pt"), weights_only=True)
     resumed = Member("berlin", MemoryBoard(), with_threshold("buffer"), state=state)

@@ -48,7 +48,7 @@ class Constants:
         self._updates = Updates(part)
         self.of_losses = self._updates.of_losses
         """The buffers that are known to be settings before any update."""
-        self._steady: set[str] = set()
+        self._steady: set[str] | None = None  # until updates or a training checkpoint tell
         travelling = part.read().tensors
         weights = {name: weight for name, weight in part.parameters().items() if name in travelling}
         self._frozen = [
@@ -84,16 +84,18 @@ class Constants:
     def state_dict(self) -> dict[str, Any]:
         """For a launch with too few updates to see what is trained without a gradient."""
         steady = sorted(self._trained() - self._updates.with_gradient)
-        return {"trained_without_gradient": steady} if steady else {}
+        return {} if self._steady is None else {"trained_without_gradient": steady}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from `state`."""
-        self._steady.update(state.get("trained_without_gradient", ()))
+        if "trained_without_gradient" in state:
+            self._steady = {*state["trained_without_gradient"]}
 
     def _trained(self) -> set[str]:
         """What the site has trained at any time, apart from running statistics."""
-        self._steady |= self._updates.take_steady() or set()
-        return self._steady | self._updates.with_gradient
+        if (found := self._updates.take_steady()) is not None:
+            self._steady = found.union(self._steady or ())
+        return self._updates.with_gradient.union(self._steady or ())
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
@@ -133,7 +135,8 @@ class Constants:
         if isinstance(self._part.module, PoolsBuffers):  # it differs on purpose, and mixes them itself
             return {}
         own, of_all = member.own.buffers, member.known.buffers()
-        constant = [name for name in own if self._is_constant(name, member)]
+        trained = self._trained()
+        constant = [name for name in own if self._is_constant(name, member, trained)]
         self._tell_of_kept(
             [name for name in constant if not _are_equal(own[name], of_all.get(name, own[name]))]
         )
@@ -150,20 +153,25 @@ class Constants:
     def _tell_of_kept(self, kept: Collection[str]) -> None:
         if self._is_new("kept", kept):
             self._warn(
-                f"the members differ in {some_of(kept)}, which this site has not been seen to train. So it keeps its own, "
+                f"the members differ in {some_of(kept)}, which this site's training does not change. So it keeps its own, "
                 "but the global model's digest and checkpoints have a mixture: give all sites the same, or pass "
                 f"{_as_local(kept)} at all of them"
             )
 
-    def _is_constant(self, name: str, member: Member) -> bool:
+    def _is_constant(self, name: str, member: Member, trained: Collection[str]) -> bool:
         if name in self.of_losses:
             return True
         if not member.own.metadata.step:  # a site without data has nothing of its own
             return False
-        if name not in self._updates.statistics:
-            return name not in self._trained()
-        # Without updates, nothing shows: the site may have loaded the weights with which it had ended.
-        earlier = [member.origin.empty.buffers, self._after_first][: self._updates.count]
+        is_statistic = name in self._updates.statistics
+        if self._steady is not None and not is_statistic:
+            return name not in trained
+        if (
+            is_statistic and not self._updates.count
+        ):  # the site may have loaded the weights with which it had ended
+            return False
+        # Any change counts for running statistics, and where too few updates have been seen.
+        earlier = [member.origin.empty.buffers, *([self._after_first] if self._updates.count > 1 else [])]
         return any(_are_equal(member.own.buffers[name], each[name]) for each in earlier)
 
     def tell_of_frozen(self) -> None:
