@@ -90,7 +90,7 @@ def scripts(*names: str) -> list[Any]:
     ]
 
 
-TESTED_ELSEWHERE = {"consortium", "differential-privacy", "notebooks", "pretraining"}
+TESTED_ELSEWHERE = {"consortium", "differential-privacy", "notebooks", "pretraining", "study"}
 """Pages whose Python needs a node or other files. The tests of tutorials, privacy and notebooks run it."""
 ALONE = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
 

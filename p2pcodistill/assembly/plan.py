@@ -256,7 +256,7 @@ class SitePlan(CorePlan[NodeConfig]):
             self._require_start(config.global_model)
         if (spec := privacy_spec_of(config, identity_file)) is not None:
             require_plan(read_current(spec.ledger, run_folder_of(config, self._base_folder)), spec)
-        elif (path := ledger_of(identity_file, config.name, config.run)).exists():
+        elif (path := ledger_of(identity_file, config.name, config.hello_run)).exists():
             raise ConfigError(
                 f"this run has the privacy ledger {path}, but the site's file has no table [privacy]: restore the table, or "
                 "begin a run with another name"

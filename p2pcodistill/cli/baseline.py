@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import shutil
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from p2pcodistill.assembly import this_site
@@ -18,6 +17,7 @@ from p2pcodistill.assembly.mirror.originals import Originals, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.script_events import ScriptCompared
+from p2pcodistill.cli.mirror import environment, hidden_folder, run_guarded
 from p2pcodistill.core.node import Node
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths, is_locked, lock_folder
 from p2pcodistill.core.telemetry.event import Event
@@ -37,7 +37,6 @@ from p2pcodistill.report.terminal.view import make_view
 from p2pcodistill.services.features import FEATURES
 
 _MAX_NAMED = 3
-_LEASES_INTERVAL_S = 0.2
 
 
 class ScriptBaseline:
@@ -50,6 +49,7 @@ class ScriptBaseline:
         self._folder = self._run.path / BASELINE_FOLDER
         self.was_tried = False
         self._report_progress: Callable[[Event], None] | None = None
+        self._hidden = hidden_folder(config, self._run.path)
 
     def is_all_that_is_left(self) -> bool:
         """Whether the run has finished well, and lacks its baseline. The script must not be started with peers then."""
@@ -63,10 +63,10 @@ class ScriptBaseline:
         """Ranks that are launched within this context note what they begin with, and validate their final model."""
         if not ((start := StartFiles(self._run.path)).launches or is_locked(self._run.path)):
             originals = self._originals()
-            paths = project_paths(originals.started_in, self._runs(originals), originals.roots)
+            paths = project_paths(originals.started_in, self._hidden, originals.roots)
             with contextlib.suppress(OSError):  # the node says what is wrong with its folder
                 start.keep(path for path, way in paths if way != "outside")
-        return _environment({this_site.SIMULATION_VARIABLE: this_site.Simulation().model_dump_json()})
+        return environment({this_site.SIMULATION_VARIABLE: this_site.Simulation().model_dump_json()})
 
     async def conclude(self) -> int:
         """After the run: train the baseline if it is lacking, and print the verdict. Returns the exit status of a signal
@@ -123,11 +123,9 @@ class ScriptBaseline:
             originals.require_safe()
             originals.lease()
             with (
-                own_folder(
-                    self._folder, originals.started_in, self._runs(originals), originals.roots, files
-                ) as own,
+                own_folder(self._folder, originals.started_in, self._hidden, originals.roots, files) as own,
                 contextlib.chdir(own),
-                _environment(self._variables(history, originals, files)),
+                environment(self._variables(history, originals, files)),
             ):
                 status = await self._run_node(originals)
         finally:
@@ -156,11 +154,6 @@ class ScriptBaseline:
 
     def _originals(self) -> Originals:
         return Originals(self._plan.script, self._config.group.script_arguments, Path.cwd())
-
-    def _runs(self, originals: Originals) -> Path:
-        """The folder that the mirror lacks."""
-        run = self._run.path
-        return run if originals.started_in.is_relative_to(run.parent) else run.parent
 
     def _name_models(self, verdict: str) -> Iterator[str]:
         """Where the two models are, and which of them to use."""
@@ -221,17 +214,15 @@ class ScriptBaseline:
                 features=FEATURES,
                 subscriber=lambda record: view.update("alone", config.name, record),
             )
-            running, step = asyncio.create_task(node.run()), None
-            try:
-                while not (await asyncio.wait([running], timeout=_LEASES_INTERVAL_S))[0]:
-                    originals.require_no_writer()
-                    if self._report_progress is not None and node.state.step != step:
-                        step = node.state.step
-                        self._report_progress(BaselineAdvanced(step, node.state.num_steps or 0))
-            finally:
-                running.cancel()
-                await asyncio.wait([running])
-        outcome = running.result()
+            step = None
+
+            def tell_step() -> None:
+                nonlocal step
+                if self._report_progress is not None and node.state.step != step:
+                    step = node.state.step
+                    self._report_progress(BaselineAdvanced(step, node.state.num_steps or 0))
+
+            outcome = await run_guarded(node, originals, tell_step)
         return 0 if outcome.reason == "finished" else outcome.exit_status
 
 
@@ -242,15 +233,3 @@ def _in_words(files: Iterable[Path]) -> str:
     )
     more = f", and {len(models) - _MAX_NAMED} earlier" if len(models) > _MAX_NAMED else ""
     return ", ".join(map(os.path.relpath, models[:_MAX_NAMED])) + more
-
-
-@contextlib.contextmanager
-def _environment(variables: Mapping[str, str]) -> Iterator[None]:
-    before = {name: os.environ[name] for name in variables if name in os.environ}
-    os.environ.update(variables)
-    try:
-        yield
-    finally:
-        for name in variables:
-            del os.environ[name]
-        os.environ.update(before)

@@ -121,6 +121,11 @@ def add_node(commands: Commands) -> None:
         help="after the run, exchange the final weights with all members that have this flag, test each of their models, "
         "and with --average save their mean",
     )
+    node.add_argument(
+        "--follow",
+        action="store_true",
+        help="in a study: train each run that the lead submits, until stopped",
+    )
     add_set(node)
     node.add_argument(
         "--check",
@@ -187,6 +192,10 @@ def _node(options: argparse.Namespace) -> int:
     config, base_folder = _node_config(options)
     if options.job_key is not None:
         return _write_job_key(config, base_folder, options.job_key)
+    if options.follow or config.study is not None:
+        from p2pcodistill.cli.consortium.follow import Following
+
+        return asyncio.run(Following(lambda: _study_config(options), options.file or Path()).run())
     if options.describe:
         require_describable(config)
     if options.evaluate:
@@ -204,7 +213,7 @@ def _node(options: argparse.Namespace) -> int:
         if baseline.is_all_that_is_left():
             print(
                 "The run has finished, so only its baseline is trained. To extend the run, leave out --baseline; a new "
-                "training needs another --run."
+                f"training needs another {'--run' if config.consortium is None else 'name, which the lead gives'}."
             )
             return asyncio.run(baseline.conclude())
 
@@ -358,6 +367,30 @@ def _node_config(options: argparse.Namespace) -> tuple[NodeConfig, Path]:
     table, base_folder, source = _node_table(options)
     config = parse_model(NodeConfig, table, source=source, flags=_flags_of(options))
     return among_members(config, base_folder), base_folder
+
+
+def _study_config(options: argparse.Namespace) -> NodeConfig:
+    """Raises ConfigError unless the site can follow a study, and is asked to."""
+    from p2pcodistill.consortium.study.membership import StudyMembership, require_placed
+
+    config, base_folder = _node_config(options)
+    if config.study is None or config.consortium is None:
+        raise ConfigError(
+            "--follow and [study] need a study that a lead has signed: the lead begins one by adding --max-runs to "
+            "`p2pcodistill new --lead`"
+        )
+    if options.describe or options.evaluate:
+        raise ConfigError("a study makes no sums: leave out --describe and --evaluate")
+    if not options.follow:
+        command = shlex.join(["p2pcodistill", *options.words, "--follow"])
+        raise ConfigError(f"{config.run} is a study, whose runs the lead submits. To take part: {command}")
+    is_moved = ("run_folder",) in _flags_of(options)
+    if is_moved and StudyMembership(config, base_folder).listed.lead_name == config.name:
+        raise ConfigError(
+            "`submit` has to find the lead's folder: set run_folder in its file, and not by a flag"
+        )
+    require_placed(config)
+    return config
 
 
 def _flags_of(options: argparse.Namespace) -> Flags:

@@ -83,13 +83,14 @@ def _open_ledger(spec: PrivacySpec, run_folder: Path) -> Balance:
     from p2pcodistill.core.runfolder import CONFIG_FILE
     from p2pcodistill.federated.privacy.accounting import noise_multiplier_for
     from p2pcodistill.federated.privacy.ledger import read_current, require_plan, write_ledger
+    from p2pcodistill.federated.privacy.traces import logged_spending
 
     if spec.ledger.exists():
         balance = read_current(spec.ledger, run_folder)
         if balance.num_charged or balance.header.plan == spec.plan:
             require_plan(balance, spec)
             return balance
-    elif (run_folder / CONFIG_FILE).exists():
+    elif (run_folder / CONFIG_FILE).exists() or logged_spending(run_folder):
         raise ConfigError(
             f"this run has begun in {run_folder}, but there is no ledger {spec.ledger}, and a new one would hide what has "
             "been sent: move the ledger back if it was moved, or begin a run with another name"

@@ -73,6 +73,11 @@ def _guarantee(config: NodeConfig, balance: Balance) -> Iterator[str]:
         f"outcome more than {math.exp(plan.epsilon):,.1f} times as likely, plus delta. This holds even if all recipients "
         "cooperate and know all other records, and however often training is restarted."
     )
+    if config.study is not None:
+        yield (
+            f"This run is a study: the guarantee is for up to {config.study.max_runs} trainings of "
+            f"{config.training.num_steps} steps together, whichever parameters the lead chooses."
+        )
     yield _of_a_change(balance)
     if config.uses_task and config.task.name in _ROWS:
         yield _ROWS[config.task.name]

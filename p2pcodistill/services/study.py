@@ -18,15 +18,17 @@ from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.node.process import Node
 from p2pcodistill.core.node.service import Service
 from p2pcodistill.core.node.workers.supervise import StopSwitch
+from p2pcodistill.core.telemetry.node_events import RunAbandoned
 from p2pcodistill.core.transport.base import Cause, Rejected
+from p2pcodistill.errors import UnknownPeerError
 
 LOOK_INTERVAL_S = 0.25
-RENEWAL_S = 60.0
+RENEWAL_S = 15.0
 """A site that waits for a run signs its standing again, in case one was dropped, or had a number used before."""
 
 
 class StudyService(Service[NodeConfig, SiteState]):
-    """For the node of the run of this `number`; None: for the node between two runs. `on_news` gets each decision."""
+    """For the node of the run of this `number`; None: for the node between two runs."""
 
     def __init__(
         self,
@@ -35,19 +37,20 @@ class StudyService(Service[NodeConfig, SiteState]):
         membership: StudyMembership,
         stop: StopSwitch,
         number: int | None,
-        on_news: Callable[[Step], None],
     ) -> None:
         self._follower, self._folder, self._membership = follower, folder, membership
-        self._stop, self._number, self._on_news = stop, number, on_news
+        self._stop, self._number = stop, number
         self._list = membership.newest
         follower.listed = self._list.listed
         self.step = Step("wait")
         """The last decision."""
+        self.on_news: Callable[[], None] = lambda: None
+        """Called after each decision."""
 
     @property
     def topics(self) -> Mapping[str, Topic]:
-        """See `Follower.topics`."""
-        return self._follower.topics
+        """Lists come first in a session, since they have the keys for the rest."""
+        return self._membership.topics | self._follower.topics
 
     @property
     def awaited(self) -> str | None:
@@ -56,6 +59,8 @@ class StudyService(Service[NodeConfig, SiteState]):
 
     def explain(self, rejected: Rejected) -> Rejected | None:
         """A peer that is not in this run exchanges only statements, and that is as it should be."""
+        if rejected.reason == UnknownPeerError.reason and rejected.peer and rejected.cause is None:
+            return None  # a new member's standing has come before the list counts, and will come again
         standing = self._follower.board.standing(rejected.peer or "")
         is_here = standing.is_running and standing.at == self._number
         return None if rejected.cause is Cause.DIGESTS_DIFFER and not is_here else rejected
@@ -74,18 +79,24 @@ class StudyService(Service[NodeConfig, SiteState]):
                 judged = known
                 self._folder.describe(follower)
                 if not self._stop.requested.is_set():
-                    self._decide()
+                    self._decide(node.state)
             await self._speak()
             await asyncio.sleep(LOOK_INTERVAL_S)
 
-    def _decide(self) -> None:
+    def _decide(self, state: SiteState) -> None:
         if self._number is None and self._membership.newest != self._list:
             self._stop.requested.set()  # new sessions bring what could not be verified with the old list
             return
         self.step = self._follower.step(self._membership.terms, running=self._number)
-        self._on_news(self.step)
+        self.on_news()
         if self.step.action != ("wait" if self._number is None else "run"):
             self._stop.requested.set()
+        if self._number is not None and self.step.action == "wait":
+            self.site.world.report(
+                RunAbandoned("the run ends here, since it was cancelled or has failed elsewhere")
+            )
+            if not state.has_finished:  # a script that does not look at `stop_requested` would train on alone
+                self._stop.at_once.set()
 
     async def finish(self, node: Node[NodeConfig, SiteState]) -> None:
         """A script that has come to its end is never launched again in this run."""
@@ -95,7 +106,7 @@ class StudyService(Service[NodeConfig, SiteState]):
 
     def _listen(self) -> None:
         self._follower.recall(self._folder.queues())
-        for topic in self.topics:
+        for topic in self._follower.topics:
             for statement in self.site.gossip.statements.newest(topic).values():
                 if self._follower.hear(statement) and topic == CARDS:
                     self._folder.file_cards(statement, self._follower)

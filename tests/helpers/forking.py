@@ -19,6 +19,7 @@ from children.fork_server import VARIABLE
 FORKING = {
     "torch": [
         "tests/consortium/cards/test_training.py",
+        "tests/consortium/study/test_tutorial.py",
         "tests/consortium/test_tutorial.py",
         "tests/core/group/test_exchange.py::test_a_site_trains_one_model",
         "tests/core/group/test_exchange.py::test_the_node_learns_of_a_mistake",

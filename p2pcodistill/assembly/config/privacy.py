@@ -43,10 +43,16 @@ def privacy_spec_of(config: NodeConfig, identity_file: Path) -> PrivacySpec | No
     plan = PrivacyPlan(
         **table.model_dump(exclude={"unit", "max_rows_at_once"}),
         batch_size=config.training.step_batch_size,
-        num_steps=config.training.num_steps,
+        num_steps=_num_steps_of(config),
     )
-    ledger = ledger_of(identity_file, config.name, config.run)
-    return PrivacySpec(plan=plan, ledger=ledger, max_rows_at_once=table.max_rows_at_once)
+    ledger = ledger_of(identity_file, config.name, config.hello_run)
+    share = config.part_of_study and (config.part_of_study.num_charged, config.training.num_steps)
+    return PrivacySpec(plan=plan, ledger=ledger, max_rows_at_once=table.max_rows_at_once, share=share)
+
+
+def _num_steps_of(config: NodeConfig) -> int:
+    """The noise of a study is made for the steps of all its runs."""
+    return config.training.num_steps * (config.study.max_runs if config.study else 1)
 
 
 def fit_to_privacy(config: NodeConfig) -> NodeConfig:
@@ -97,8 +103,9 @@ def _uncovered(config: NodeConfig, privacy: PrivacyConfig) -> Iterator[str]:
         yield "a site has one rank: remove group.num_ranks"
     if training.step_batch_size > privacy.num_units:
         yield f"a batch is drawn from {privacy.num_units} units: lower training.batch_size, or remove it"
-    if training.num_steps > MAX_STEPS:
-        yield f"training.num_steps can be at most {MAX_STEPS}: make fewer steps with larger batches"
+    if _num_steps_of(config) > MAX_STEPS:
+        times = " times study.max_runs" if config.study else ""
+        yield f"training.num_steps{times} can be at most {MAX_STEPS}: make fewer steps with larger batches"
     if not config.uses_task:
         return
     task = config.task

@@ -7,6 +7,7 @@ Large files, folders with many files and what lies outside the project are links
 from __future__ import annotations
 
 import itertools
+import os
 import shutil
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
@@ -34,11 +35,12 @@ def own_folder(
     """The working folder of a site, which stands for `started_in`. Afterwards, it only has what the script wrote.
 
     Neighbours of `started_in` belong to the project if they hold a path that the script has `named`. With `start`, the
-    project is as an earlier run found it."""
+    project is as an earlier run found it. A run that enters its mirror again finds what it has written."""
     mirror = _Mirror(site_folder)
     own = mirrored(site_folder, started_in)
-    own.mkdir(parents=True)
-    (site_folder / _WORK_FOLDER).symlink_to(own.parent.relative_to(site_folder))
+    own.mkdir(parents=True, exist_ok=True)
+    with suppress(FileExistsError):
+        (site_folder / _WORK_FOLDER).symlink_to(own.parent.relative_to(site_folder))
     try:
         paths = project_paths(started_in, run_root, named)
         for path, way, source in start.restored(paths) if start else ((*each, each[0]) for each in paths):
@@ -116,6 +118,10 @@ class _Mirror:
         own = mirrored(self._site_folder, path)
         if own.parent.resolve() != mirrored(self._site_folder.resolve(), path.parent):
             return  # behind a link, this would write among the originals
+        if os.path.lexists(own) and not (way == "folder" and own.is_dir()):
+            if not _stands_for(own, source):
+                return
+            own.unlink()  # a killed node has left it, perhaps without its content
         for folder in reversed([*itertools.takewhile(lambda each: not each.exists(), own.parents)]):
             self._add_folder(folder)
         if way == "folder":
@@ -125,22 +131,24 @@ class _Mirror:
         self._files[own] = _stamp(own)
 
     def _add_folder(self, own: Path) -> None:
-        own.mkdir()
+        own.mkdir(exist_ok=True)
         self._folders.append(own)
 
     def _copy(self, original: Path, own: Path) -> bool:
         """Code is copied in any case: it may find its folders through the resolved `__file__`."""
-        if original.is_symlink() or not original.is_file():
+        if original.is_symlink() or not original.is_file() or original.suffix == ".key":
             return False
         num_bytes = original.stat().st_size
         room_bytes = min(MAX_COPIED_FILE_BYTES, MAX_COPIED_BYTES - self._num_copied_bytes)
         if num_bytes > room_bytes and original.suffix != ".py":
             return False
+        staged = self._site_folder / ".copy"  # half a copy would later pass for the script's own file
+        staged.unlink(missing_ok=True)
         try:
-            shutil.copy2(original, own)
+            shutil.copy2(original, staged)
         except PermissionError:
-            own.unlink(missing_ok=True)
             return False
+        staged.replace(own)
         self._num_copied_bytes += num_bytes
         return True
 
@@ -152,6 +160,13 @@ class _Mirror:
         for own in reversed(self._folders):
             with suppress(OSError):
                 own.rmdir()
+
+
+def _stands_for(own: Path, source: Path) -> bool:
+    """Whether `own` is a link to `source`, or an unchanged copy of it."""
+    if own.is_symlink():
+        return own.readlink() == source
+    return own.is_file() and own.stat().st_mtime_ns == source.lstat().st_mtime_ns
 
 
 def _stamp(path: Path) -> tuple[int, int]:

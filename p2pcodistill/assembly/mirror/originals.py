@@ -26,7 +26,7 @@ from pathlib import Path
 import psutil
 
 from p2pcodistill.assembly.mirror.guard import sitecustomize as guard
-from p2pcodistill.core.runfolder import CONFIG_FILE, SCENARIO_FILE
+from p2pcodistill.core.runfolder import CONFIG_FILE, SCENARIO_FILE, STUDY_FILE
 from p2pcodistill.errors import ConfigError, GroupError
 
 MAX_COPIED_FILE_BYTES = 1 << 20
@@ -183,7 +183,7 @@ def _walk(roots: Iterable[Path]) -> Iterator[Path]:
         if len(waiting) < _MAX_SEARCHED_FILES:
             below = entries(path)
             names = {entry.name for entry in below}
-            if "lock" not in names or names.isdisjoint((SCENARIO_FILE, CONFIG_FILE)):
+            if "lock" not in names or names.isdisjoint((SCENARIO_FILE, STUDY_FILE, CONFIG_FILE)):
                 waiting.extend(entry for entry in below if not _HARMLESS.fullmatch(entry.name))
 
 

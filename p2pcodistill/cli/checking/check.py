@@ -22,6 +22,7 @@ from p2pcodistill.cli.checking import batch_sizes
 from p2pcodistill.cli.checking.memory import ModelSize, needed_bytes
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.membership import MembershipState, among_members
+from p2pcodistill.consortium.study.membership import require_placed
 from p2pcodistill.consortium.sum_terms import how_long, what_is_missed, what_is_summed
 from p2pcodistill.core.config.strict import Flags, parse_or_list
 from p2pcodistill.core.group.host_memory import require_memory
@@ -145,6 +146,7 @@ def _checks(
     script = config.group.script and (base_folder / config.group.script).absolute()
     yield lambda: require_script(script, run_folder / "group.json")
     yield lambda: require_module(config.group.module)
+    yield lambda: require_placed(config)
     yield lambda: _require_folder(run_folder)
     if not doubtful:
         yield lambda: SitePlan(config, base_folder=base_folder).check_run_folder()
@@ -188,7 +190,8 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         if membership.awaited is not None:
             yield f"it {membership.awaited}"
     is_known = (plan.run_folder / CONFIG_FILE).exists()
-    yield f"run folder: {plan.run_folder}, {'whose run it continues' if is_known else 'with a new run'}"
+    held = "whose run it continues" if is_known else "with a new run"
+    yield f"run folder: {plan.run_folder}, {'with a folder for each run of the study' if config.study else held}"
     if training:
         yield training
     if plan.privacy is not None:

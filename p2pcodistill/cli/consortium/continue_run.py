@@ -122,6 +122,8 @@ def _as_the_lead(options: argparse.Namespace) -> None:
 def _changes(options: argparse.Namespace, config: NodeConfig, *, has_folder: bool) -> dict[str, int]:
     """The keys that the next stage sets. Raises ConfigError."""
     file: Path = options.file
+    if config.study is not None:
+        raise ConfigError("each run of a study begins anew: `p2pcodistill submit` queues or repeats one")
     if config.global_model is None:
         raise ConfigError(f"{file} has no [global_model] to go on from: begin a run with another name")
     if options.checkpoint is not None and options.stage is None and options.steps is None:

@@ -283,7 +283,8 @@ def _study_of(declarations: Sequence[str], max_runs: int | None) -> dict[str, An
         name, _, text = declaration.partition("=")
         values = [*map(read_value, text.split(".." if ".." in text else ","))]
         is_range = len(values) == 2 and "..." not in text and not any(isinstance(one, str) for one in values)
-        if name in parameters or "" in values or (".." in text and not is_range):
+        is_lone_word = len(values) == 1 and isinstance(values[0], str)  # such as 0-4
+        if name in parameters or "" in values or is_lone_word or (".." in text and not is_range):
             raise ConfigError(
                 f"--parameter {declaration[:70]!r}: declare each once, as fold=0..4, rate=0.0001..0.1 or optimizer=adam,sgd"
             )

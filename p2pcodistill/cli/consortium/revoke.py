@@ -23,7 +23,7 @@ def revoke(options: argparse.Namespace) -> None:
         for name in names:
             _require_revocable(former, name, keeps=options.keep)
         gone = [member for member in former.members if member.name in names]
-        has_model = "global_model" in lead.run_file.settings
+        has_model = "global_model" in lead.run_file.settings and "study" not in lead.run_file.settings
         kept = [member for member in gone if options.keep and has_model and member.trains]
         unkept = [member for member in former.retired if member.name in names and not options.keep]
         if len(gone) == len(former.members):
@@ -111,7 +111,9 @@ def _consequences(run_file: RunFile, names: Sequence[str], *, keeps: bool) -> It
     if not names:
         return
     who = ", ".join(names)
-    if "global_model" not in run_file.settings:
+    if "study" in run_file.settings:
+        yield f"Complete runs keep what has come from {who}. Open runs with {who} become incomplete: repeat them."
+    elif "global_model" not in run_file.settings:
         yield f"This run has no global model: the others stop learning from {who}, and keep what they have learnt so far."
     elif keeps:
         yield f"The global model keeps what has come from {who}, and nobody trains again."

@@ -17,7 +17,7 @@ from p2pcodistill.assembly.config.study import StudyConfig, Value, read_value
 from p2pcodistill.cli.consortium.signing import signing
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.membership import MembershipState, require_fit
-from p2pcodistill.consortium.study.decisions import OVER, Board
+from p2pcodistill.consortium.study.decisions import OVER, Board, outcome_in_words
 from p2pcodistill.consortium.study.documents import MAX_ENTRIES, Entry, Queue, run_name
 from p2pcodistill.consortium.study.folder import StudyFolder
 from p2pcodistill.consortium.study.runs import read_study
@@ -40,7 +40,7 @@ def submit(options: argparse.Namespace) -> None:
                 f"the run {config.run} is no study: add a table [study] to {lead.run_path}, and sign it with "
                 f"`p2pcodistill invite {shlex.quote(str(options.file))}`"
             )
-        folder = StudyFolder(config, options.file.parent)
+        folder = StudyFolder(config, options.file)
         follower = folder.follower(membership.identity, membership.newest.listed)
         board = follower.board
         named = _numbers(options.cancel or options.repeat, config.run, board)
@@ -167,8 +167,6 @@ def _wait(folder: Path, numbers: Sequence[int]) -> None:
         if all(run.state in OVER for run in runs):
             break
     if told := [
-        f"{run.name} is {run.state}" + "".join(f" ({site}: {why})" for site, why in run.failures.items())
-        for run in runs
-        if run.state != "complete"
+        outcome_in_words(run.name, run.state, run.failures) for run in runs if run.state != "complete"
     ]:
         raise UserError("; ".join(told))

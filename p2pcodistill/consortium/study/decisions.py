@@ -93,6 +93,11 @@ class Board:
         return sum(number in begun or self.state(number) not in OVER for number in self.queue.numbered)
 
 
+def outcome_in_words(run: str, state: RunState, failures: Mapping[str, str]) -> str:
+    """How the `run` of this name has ended."""
+    return f"{run} is {state}" + "".join(f" ({site}: {why})" for site, why in failures.items())
+
+
 @dataclass(frozen=True, slots=True)
 class Terms:
     """What `site` has agreed to. `digest` stands for its settings and its list of `members`, of which the `trainers` train.

@@ -3,6 +3,7 @@
 <study folder>/      the site's `run_folder`; locked while its node follows
   study.json         what `status` needs besides the statements
   statements/        the queue, and each member's standing and last cards
+  store/             the newest list of members
   idle/              the run folder of the node between two runs
   STUDY-001/ ...     an ordinary run folder for each run
 
@@ -12,6 +13,7 @@ Run folders get deleted. So the queue and the standings are also beside the site
 from __future__ import annotations
 
 import contextlib
+import os
 from pathlib import Path
 
 from pydantic import Field
@@ -38,17 +40,20 @@ class Description(Document):
     name: RunName
     site: SiteName
     study: StudyConfig
+    lead_file: str | None = None
+    """The site's own file, if the site leads."""
     gone: Names = ()
     complete: dict[int, str] = Field(default_factory=dict)
     """The digests of their entries, by their numbers."""
 
 
 class StudyFolder:
-    """The `Disk` of the site with this `config`, which has a `[study]`. Its methods raise OSError."""
+    """The `Disk` of the site whose `file` has this `config`, with a `[study]`. Its methods raise OSError."""
 
-    def __init__(self, config: NodeConfig, base_folder: Path) -> None:
+    def __init__(self, config: NodeConfig, file: Path) -> None:
         assert config.study is not None, "other sites have a single run"
         self._config, self._study = config, config.study
+        self._file, base_folder = file.absolute(), file.parent
         self.path = run_folder_of(config, base_folder)
         self.idle = self.path / "idle"
         self._store = StatementStore(self.path)
@@ -71,7 +76,8 @@ class StudyFolder:
         """See `Disk`."""
         self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
         if statement.topic != CARDS:
-            self._lasting.keep(statement)
+            with contextlib.suppress(OSError):  # a service may only read the folder of its key
+                self._lasting.keep(statement)
         self._store.keep(statement)
 
     def queues(self) -> list[Statement]:
@@ -99,6 +105,7 @@ class StudyFolder:
             name=follower.study,
             site=follower.site,
             study=self._study,
+            lead_file=os.fsencode(self._file).decode(errors="replace") if follower.is_lead else None,
             gone=tuple(board.gone),
             complete=(before.complete if before else {}) | complete,
         )

@@ -102,6 +102,11 @@ class Follower:
         """The standing that the site has signed last."""
         return self.board.standing(self.site)
 
+    @property
+    def is_lead(self) -> bool:
+        """Whether the site's own key signs the queue."""
+        return self._identity.public == self.listed.keys[-1]
+
     def _verify(self, statement: Statement) -> None:
         listed = self.listed
         if statement.topic == QUEUE:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
-from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.config import NodeConfig, run_folder_of
 from p2pcodistill.consortium.members import MAX_RELAYS, short_digest, with_members
 from p2pcodistill.consortium.membership import MembershipState, require_place, topology_of
 from p2pcodistill.consortium.study.decisions import Terms
 from p2pcodistill.consortium.study.documents import Entry
+from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.core.statement_store import StatementStore
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import Rollback
 
 
@@ -23,6 +27,12 @@ def why_unplaced(config: NodeConfig) -> str | None:
         f"the script would never get {' or '.join(names)}: place each in the site's file, under [group], as in "
         f"script_arguments = [{words}]"
     )
+
+
+def require_placed(config: NodeConfig) -> None:
+    """Raise ConfigError with `why_unplaced`."""
+    if why := why_unplaced(config):
+        raise ConfigError(why)
 
 
 class StudyMembership(MembershipState):
@@ -44,8 +54,16 @@ class StudyMembership(MembershipState):
             digest=short_digest([listed.settings, listed.digest]) if is_ready else None,
             members=[member.name for member in listed.members if not member.only_relays],
             trainers=listed.training_names,
-            keeps_pace=bool(config.codistillation.wait_s),
+            keeps_pace=bool(config.codistillation.wait_s) and config.name in listed.training_names,
         )
+
+    def save_list(self) -> None:
+        """Also in the study's folder: the next node has another store, and the run's file may be read-only."""
+        super().save_list()
+        with contextlib.suppress(OSError):
+            StatementStore(RunPaths(run_folder_of(self._config, self._base_folder)).store).keep(
+                self.statement
+            )
 
     def among_members(self, config: NodeConfig) -> NodeConfig:
         """Each run begins anew, so it knows no former members and no rollback. To it, members that are left out are like

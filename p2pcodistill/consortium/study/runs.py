@@ -98,4 +98,5 @@ def read_study(folder: Path) -> Study:
         replicates=tuple(name for name in study.parameters if name in study.replicates),
         is_following=is_locked(folder),
         runs=tuple(runs),
+        lead_file=None if described.lead_file is None else Path(described.lead_file),
     )

@@ -388,7 +388,8 @@ class Node(Generic[ConfigT, StateT]):
         for service in self._services:
             await service.leave(self, has_failed=has_failed)
         for service in self._services:
-            await _until(self._stop.requested, service.stay(self))
+            if not self._stop.requested.is_set():
+                await _until(self._stop.requested, service.stay(self))
 
     async def _deliver(self) -> None:
         """Stay until the peers have what they need of the services."""

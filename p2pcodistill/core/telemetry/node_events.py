@@ -177,6 +177,14 @@ class AdmissionAwaited(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class RunAbandoned(Event):
+    """The node ends its workers, and will not resume this run. `in_words` says why."""
+
+    name: ClassVar[str] = "run-abandoned"
+    in_words: str
+
+
+@dataclass(frozen=True, slots=True)
 class MembersChanged(Event):
     """The lead's list `number` counts from now on. Unless only addresses have changed, the node `restarts` with it."""
 

@@ -83,6 +83,8 @@ class PrivacySpec(StrictModel):
     plan: PrivacyPlan
     ledger: Path
     max_rows_at_once: PositiveInt
+    share: tuple[int, PositiveInt] | None = None
+    """In a study: how many steps earlier runs have charged, and how many this run may. None: the ledger is one run's."""
 
 
 def ledger_of(identity_file: Path, site: str, run: str) -> Path:

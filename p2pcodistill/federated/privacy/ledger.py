@@ -93,6 +93,18 @@ def read_current(path: Path, run_folder: Path) -> Balance:
     )
 
 
+def charged_before(path: Path, run_folder: Path) -> int:
+    """The steps that the ledger of a study had when the run in `run_folder` began, which is now unless the folder tells.
+    Raises ConfigError if the folders of the study's runs show more steps than the ledger has."""
+    note = run_folder / "privacy-start"
+    with contextlib.suppress(FileNotFoundError, ValueError):
+        return int(note.read_bytes())
+    num_charged = read_current(path, run_folder.parent).num_charged
+    run_folder.mkdir(exist_ok=True)
+    write_durably(note, str(num_charged).encode())
+    return num_charged
+
+
 def require_plan(balance: Balance, spec: PrivacySpec) -> None:
     """Raise ConfigError, which names the first difference, unless `balance` has the plan of `spec`."""
     for key, was in balance.header.plan:

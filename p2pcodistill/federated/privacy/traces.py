@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
+from p2pcodistill.core.runfolder import CONFIG_FILE, STUDY_FILE, RunPaths
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.records import EventTypes
 from p2pcodistill.errors import RunFolderError
@@ -25,6 +25,9 @@ _EVENTS = EventTypes([events])
 
 def logged_spending(run_folder: Path) -> PrivacySpent | None:
     """The most that the log in `run_folder` has ever told of; None if it tells of no step. Raises RunFolderError."""
+    if (run_folder / STUDY_FILE).exists():
+        of_runs = (logged_spending(file.parent) for file in run_folder.glob(f"*/{CONFIG_FILE}"))
+        return max(filter(None, of_runs), key=lambda each: each.num_charged, default=None)
     path = RunPaths(run_folder).events
     try:
         told = [

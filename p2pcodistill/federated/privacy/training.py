@@ -72,6 +72,7 @@ class PrivateTraining:
         self._has_units = units is not None and not units_are_rows
         self._codistiller: Codistiller | None = None
         self._balance: Balance
+        self._end: int
         self._trained: list[nn.Parameter]
         self._noisy: dict[Tensor, Tensor] = {}
         self._loss = torch.zeros((), device="cpu")
@@ -84,7 +85,7 @@ class PrivateTraining:
         if codistiller.is_held:
             codistiller.wait()
         codistiller.skip_published_steps()
-        return self._balance.num_left > 0 and not codistiller.stop_requested
+        return self._balance.num_charged < self._end and not codistiller.stop_requested
 
     def backward(self) -> Tensor:
         """Charge a step to the ledger, draw a batch, and leave its clipped and noisy gradient in the parameters.
@@ -97,6 +98,10 @@ class PrivateTraining:
         """
         if (codistiller := self._joined()).is_held:
             codistiller.wait()
+        if self._balance.num_left and self._balance.num_charged >= self._end:
+            raise ConfigError(
+                "this run's part of the study's privacy budget is spent: end the loop when has_steps_left is false"
+            )
         self._balance = charge(self._spec.ledger, self._balance.header)
         plan = self._spec.plan
         gradient_N = self._noisy_sum() / plan.batch_size  # the size of the batch itself is private
@@ -107,8 +112,8 @@ class PrivateTraining:
         }
         for parameter, gradient in self._noisy.items():
             parameter.grad = gradient.clone()
-        is_first = self._balance.num_charged == 1
-        if is_first or self._balance.num_left % max(1, plan.num_steps // _MAX_REPORTS) == 0:
+        is_first_or_last = self._balance.num_charged in (1, self._end)
+        if is_first_or_last or self._balance.num_left % max(1, plan.num_steps // _MAX_REPORTS) == 0:
             codistiller.report(self._balance.spent)
         return self._loss
 
@@ -162,7 +167,10 @@ class PrivateTraining:
                 "the optimizer has none of the model's trained parameters: make it for this model"
             )
         self._gradients = RowGradients(model, self._trained, self._losses, spec.max_rows_at_once)
-        self._guard = GuardedGlobalModel(config, roster, plan, lambda: self._balance.num_charged)
+        start, num_steps = spec.share or (0, plan.num_steps)
+        self._end = min(start + num_steps, plan.num_steps)
+        of_run = plan.model_copy(update={"num_steps": num_steps})
+        self._guard = GuardedGlobalModel(config, roster, of_run, lambda: self._balance.num_charged - start)
         optimizer.register_step_pre_hook(self._before_step)
         optimizer.register_step_post_hook(lambda *_: self._guard.accept())
         return self._guard

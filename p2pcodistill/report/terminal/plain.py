@@ -35,6 +35,7 @@ from p2pcodistill.core.telemetry.node_events import (
     RelayReads,
     RelayStarted,
     RelayStopped,
+    RunAbandoned,
     TeacherRelayed,
 )
 from p2pcodistill.core.telemetry.records import Record
@@ -272,10 +273,12 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"fault: {progress.last_fault}"
         case GroupStalled():
             return stall_in_words(event)
-        case JobAwaited() | AdmissionAwaited() | MembersChanged() | FiguresAwaited():
+        case JobAwaited() | AdmissionAwaited() | MembersChanged() | RunAbandoned() | FiguresAwaited():
             return event.in_words
         case GroupHung():
             return f"its workers have made no step for {event.silent_s:,.0f} s, so they are restarted"
+        case GroupExited() if progress.abandoned:
+            return None
         case GroupExited(were_starting=True):
             return "its workers were still starting, so there was nothing to save"
         case GroupExited() if progress.state == "stopping" and event.exit_status == 128 + signal.SIGKILL:

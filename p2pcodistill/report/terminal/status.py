@@ -184,7 +184,8 @@ class SiteStatus:
         )
         if state.state == "killed":
             is_lost = state.counts_steps and not (state.has_checkpoints or state.has_finished)
-            yield "", next_start_in_words(state) if is_lost else "run the same command again to go on"
+            going_on = next_start_in_words(state) if is_lost else "run the same command again to go on"
+            yield "", state.abandoned or going_on
         if state.state == "failed" and state.failure:
             yield "", state.failure
         elif state.state == "failed" and state.crash is not None and state.crash.exception:

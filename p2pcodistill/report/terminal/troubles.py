@@ -87,7 +87,7 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
 
 def unsaved_stop(state: SiteState) -> str | None:
     """What follows from stopping a script that keeps no training checkpoint."""
-    if state.has_checkpoints or state.has_finished or not state.counts_steps:
+    if state.has_checkpoints or state.has_finished or state.abandoned or not state.counts_steps:
         return None
     return (
         f"{next_start_in_words(state)}. To resume, a script saves codistiller.state_dict() with its model once "

@@ -141,8 +141,10 @@ class Guard:
         with contextlib.suppress(OSError):  # another process has just removed it
             if original.parts[1] in ("proc", "sys") or not path.is_file() or birth_s(path) > self._since_s:
                 return
-            if is_database or self._is_of_project(path) or _is_called_by_script():
-                (self._mirror.parent / INHERITED_FILE).write_bytes(bytes(original))
+            note, is_model = self._mirror.parent / INHERITED_FILE, path.name.endswith(MODEL_SUFFIXES)
+            counts = is_database or self._is_of_project(path) or _is_called_by_script()
+            if counts and (is_model or not note.exists()):
+                note.write_bytes(bytes(original))
 
     def _is_of_project(self, path: Path) -> bool:
         roots = (str(self._mirror), *self._roots)
@@ -169,7 +171,8 @@ class Guard:
                 raise PermissionError(refusal(file.resolve()))
 
     def _is_own(self, path: Path) -> bool:
-        return path.resolve().is_relative_to(self._mirror.parent)
+        """All runs of a study charge the site's one privacy ledger."""
+        return path.parent.suffix == ".ledgers" or path.resolve().is_relative_to(self._mirror.parent)
 
     def _is_guarded(self, path: Path) -> bool:
         try:
@@ -224,7 +227,7 @@ def birth_s(path: Path) -> float:
 def refusal(original: Path) -> str:
     """Why the script was stopped."""
     return (
-        f"{original} would be changed, and a comparison leaves your files as they are: let the script save in "
+        f"{original} would be changed, and a comparison or a study leaves your files as they are: let the script save in "
         "p2pcodistill.site().folder, which is {folder} in its arguments under simulate, and open its data for reading "
         "only"
     )

@@ -61,6 +61,7 @@ class StopSwitch:
         self._events, self.has_successor = events, False
         if not self.is_pressed:
             self.requested.clear()
+            self.at_once.clear()
 
     def stop_logging(self) -> None:
         """Write no more events for this node. It has logged its end, and would seem to be stopping for ever."""

@@ -37,6 +37,7 @@ from p2pcodistill.core.telemetry.node_events import (
     PeerSuspected,
     Refused,
     RelayReads,
+    RunAbandoned,
     TeacherRelayed,
     TrafficMeasured,
     VersionAnnounced,
@@ -194,6 +195,8 @@ class CoreState:
     _num_frame_bytes: int | None = None
     has_finished: bool = False
     """Whether training is over."""
+    abandoned: str | None = None
+    """Why the run will not be resumed."""
     is_refused: bool = False
     """Whether the last launch of this node was stopped as a second training."""
     refused_step: int = 0
@@ -358,6 +361,8 @@ class CoreState:
                 self.state, self.admission_awaited = "admission", printable(event.in_words)
             case NodeStopping() | MembersChanged(restarts=True):
                 self.state = "stopping"
+            case RunAbandoned():
+                self.state, self.abandoned = "stopping", printable(event.in_words)
             case NodeStopped():
                 self.state = _ENDINGS.get(event.reason, "failed")
                 # A node that is stopped while it closes logs this event twice.
