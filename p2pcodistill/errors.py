@@ -108,9 +108,9 @@ class SecondTrainingError(GroupError):
     """The workers begin at step 0 in a run that has finished. `why` is what their node has said of that."""
 
     def __init__(self, why: str, new_run: str) -> None:
+        how = f"start all sites with --run {new_run}" if new_run else "the lead gives the run a new name"
         super().__init__(
-            f"{why}, and a training from step 0 would inherit its weights: to train anew, start all sites with "
-            f"--run {new_run}, which deletes nothing"
+            f"{why}, and a training from step 0 would inherit its weights: to train anew, {how}, which deletes nothing"
         )
 
 

@@ -27,10 +27,9 @@ def advising_new_run(
     except GroupError as error:
         if not is_refused():
             raise
-        if config.consortium is not None:
-            advice = "This run has a lead, who begins the new one with `p2pcodistill new`."
-            raise GroupError(f"{error}. {advice}") from None
         run = next_run_name(config.run)
+        if config.consortium is not None:
+            raise GroupError(f"{error}. {_with_a_lead(run, config, base_folder, words)}") from None
         kept = [
             word
             for before, word in zip(["", *words], words, strict=False)
@@ -39,3 +38,21 @@ def advising_new_run(
         folder = ["--run-folder", f"{base_folder / config.run_folder}-{run}"] if config.run_folder else []
         command = shlex.join(["p2pcodistill", *kept, "--run", run, *folder])
         raise GroupError(f"{error}. Here, that is:\n  {command}") from None
+
+
+def _with_a_lead(run: str, config: NodeConfig, base_folder: Path, words: Sequence[str]) -> str:
+    """How the same members get a run with this name."""
+    from p2pcodistill.consortium.membership import MembershipState
+
+    membership = MembershipState(config, base_folder)
+    listed, copy = membership.listed, membership.path
+    folder = "This site then needs another run_folder. " if config.run_folder else ""
+    if listed.lead_name != config.name:
+        command = shlex.join(["p2pcodistill", "accept", copy.name, "--name", config.name])
+        return f"{folder}Save the new file of {listed.lead_name} as {copy}, and in that folder, run:\n  {command}"
+    file = next((word for word in words if word.endswith(".toml")), str(base_folder / f"{config.name}.toml"))
+    key = "" if listed.keys[-1] == membership.identity.public else " --key KEY_FILE"
+    return (
+        f'{folder}Set run = "{run}" in {copy}. Sign that file as follows, and send it to the sites, which accept it '
+        f"again:\n  p2pcodistill invite {shlex.quote(file)}{key}"
+    )

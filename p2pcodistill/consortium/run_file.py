@@ -33,7 +33,7 @@ SUFFIX = ".run.toml"
 _TABLE = "membership"
 _HEAD = """\
 # The run "{run}", which {lead} leads. This file is the invitation, and holds no secret. To take part:
-#   p2pcodistill accept {run}{suffix} --name NAME --data FILE [--address HOST:PORT]
+#   p2pcodistill accept {run}{suffix} --name NAME {own} FILE [--address HOST:PORT]
 # Only the lead can change it. After an edit, it has to sign again: p2pcodistill invite {lead}.toml
 
 """
@@ -105,7 +105,8 @@ class RunFile:
 
     def write(self, path: Path) -> None:
         """Write the file. If one with the same settings is there, its comments are kept. Raises OSError."""
-        comment = _HEAD.format(run=self.run, lead=self.listed.lead_name, suffix=SUFFIX)
+        own = "--data" if "task" in self.settings else "--script"
+        comment = _HEAD.format(run=self.run, lead=self.listed.lead_name, suffix=SUFFIX, own=own)
         head = comment + tomli_w.dumps(self.settings) + "\n"
         with contextlib.suppress(FileNotFoundError, ConfigError, tomllib.TOMLDecodeError):
             kept = (

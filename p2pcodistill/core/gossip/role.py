@@ -41,6 +41,8 @@ class Role:
     """The neighbours of every member, if the frames of all teachers are flooded along these links (see `Sharing`). The ranks
     are then also offered the site's own frames."""
     mismatch_advice: MismatchAdvice = PLAIN_ADVICE
+    has_lead: bool = False
+    """Whether somebody else than this site names its runs."""
     hello_run: str = ""
     """The run that hellos name, if not `run`. See `CoreConfig.hello_run`."""
 

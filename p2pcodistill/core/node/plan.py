@@ -271,6 +271,7 @@ class CorePlan(Generic[ConfigT]):
             model_digest=self.model_digest,
             neighbours_of=flooded_neighbours(self.topology) if self.teachers else None,
             mismatch_advice=self.mismatch_advice,
+            has_lead=config.may_gain_members,
             hello_run=config.hello_run,
         )
 

@@ -171,7 +171,7 @@ class Site:
         where = f", as {self._told_of_finish_by} remembers" if self._told_of_finish_by else ""
         is_complete = bool(finished_with) and {*finished_with} == {role.name, *role.teachers}
         why = f"{run_named(role.run)} has finished before{where}"
-        return RunFinished(why, next_run_name(role.run), is_complete, refused_step)
+        return RunFinished(why, "" if role.has_lead else next_run_name(role.run), is_complete, refused_step)
 
     # --- what happens to it ------------------------------------------------------------------------------------------
 
