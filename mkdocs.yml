@@ -50,6 +50,7 @@ nav:
   - Your own script:
       - how-to/training-loop.md
       - how-to/simulate-a-script.md
+      - tutorials/study.md
       - how-to/trainers.md
       - how-to/other-models.md
       - how-to/large-models.md

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from consortium.study.sites import Sites
+from helpers.ports import free_ports
 
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.new_run import advising_new_run
@@ -51,7 +52,9 @@ def test_the_advice_for_a_second_training_gives_the_same_members_a_new_run(desks
 def test_the_commands_of_the_invitation_and_of_its_answers(desks, study):
     for name in ("berlin", "tokyo"):
         (desks.folder(name) / "train.py").touch()
-    made = desks.do("berlin", f"new . --lead berlin --script train.py {study}")
+    made = desks.do(
+        "berlin", f"new . --lead berlin --script train.py --address 127.0.0.1:{free_ports(1)[0]} {study}"
+    )
     shutil.copy(desks.run_file, desks.folder("tokyo"))
     accept = re.search(r"p2pcodistill (accept .*) \[", desks.run_file.read_text())[1]
     accepted = desks.do("tokyo", accept.replace("NAME", "tokyo").replace("FILE", "train.py"))

@@ -29,7 +29,7 @@ for _ in range(12):
     model.weight.data -= 0.5 * model.weight.grad
     codistiller.step()
 codistiller.finish()
-codistiller.close()
+codistiller.log(val_loss=loss_of(model).item(), num_rows=64)
 pathlib.Path("model.pt").write_text(str(fold))
 (here / "notes.csv").write_text("overwritten")
 """

@@ -8,6 +8,8 @@ from histories.study.playing import KINDS, Play
 from p2pcodistill.consortium.study import decisions
 from p2pcodistill.consortium.study.documents import Mark
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 500), marks=pytest.mark.soak)])
 def test_a_study_keeps_its_promises_under_faults(seeds):
