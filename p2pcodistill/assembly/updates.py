@@ -42,10 +42,12 @@ class Updates:
                 *(self._step + 1, published),
             )
 
-    def step(self, *, is_last: bool, num_tokens: int | None = None) -> None:
-        """In place of `Codistiller.step`."""
+    def step(self, *, is_last: bool, num_left: int | None = None, num_tokens: int | None = None) -> None:
+        """In place of `Codistiller.step`. The loop now expects to make `num_left` more updates."""
         self._step += 1
         if not self._is_repeating:
+            if num_left is not None and not self._codistiller.has_budget:
+                self._codistiller.plan_steps(self._codistiller.num_steps + 1 + num_left)
             self._codistiller.step(is_last=is_last, num_tokens=num_tokens)
         elif self._step >= self._repeats_until:
             self._drop_progress()

@@ -34,6 +34,7 @@ from p2pcodistill.lightning.ending import (
     save_results,
     validate,
 )
+from p2pcodistill.lightning.length import updates_left
 from p2pcodistill.lightning.other_callbacks import Bracket
 from p2pcodistill.lightning.validation import ValidationLoss, logged_figures
 
@@ -161,7 +162,10 @@ class Codistillation(Callback):  # type: ignore[misc]
         codistiller = pl_module.codistiller
         if (fit := codistiller.context.fit) is not None and math.isfinite(trainer.num_training_batches):
             fit.repeats.told_passes = trainer.current_epoch
-        self._updates.step(is_last=self._budget is None and _is_last_step(trainer))
+        self._updates.step(
+            is_last=self._budget is None and _is_last_step(trainer),
+            num_left=updates_left(trainer, codistiller.num_steps + 1),
+        )
         if self._budget is not None:
             self._budget.follow()
         if self._step % max(1, trainer.log_every_n_steps) == 0:

@@ -111,7 +111,7 @@ def _end_at_home(trainer: Any, global_loss: float) -> None:
     own = make_own_model(
         codistiller,
         _OwnLoop(trainer, folder),
-        num_steps=own_steps(codistiller.own_model_share, trainer.state.max_steps),
+        num_steps=own_steps(codistiller.own_model_share, codistiller.num_steps),
         digest=digest,
         folder=output / f"_{OWN_MODEL_FOLDER}-progress",
     )

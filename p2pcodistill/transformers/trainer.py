@@ -407,9 +407,10 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         if (fit := self.codistiller.context.fit) is not None:
             fit.repeats.told_passes = self.state.epoch
         num_tokens = self._tokens.take(self.codistiller) if self._counts_tokens else None
+        num_left = max(0, self.state.max_steps - self.state.global_step)
         may_validate = self.codistiller.has_teachers and self._join_options.get("shared") is None
         with contextlib.nullcontext() if may_validate else fit_to_copy(self.model):
-            self.codistilled_updates.step(is_last=is_last, num_tokens=num_tokens)
+            self.codistilled_updates.step(is_last=is_last, num_left=num_left, num_tokens=num_tokens)
         if self._budget is not None:
             self._budget.follow()
 

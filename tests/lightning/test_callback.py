@@ -10,6 +10,7 @@ import lightning
 import pytest
 import torch
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, reference_of
+from lightning.pytorch.callbacks import GradientAccumulationScheduler, LambdaCallback
 from lightning.pytorch.tuner import Tuner
 from torch import Tensor, nn
 from torch.nn import functional
@@ -21,6 +22,8 @@ from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.group import joining
 from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import Evaluated, FinalMeanTried, StepMeasured, TrainingEnded
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
@@ -322,3 +325,53 @@ def test_a_test_gets_the_best_checkpoint_and_not_the_last_weights(
     (own,) = (event for event in exchange.events if event.name == "model-tested")
     saved = torch.load(first.best_model_path, weights_only=True)["state_dict"]["layer.weight"]
     assert own.figures["weight"] == saved[0, 0] != model.layer.weight[0, 0]
+
+
+class Manual(Classifier):
+    """Two optimizers step at every fourth batch."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.automatic_optimization = False
+
+    def training_step(self, inputs: Tensor, index: int) -> None:
+        self.manual_backward(super().training_step(inputs))
+        for optimizer in self.optimizers() if index % 4 == 3 else ():
+            optimizer.step()
+            optimizer.zero_grad()
+
+    def configure_optimizers(self) -> list[torch.optim.Optimizer]:
+        return [torch.optim.SGD([each], lr=0.1) for each in self.parameters()]
+
+
+@pytest.mark.parametrize(
+    ("module", "limit", "lengths"),
+    [
+        (Manual, {"max_epochs": 2}, [4] * 4),
+        (Manual, {"max_steps": 6}, [3] * 3),
+        (Classifier, {"max_epochs": 2}, [16] * 8 + [11] * 3),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:Using ModelCheckpoint with manual")
+def test_progress_follows_the_updates_that_are_really_made(
+    module: type[Classifier],
+    limit: dict[str, int],
+    lengths: list[int],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    seen, exchange, state = {}, ScriptedExchange(), CoreState()
+
+    def note(_trainer: Any, model: Classifier, *_: Any) -> None:
+        model.codistiller.tells_progress = True
+        if step := model.codistiller.num_steps:
+            seen[step] = round(step / model.codistiller.progress)
+
+    callbacks = [integration.Codistillation(), LambdaCallback(on_train_batch_end=note)]
+    callbacks += [GradientAccumulationScheduler({1: 3})] * (module is Classifier)
+    trainer = make_trainer(exchange, tmp_path, monkeypatch, *callbacks, limit_val_batches=0, **limit)
+    inputs = DataLoader(torch.eye(3).repeat(8, 1), batch_size=3)
+    trainer.fit(module(), inputs, inputs)
+    for event in exchange.events:
+        state.update(to_record(event))
+    assert [*seen.values()] == lengths and state.num_steps == lengths[-1]

@@ -673,7 +673,8 @@ class CoreCodistiller:
         return step
 
     def plan_steps(self, num_steps: int | None) -> None:
-        """For trainers that only learn the length of the run after `join`. What that was told stands.
+        """For trainers that only learn the length of the run after `join`, and whenever it changes. What `join` was told
+        stands.
 
         Args:
             num_steps: The updates that the site will make; None if they are unknown.

@@ -17,7 +17,7 @@ class Progress:
 
     def __init__(self, num_steps: int | None = None, num_tokens: int | None = None) -> None:
         """Raises ConfigError for a `num_tokens` that is no count."""
-        self._num_steps = num_steps
+        self._num_steps = self._given_steps = num_steps
         self.budget_tokens = tokens_of(num_tokens)
         """The tokens after which training ends; 0 if steps end it."""
         self.num_tokens = 0
@@ -28,12 +28,12 @@ class Progress:
 
     @property
     def planned_steps(self) -> int:
-        """The `num_steps` of `join`; 0 without them."""
+        """The `num_steps` of `join`, or else of `plan`; 0 without them."""
         return steps_of(self._num_steps)
 
     def plan(self, num_steps: int | None) -> None:
-        """A trainer has found out how many updates it makes. What the script has told `join` stands."""
-        self._num_steps = self._num_steps or num_steps
+        """A trainer has found out how many updates it makes, perhaps anew. What the script has told `join` stands."""
+        self._num_steps = self._given_steps or num_steps
 
     def length(self, step: int) -> float | None:
         """The steps of the whole run, as far as that is known after `step` updates."""

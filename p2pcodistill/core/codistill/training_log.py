@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
+    LengthChanged,
     StepMeasured,
     StepsCounted,
     TrainingEnded,
@@ -57,7 +58,7 @@ class TrainingLog:
         self._started_s = self._last_s = clock()
         self._first_exchange_s = self._last_exchange_s = exchange_s
         self._last_num_tokens = num_tokens
-        self._has_begun = False
+        self._has_begun, self._num_steps = False, 0
         self._counts: deque[tuple[int, float, float]] = deque(
             maxlen=NUM_SPEED_INTERVALS
         )  # step, time, exchange
@@ -113,10 +114,14 @@ class TrainingLog:
             self._has_begun = False
 
     def begin(self, num_steps: int = 0, *, is_counted: bool = False) -> None:
-        """Report that training has begun, and ends after `num_steps` if these are known. Later calls do nothing."""
+        """Report that training has begun, and ends after `num_steps` if these are known. Later calls only report
+        a length that has changed by over a hundredth."""
         if self._has_begun:
+            if num_steps and abs(num_steps - self._num_steps) > self._num_steps / 100:
+                self._num_steps = num_steps
+                self._report(LengthChanged(num_steps))
             return
-        self._has_begun = True
+        self._has_begun, self._num_steps = True, num_steps
         parameters = list(self._model.parameters())
         self._report(
             TrainingStarted(

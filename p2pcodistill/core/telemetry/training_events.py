@@ -203,6 +203,14 @@ class TeachersWeighed(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class LengthChanged(Event):
+    """The trainer now expects the run to have `num_steps`."""
+
+    name: ClassVar[str] = "length-changed"
+    num_steps: int
+
+
+@dataclass(frozen=True, slots=True)
 class BurnInPlanned(Event):
     """The default burn-in has `num_steps` in a run of this length."""
 

@@ -87,6 +87,7 @@ from p2pcodistill.federated.global_model.training.saving import Saving
 from p2pcodistill.federated.global_model.training.site_state import SiteState
 from p2pcodistill.federated.global_model.training.start import EarlierLaunch, StartWeights
 from p2pcodistill.federated.global_model.training.weights import Weights
+from p2pcodistill.federated.global_model.unequal_steps import wrong_length_warning
 from p2pcodistill.federated.global_model.work import Interval, Work
 
 if TYPE_CHECKING:
@@ -697,6 +698,8 @@ class GlobalModel(Collaboration):
         if self._has_begun and not self._has_published_last and not self.stop_requested:
             self._exchange(is_final=True)
             self._has_published_last = True
+            if self._context.config.min_exchanges and (why := wrong_length_warning(step, self._num_steps)):
+                self._context.report(WorkerWarned(why))
         return 0.0
 
     def finish(self, evaluate: Evaluate, step: int) -> bool | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from p2pcodistill.core.codistill.run_length import FAR_OFF
 from p2pcodistill.core.config.codistillation import USUAL_MIN_EXCHANGES
 from p2pcodistill.federated.global_model.contribution import Metadata
 
@@ -42,6 +43,16 @@ def rare_exchanges_warning(own: Metadata, others: Collection[Metadata]) -> str |
         f"the members make unequal numbers of steps, so the global model is usually better with "
         f"codistillation.min_exchanges = {USUAL_MIN_EXCHANGES} at all sites, which --wait sets unless the file has an "
         f"interval. This site would then send an update every {shorter} steps, instead of every {own.interval_steps}"
+    )
+
+
+def wrong_length_warning(step: int, planned_steps: int) -> str | None:
+    """The warning that is due if a member's last `step` is far from its `planned_steps`, which are 0 if it has told none."""
+    if not 0 < FAR_OFF * min(step, planned_steps) < max(step, planned_steps):
+        return None
+    return (
+        f"training has ended after {step} steps, although {planned_steps} were planned. Members keep pace by the planned "
+        "length, so the global model is usually better if num_steps= is near the real one"
     )
 
 

@@ -17,11 +17,13 @@ from p2pcodistill.federated.global_model.unequal_steps import common_interval, r
 from p2pcodistill.simulation.copies import Copies
 
 
-def train(num_steps: Mapping[str, int], *, untold: str = "", **codistillation: Any) -> Run:
+def train(
+    num_steps: Mapping[str, int], *, untold: str = "", instead: int | None = None, **codistillation: Any
+) -> Run:
     names = [*num_steps]
 
     def make_student(name: str, join: Any) -> Student:
-        hidden = {"num_steps": None} if name in untold else {}
+        hidden = {"num_steps": instead} if name in untold else {}
         site = Site(classes=range(8), num_steps=num_steps[name])
         student = Student(names.index(name), site, lambda model, **told: join(model, **told | hidden))
         run.launched.append((name, student))
@@ -65,6 +67,11 @@ def test_the_interval_follows_the_lengths_of_all_runs(
 def test_a_member_that_only_comes_for_the_end_changes_no_interval() -> None:
     others = [Metadata(num_steps=780), Metadata(is_final=True)]
     assert common_interval(Metadata(num_steps=120), others, 50, 30) == 4
+
+
+def test_a_member_that_stops_far_before_its_planned_steps_is_told() -> None:
+    run = train({"a": 10, "b": 10}, untold="a", instead=1000, min_exchanges=30)
+    assert [len(warnings_of(run, name, "were planned")) for name in "ab"] == [1, 0]
 
 
 def test_unequal_members_exchange_equally_often_and_end_with_one_model() -> None:

@@ -54,6 +54,7 @@ from p2pcodistill.core.telemetry.training_events import (
     EvaluatingStarted,
     FinalMeanAwaited,
     FinalMeanTried,
+    LengthChanged,
     SnapshotSkipped,
     StartAwaited,
     StateKept,
@@ -429,6 +430,8 @@ class CoreState:
                 self.state, self.only_evaluates = "evaluating", True
             case StartAwaited():
                 self.state = "joining"
+            case LengthChanged():
+                self.num_steps = event.num_steps
             case TrainingStarted():
                 # Up to 0.6.0, a script only told this with its first `log`, long after its first checkpoint.
                 if event.num_steps or self.state not in ("training", "averaging"):

@@ -18,6 +18,7 @@ from p2pcodistill.core.telemetry.node_events import (
 from p2pcodistill.core.telemetry.training_events import (
     BurnInPlanned,
     FinalMeanAwaited,
+    LengthChanged,
     ProgressTold,
     StepMeasured,
     StepsCounted,
@@ -281,6 +282,8 @@ class TeacherTracker:
                 self.of(event.teacher).unmoved = event.why
             case NodeStarted():
                 self.burn_in_steps = event.burn_in_steps
+            case LengthChanged():
+                self._num_steps = event.num_steps
             case BurnInPlanned():
                 self.burn_in_steps = event.num_steps
             case GroupStarted():  # its ranks load their teachers again

@@ -77,7 +77,7 @@ def test_other_events_of_training_need_another_version():
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
         8,
-        "e9407e94cc5ed042",
+        "7e074cccf8b3558a",
     )
 
 
