@@ -103,7 +103,9 @@ class Run:
         return [event for _, event in self._events[site] if isinstance(event, kind)]
 
     def published(self, site: str) -> list[int]:
-        return sorted({each.step for each in self.told(site, FramePublished)})
+        """Without the final mean, which follows the site's last weights."""
+        kept = {each.step + 2 for each in self.told(site, FinalMeanTried)}
+        return sorted({each.step for each in self.told(site, FramePublished)} - kept)
 
     def waited_s(self, site: str) -> float:
         """Between the start and the end."""
@@ -123,7 +125,7 @@ def test_sites_of_unequal_length_and_speed_exchange_equally_often_and_take_every
     run = Run(lengths, {"a": 0.1, "b": 0.05, "c": 0.1, "d": 0.25})
     for name, length in lengths.items():
         usual = {1, *range(length // 30, length + 1, length // 30), length + 1}
-        early = {*run.published(name)} - usual - {length + 2}  # which is the final mean
+        early = {*run.published(name)} - usual
         assert usual <= {*run.published(name)} and max(early) < length * 4 / 30
         leads = [each.step / length - each.progress for each in run.told(name, ProgressTold)]
         assert max(leads) < 1.1 / 30 and not run.given_up(name)
