@@ -235,7 +235,7 @@ class MembershipState:
         except RefusedError as error:
             raise ConfigError(f"{self.path} is refused: {error}. Put the former file back") from None
         self._first_key = self.newest.listed.keys[0]
-        self._pinned: set[tuple[str, str, bool]] | None = None
+        self._pinned: set[tuple[str, str, bool | str]] | None = None
         if (digest := config.consortium.pinned) is not None:
             pinned = next((signed.listed for signed, _ in lists if signed.listed.digest == digest), None)
             if pinned is None:

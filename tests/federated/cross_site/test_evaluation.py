@@ -2,12 +2,15 @@
 
 import contextlib
 import math
+import re
 import shutil
 import sys
 import weakref
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+import safetensors
 import torch
 from core.codistill.scripted import EACH_STEP, ScriptedExchange
 from hypothesis import given
@@ -35,6 +38,9 @@ from p2pcodistill.federated.cross_site.folder import (
 AVERAGING = EACH_STEP.model_copy(update={"averaging_share": "auto", "final_average_wait_s": 0.0})
 ROWS = torch.linspace(-1, 1, 24).reshape(8, 3)
 STORED = Path(__file__).parent / "stored"
+LOADING = re.search(
+    "Load it with `(.*?)`", (Path(__file__).parents[3] / "docs/how-to/training-loop.md").read_text()
+)[1]
 
 
 def network(seed=0, width=4):
@@ -123,7 +129,8 @@ def test_the_consensus_has_no_local_tensor_and_no_constant_and_the_script_keeps_
         assert member.model.training and not any(
             "3.weight" in load_file(path) for path in member.folder.members.iterdir()
         )
-        member.model.load_state_dict(load_file(member.folder.consensus), strict=False)
+        site = SimpleNamespace(folder=tmp_path / member.name)
+        exec(LOADING, {"model": member.model, "safetensors": safetensors, "site": site})
         assert member.cells["consensus"] == score(member.model.eval())[0]["size"].item()
 
 
