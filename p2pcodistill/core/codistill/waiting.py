@@ -103,9 +103,9 @@ class Waiting:
             return "pace"
         if not (is_due and self._deliveries.is_quick):
             return ""
-        if name in clock.told and pace.published > clock.told[name].progress:
-            return "grace"
-        return "pace" if pace.progress < clock.progress(step) else ""
+        if pace.progress < clock.progress(step):  # it would have to wait for this teacher later anyway
+            return "pace"
+        return "grace" if name in clock.told and pace.published > clock.told[name].progress else ""
 
     def _undelivered(self, step: int) -> list[str]:
         """The neighbours for whose links the site has to stand still."""
