@@ -97,9 +97,13 @@ class Waiting:
         is_due = MAX_LEAD_EXCHANGES * interval < lead <= clock.far(name, step)
         if pace is None:
             return "pace" if is_due else ""
-        if pace.is_last or lead <= MAX_LEAD_EXCHANGES * clock.planned_with(name, step):
+        planned = clock.planned_with(name, step)
+        if pace.is_last or lead <= MAX_LEAD_EXCHANGES * planned:
             return ""
-        if MAX_LEAD_OVER_PACE * interval < clock.progress(step - 1) - pace.progress <= clock.far(name, step):
+        margin = min(
+            MAX_LEAD_OVER_PACE * interval, max(planned, 1 / self._fewest)
+        )  # however slow the link is
+        if margin < clock.progress(step - 1) - pace.progress <= clock.far(name, step):
             return "pace"
         if not (is_due and self._deliveries.is_quick):
             return ""
