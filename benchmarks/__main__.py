@@ -17,6 +17,8 @@ from benchmarks import summary
 
 _MODULES = (
     "learning.natural_sites",
+    "learning.random_jobs",
+    "learning.architectures",
     "learning.photos",
     "learning.photo_graphs",
     "learning.weak_links",
@@ -60,6 +62,8 @@ BENCHMARKS = {module.rpartition(".")[2]: f"benchmarks.{module}" for module in _M
 """The module of each benchmark, by its name."""
 _ONLY_IF_NAMED = (
     "natural_sites",
+    "random_jobs",
+    "architectures",
     "photo_graphs",
     "weak_links",
     "head_membership",
@@ -69,6 +73,8 @@ _ONLY_IF_NAMED = (
 )
 _WITH_ARGUMENTS = (
     "natural_sites",
+    "random_jobs",
+    "architectures",
     "photos",
     "photo_graphs",
     "weak_links",

@@ -160,6 +160,7 @@ def test_every_example_is_tested() -> None:
         r"<!-- examples/(\w+)\.py -->\n+```python", "".join(page.read_text() for page in pages)
     )
     tested = {*LOADED, *elsewhere, *included, "branches", "docstrings", "fedprox", "nanogpt", "segmentation"}
+    tested |= {"architectures"}  # in benchmarks/test_random_jobs.py
     tested |= {"own_heads"}  # in core/teachers/test_local_gain.py
     tested |= {"cifar10", "speakers"}  # in benchmarks/test_photos.py and test_natural_sites.py
     assert {path.stem for path in EXAMPLES.glob("[!_]*.py")} == tested

@@ -3,7 +3,7 @@
 `python -m benchmarks --store NAME` stores a summary in `benchmarks/summaries/`. `benchmarks/rows.toml` has the words of
 each row, and no result. The page asks for what stands between two comments:
 
-    <!-- benchmarks: frames -->    a table of rows.toml, `natural-sites`, `pretraining-runs` or `model-sizes`
+    <!-- benchmarks: frames -->    a table of rows.toml, `natural-sites`, `random-jobs`, `pretraining-runs` or `model-sizes`
     <!-- end of benchmarks -->
 """
 
@@ -21,7 +21,7 @@ from typing import Any, TypeAlias
 
 from benchmarks import summary
 from benchmarks.__main__ import BENCHMARKS
-from tools import blocks, model_sizes, natural_sites, photos, pretraining, unlike_sites
+from tools import blocks, model_sizes, natural_sites, photos, pretraining, random_jobs, unlike_sites
 from tools.blocks import digest_in
 
 PAGE = Path(__file__).parent.parent / "benchmarks/RESULTS.md"
@@ -29,6 +29,7 @@ TABLES = tomllib.loads(PAGE.with_name("rows.toml").read_text(encoding="utf-8"))
 NOT_MEASURED = "not measured yet"
 _PLACEHOLDER = re.compile(r"\{(?P<figure>[^.:}]+)(?:\.(?P<field>[\w.]+))?:(?P<format>[^}]+)\}")
 _UNTIMED = {
+    "architectures",
     "averaging_memory",
     "codec_quality",
     "departures",
@@ -42,6 +43,7 @@ _UNTIMED = {
     "model_sizes",
     "newcomer",
     "outer_optimizer",
+    "random_jobs",
     "skewed_labels",
     "slow_links",
     "sparse_steps",
@@ -68,6 +70,9 @@ def with_benchmarks(text: str, summaries: Summaries) -> str:
             return _with_origin(
                 natural_sites.table(natural_sites.results_of(runs)), _origin("natural_sites", runs)
             )
+        if name == "random-jobs":
+            runs = summaries["random_jobs"]
+            return _with_origin(random_jobs.table(runs), _origin("random_jobs", runs))
         if name == "model-sizes":
             return _table(*model_sizes.table(summaries["model_sizes"], partial(_origin, "model_sizes")))
         rows = [row(cells, summaries) for cells in TABLES[name]["rows"]]

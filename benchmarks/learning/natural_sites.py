@@ -17,10 +17,7 @@ loop of its own. Each finished run is kept in runs/natural_sites/, so the same c
 from __future__ import annotations
 
 import functools
-import hashlib
 import itertools
-import json
-import os
 import statistics
 import sys
 from collections.abc import Sequence
@@ -31,29 +28,28 @@ import torch
 
 from benchmarks.figure import print_figure
 from benchmarks.learning import natural_arms as arms
+from benchmarks.learning.kept_runs import KeptRuns, cpu_s
+from benchmarks.learning.late_links import TABLES
 from benchmarks.learning.natural_jobs import JOBS, Hand, Job, deal, make_learner, read
-from benchmarks.origin import current_commit
-from benchmarks.sites.processes import FLOWER, ROOT
-from p2pcodistill.core.files.atomic import write_whole
+from benchmarks.sites.processes import FLOWER
 
-ARMS = ("alone", *arms.TABLES, "fedavg", "tuned", "best_server", "pooled")
-KEPT = ROOT / "runs/natural_sites"
+ARMS = ("alone", *TABLES, "fedavg", "tuned", "best_server", "pooled")
 
 
 def measure(job: Job, hands: Sequence[Hand], seed: int, arm: str, *, at_nodes: bool) -> dict[str, Any]:
     """The figures of each site, and the processor time of all, with the start of any processes."""
     make_learner(job, hands[0], seed, 0)  # the first one imports parts of the libraries, which takes seconds
-    start_s = sum(os.times()[:4])
+    start_s = cpu_s()
     if arm in ("alone", "pooled"):
         sites = getattr(arms, arm)(job, hands, seed)
-    elif arm == "flower" or (arm in arms.TABLES and at_nodes):
+    elif arm == "flower" or (arm in TABLES and at_nodes):
         sites = arms.in_processes(job, hands, seed, arm)
     else:
-        sites = (arms.in_virtual_time if arm in arms.TABLES else arms.with_server)(job, hands, seed, arm)
+        sites = (arms.in_virtual_time if arm in TABLES else arms.with_server)(job, hands, seed, arm)
     each = {
         key: [round(site[key], 4) for site in sites] for key in ("own", "new", "bytes") if key in sites[0]
     }
-    return each | {"cpu_s": round(sum(os.times()[:4]) - start_s, 1)}
+    return each | {"cpu_s": round(cpu_s() - start_s, 1)}
 
 
 def main(arguments: list[str]) -> None:
@@ -69,18 +65,15 @@ def main(arguments: list[str]) -> None:
     torch.set_num_threads(1)
     seeds = [int(word) for word in words if word.isdecimal()] or [0, 1, 2]
     sources = functools.cache(lambda: read(job, data))
-    of_run = hashlib.sha256(f"{job} {Path(data).resolve()}".encode()).hexdigest()[:8]
-    commit = current_commit("benchmarks/*.py", "examples/speakers.py")
-    folder = KEPT / f"{commit}-{of_run}"
+    kept = KeptRuns("natural_sites", f"{job} {Path(data).resolve()}")
+
+    def run(seed: int, arm: str, at_nodes: bool) -> dict[str, Any]:
+        return measure(job, deal(job, sources(), seed), seed, arm, at_nodes=at_nodes)
+
     for seed, arm in itertools.product(seeds, [word for word in words if word in known] or ARMS):
-        at_nodes = arm in arms.TABLES and ("nodes" in words or job.name == "reviews")
+        at_nodes = arm in TABLES and ("nodes" in words or job.name == "reviews")
         case = f"{job.name}-{arm}{'-nodes' * at_nodes} seed {seed}"
-        file = folder / f"{case}.json"
-        if not (file.exists() and commit.isalnum()):  # a remark says that the code is not that of a commit
-            each = measure(job, deal(job, sources(), seed), seed, arm, at_nodes=at_nodes)
-            folder.mkdir(parents=True, exist_ok=True)
-            write_whole(file, json.dumps(each).encode())
-        each = json.loads(file.read_text())
+        each = kept.result(case, run, seed, arm, at_nodes)
         mean, unit = round(statistics.fmean(each["own"]), 4), "test error on the site's own source"
         print_figure("natural_sites", mean, unit, on=f"sites with {job.num_rows} rows", case=case, **each)
 

@@ -94,7 +94,8 @@ def read_photos(source: str) -> dict[str, Any]:
     return cifar10.read(cifar10.download() if source == "download" else Path(source))
 
 
-def _resized(photos: Any, num_pixels: int) -> Any:
+def resized(photos: Any, num_pixels: int) -> Any:
+    """The photos at this width, which is theirs or half of it."""
     if photos.shape[1] < num_pixels:
         raise SystemExit(f"this job needs photos of {num_pixels} pixels: give `download` as the data")
     if photos.shape[1] == num_pixels:
@@ -117,7 +118,7 @@ def _hands(labels: Any, job: Job, seed: int) -> list[Any]:
 
 def deal(folder: Path, data: dict[str, Any], job: Job, seed: int, *, pools: bool) -> None:
     """Write the photos and settings of each site, or of one that `pools` their photos and batches."""
-    labels, test_photos = data["train_y"].astype(np.int64), _resized(data["test_x"], job.num_pixels)
+    labels, test_photos = data["train_y"].astype(np.int64), resized(data["test_x"], job.num_pixels)
     hands = _hands(labels, job, seed)
     trained = [hand[cifar10.NUM_VALIDATION_PHOTOS :] for hand in hands]
     for index, rows in enumerate([np.concatenate([hands[0], *trained[1:]])] if pools else hands):
@@ -125,7 +126,7 @@ def deal(folder: Path, data: dict[str, Any], job: Job, seed: int, *, pools: bool
         mixes = [np.bincount((labels[each] + shift) % 10, minlength=10) / len(each) for each in own]
         np.savez(
             folder / f"{job.sites[index]}.npz",
-            x=_resized(data["train_x"][rows], job.num_pixels),
+            x=resized(data["train_x"][rows], job.num_pixels),
             y=(labels[rows] + shift) % 10,
             mix=np.mean(mixes, 0),
             test_x=test_photos,

@@ -32,11 +32,8 @@ def flower_surroundings(folder: Path) -> tuple[str, dict[str, str]]:
     return address, environment
 
 
-def run_modules(
-    modules: Sequence[Sequence[str]], folder: Path, environment: Mapping[str, str], *, tolerated: int = 0
-) -> float:
-    """Run these modules side by side. Returns their processor seconds; raises RuntimeError if one fails, with another
-    status than the `tolerated` one."""
+def run_modules(modules: Sequence[Sequence[str]], folder: Path, environment: Mapping[str, str]) -> float:
+    """Run these modules side by side. Returns their processor seconds; raises RuntimeError if one fails."""
     before, log = resource.getrusage(resource.RUSAGE_CHILDREN), folder / "output.log"
     variables = os.environ | {"OMP_NUM_THREADS": "1", **environment}
     with log.open("wb") as output:
@@ -53,7 +50,7 @@ def run_modules(
         ]
     deadline_s = time.monotonic() + _TIMEOUT_S
     try:
-        while statuses := {process.poll() for process in processes} - {0, tolerated}:
+        while statuses := {process.poll() for process in processes} - {0}:
             if statuses != {None} or time.monotonic() > deadline_s:
                 raise RuntimeError(f"a process failed or hung:\n{log.read_text()[-3000:]}")
             time.sleep(0.5)

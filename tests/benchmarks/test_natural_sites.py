@@ -18,7 +18,7 @@ import torch
 from helpers import tiny_models
 from PIL import Image
 
-from benchmarks.learning import natural_arms, natural_jobs, natural_sites
+from benchmarks.learning import kept_runs, natural_arms, natural_jobs, natural_sites
 from benchmarks.learning.natural_jobs import JOBS, Hand, deal, read
 from benchmarks.summary import Run
 from examples import speakers
@@ -184,8 +184,8 @@ def test_a_command_resumes_unless_the_code_may_have_changed(
 ) -> None:
     made: list[int] = []
     monkeypatch.setitem(JOBS, "speakers", TINY)
-    monkeypatch.setattr(natural_sites, "KEPT", tmp_path)
-    monkeypatch.setattr(natural_sites, "current_commit", lambda *_: commit)
+    monkeypatch.setattr(kept_runs, "FOLDER", tmp_path)
+    monkeypatch.setattr(kept_runs, "current_commit", lambda *_: commit)
     monkeypatch.setattr(natural_arms, "alone", lambda *given: made.append(1) or [{"own": given[2], "new": 0}])
     natural_sites.main(["speakers", str(archive), "alone", "1"])
     natural_sites.main(["speakers", str(archive), "alone"])

@@ -1,0 +1,130 @@
+"""`random_jobs`: how often a site ends worse with `--average --wait` than alone, in ordinary jobs that seeds draw.
+
+    python -m benchmarks random_jobs FOLDER FAMILY FIRST_SEED END_SEED [--until 40 55 70]
+
+FOLDER holds the data of the benchmarks `natural_sites` and `photos`, under names that begin with `free-spoken-digit`,
+`PRSA_Data`, `sent` and `cifar`. `random_draw.py` describes the families. Our sites run in virtual time.
+
+Each arm is compared with the same lone run. `reseeded` trains alone once more, which shows what chance does, and `tuned` is
+FedAvg with five more epochs at each site. The same command at the same commit resumes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import gc
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import numpy as np
+import torch
+
+from benchmarks.figure import print_figure
+from benchmarks.learning.kept_runs import KeptRuns, cpu_s
+from benchmarks.learning.late_links import TABLES, train_together
+from benchmarks.learning.natural_arms import TUNING_FACTORS, average
+from benchmarks.learning.natural_jobs import travelling
+from benchmarks.learning.random_draw import FAMILIES, SCHEDULES, Hand, Job, deal, draw, locate
+from benchmarks.learning.random_site import Site, train_alone
+from p2pcodistill.core.strategies.averaging import rule
+
+_OTHER_SEED = 1_000_000
+
+
+def _tuned(job: Job, hands: Sequence[Hand], seed: int) -> list[Site]:
+    """A round after each epoch. Sites that would keep their best epoch also go on from their best round."""
+    sites = [Site(replace(job, has_own_seeds=False), hand, seed, index) for index, hand in enumerate(hands)]
+    for epoch in range(job.num_epochs):
+        for site in sites:
+            all(site.epoch(SCHEDULES[job.schedule](epoch / job.num_epochs)))
+        average([travelling(site.model) for site in sites], job.num_rows)
+        for site in sites:
+            site.note_epoch()
+    for site in sites:
+        site.restore_best()
+        for factor in TUNING_FACTORS:
+            all(site.epoch(factor))
+            site.note_epoch()
+        site.restore_best()
+    return sites
+
+
+def measure(job: Job, hands: Sequence[Hand], seed: int, arm: str) -> dict[str, Any]:
+    """Each site's errors and validation loss. In the arm `untilP`, sites take full means for P % of their runs."""
+    start_s = cpu_s()
+    if arm == "tuned":
+        sites = _tuned(job, hands, seed)
+    elif arm in ("alone", "reseeded"):
+        seed += _OTHER_SEED * (arm == "reseeded")
+        sites = [train_alone(Site(job, hand, seed, index)) for index, hand in enumerate(hands)]
+    else:
+        with mock.patch.object(rule, "FULL_MEANS_UNTIL", int(arm.removeprefix("until")) / 100):
+            sites, _ = train_together(
+                lambda index, join: Site(job, hands[index], seed, index, join),
+                len(hands),
+                TABLES["averaged"],
+                seed,
+                job.topology,
+            )
+    found = {"errors": [site.errors() for site in sites], "losses": [site.held_out_loss() for site in sites]}
+    return {**found, "cpu_s": round(cpu_s() - start_s, 1)}
+
+
+def against(found: Mapping[str, Any], alone: Mapping[str, Any]) -> dict[str, Any]:
+    """For each site: the rise of its test error, the standard error of that, and whether the lone model validates better."""
+    rises = [np.subtract(*pair) for pair in zip(found["errors"], alone["errors"], strict=True)]
+    return {
+        "rise": [round(each.mean(), 4) for each in rises],
+        "standard_error": [round(each.std(ddof=1) / len(each) ** 0.5, 4) for each in rises],
+        "prefers_alone": [
+            not loss <= lone for loss, lone in zip(found["losses"], alone["losses"], strict=True)
+        ],
+        "cpu_s": found["cpu_s"],
+    }
+
+
+def main(arguments: list[str]) -> None:
+    """Make the runs that have not been kept, and print all."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("family", choices=FAMILIES)
+    parser.add_argument("first_seed", type=int)
+    parser.add_argument("end_seed", type=int, help="the first that is left out")
+    parser.add_argument(
+        "--until",
+        nargs="+",
+        type=int,
+        default=[round(100 * rule.FULL_MEANS_UNTIL)],
+        help="the percentages of a run to try in place of the rule's",
+    )
+    options = parser.parse_args(arguments)
+    if not 0 <= options.first_seed < options.end_seed or not all(0 <= each <= 100 for each in options.until):
+        parser.error("give rising seeds, such as 0 30, and percentages from 0 to 100")
+    jobs = {seed: draw(options.family, seed) for seed in range(options.first_seed, options.end_seed)}
+    for job in jobs.values():
+        locate(options.folder, job.data)
+    torch.set_num_threads(1)
+    kept, hands_of = KeptRuns("random_jobs", str(options.folder.resolve())), functools.lru_cache(1)(deal)
+
+    def run(seed: int, arm: str) -> dict[str, Any]:
+        return measure(jobs[seed], hands_of(jobs[seed], options.folder, seed), seed, arm)
+
+    for seed, job in jobs.items():
+        alone = kept.result(f"{options.family}-alone seed {seed}", run, seed, "alone")
+        for arm in ("reseeded", "tuned", *(f"until{each}" for each in options.until)):
+            case = f"{options.family}-{arm} seed {seed}"
+            each = against(kept.result(case, run, seed, arm), alone)
+            mean = round(float(np.mean(each["rise"])), 4)
+            print_figure("random_jobs", mean, "rise of the test error", on=job.data, case=case, **each)
+
+
+if __name__ == "__main__":
+    gc.freeze()  # or else each full collection walks all that PyTorch has imported
+    main(sys.argv[1:])

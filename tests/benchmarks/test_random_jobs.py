@@ -1,0 +1,78 @@
+"""The benchmarks `random_jobs` and `architectures`, on the digits of scikit-learn."""
+
+from __future__ import annotations
+
+import math
+import runpy
+from dataclasses import replace
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import pytest
+import torch
+
+from benchmarks.learning import architectures, random_jobs
+from benchmarks.learning.random_draw import Job, deal, draw
+from benchmarks.learning.random_site import Site
+from benchmarks.summary import Run
+from tools import random_jobs as page
+
+TINY = Job("digits", (60, 20), num_steps=12, architecture="mlp", norm="none", rate=0.02)
+
+
+def test_drawn_jobs_can_be_dealt_and_trained() -> None:
+    for seed in [seed for seed in range(60) if draw("short", seed).data == "digits"]:
+        job = draw("short", seed)
+        assert draw("long", seed) == replace(job, num_steps=5 * job.num_steps)
+        hands = deal(replace(job, has_own_scales=False), Path(), seed)
+        assert tuple(len(hand.train.targets) for hand in hands) == job.num_rows
+        used = [row.numpy().tobytes() for hand in hands for part in hand[:2] for row in part.inputs]
+        tested = {row.numpy().tobytes() for hand in hands for row in hand.test.inputs}
+        assert len({*used} - tested) == len(used)
+        site = Site(job, hands[0], seed, 0)
+        assert site.update() and math.isfinite(site.held_out_loss())
+
+
+def test_each_arm_learns_and_the_percentage_reaches_the_rule() -> None:
+    hands, arms = deal(TINY, Path(), 0), ("alone", "reseeded", "tuned", "until0", "until100")
+    found = [random_jobs.measure(TINY, hands, 0, arm) for arm in arms]
+    assert all(fmean(each["errors"][0]) < 0.6 for each in found)
+    assert len({tuple(each["losses"]) for each in found}) == len(arms)
+
+
+def test_missing_data_are_named_before_any_run(tmp_path: Path) -> None:
+    with pytest.raises(SystemExit, match="has no cifar"):
+        random_jobs.main([str(tmp_path), "photos", "0", "1"])
+
+
+def test_the_table_counts_clear_changes_and_only_compares_the_same_jobs() -> None:
+    def run(*num_wrong: int, losses: list[float]) -> dict[str, Any]:
+        return {
+            "errors": [[1] * each + [0] * (100 - each) for each in num_wrong],
+            "losses": losses,
+            "cpu_s": 1,
+        }
+
+    line = random_jobs.against(run(10, 22, 30, 50, losses=[1, 1, 1, 3]), run(20, 20, 20, 20, losses=[2] * 4))
+    cases = ("until40 seed 0", "until70 seed 0", "until70 seed 1")
+    rows = page.table([Run("", "", "", {f"random_jobs short-{case}": line for case in cases})])[1:]
+    assert [row[0] for row in rows] == ["1 `short`", "", "1 further `short`"]
+    assert rows[1][1:] == ["full means up to 70 %", "4", "1", "2", "1", "+8.0", "+30.0"]
+
+
+def test_a_small_site_gains_by_training_all_architectures() -> None:
+    job = replace(TINY, num_rows=(120, 20), num_steps=60)
+    alone, taught, averaged = (
+        architectures.measure(job, Path(), 0, arm)["own"] for arm in architectures.ARMS
+    )
+    assert averaged[1] < 0.8 * alone[1] and taught != alone
+
+
+def test_the_example_trains_both_networks_and_saves_its_own(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    names = runpy.run_path(str(Path(__file__).parents[2] / "examples/architectures.py"))
+    assert all(names["loss_of"](model, names["held_out"]) < 1.5 for model in names["models"].values())
+    torch.testing.assert_close(torch.load("model.pt", weights_only=True), names["models"]["mlp"].state_dict())

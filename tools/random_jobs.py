@@ -1,0 +1,50 @@
+"""The table of the benchmark `random_jobs`. It shows what its summary holds, and nothing else."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from statistics import fmean
+from typing import Any
+
+from benchmarks.summary import Run, by_case_and_seed
+
+_ARMS = {"reseeded": "alone, with another seed", "tuned": "FedAvg, fine-tuned"}
+_HEADING = ["jobs", "arm", "sites", "better", "worse", "worse after choosing", "mean change", "worst change"]
+
+
+def table(runs: Sequence[Run]) -> list[list[str]]:
+    """The heading, and a row for each arm. Jobs that lack some arms form a group of their own, so that rows compare
+    the same jobs."""
+    families: dict[str, dict[str, dict[int, Mapping[str, Any]]]] = {"short": {}, "long": {}, "photos": {}}
+    for (case, seed), line in sorted(by_case_and_seed(runs, "random_jobs").items()):
+        family, arm = case.split("-")
+        families[family].setdefault(arm, {})[seed] = line
+    rows = [_HEADING]
+    for family, arms in families.items():
+        groups: dict[tuple[str, ...], list[int]] = {}
+        for seed in sorted({seed for seeds in arms.values() for seed in seeds}):
+            groups.setdefault(tuple(arm for arm in arms if seed in arms[arm]), []).append(seed)
+        for number, (measured, seeds) in enumerate(groups.items()):
+            for place, arm in enumerate(measured):
+                jobs = "" if place else f"{len(seeds)} {'further ' * (number > 0)}`{family}`"
+                words = _ARMS.get(arm, f"full means up to {arm.removeprefix('until')} %")
+                rows.append([jobs, words, *_figures([arms[arm][seed] for seed in seeds])])
+    return rows
+
+
+def _figures(lines: Sequence[Mapping[str, Any]]) -> list[str]:
+    """A site that has diverged, and so has no finite error, is worse."""
+    sites = [
+        site
+        for line in lines
+        for site in zip(line["rise"], line["standard_error"], line["prefers_alone"], strict=True)
+    ]
+    harmed = [prefers_alone for rise, error, prefers_alone in sites if not rise <= 2 * error]
+    counts = (
+        len(sites),
+        sum(rise < -2 * error for rise, error, _ in sites),
+        len(harmed),
+        harmed.count(False),
+    )
+    rises = [100 * rise for rise, _, _ in sites]
+    return [*map(str, counts), f"{fmean(rises):+z.1f}", f"{max(rises):+z.1f}"]
