@@ -22,7 +22,12 @@ _JOBS = {
     "office": "Office-Caltech10, % wrong",
     "reviews": "reviews, % wrong",
 }
-_OURS = {"codistilled": "codistilled", "averaged": "`--average --wait`", "global": "global model"}
+_OURS = {
+    "codistilled": "codistilled",
+    "averaged": "`--average --wait`",
+    "consensus": "its consensus model",
+    "global": "global model",
+}
 _ARMS = {
     "alone": "alone",
     **_OURS,
@@ -41,6 +46,14 @@ Results: TypeAlias = Mapping[str, Mapping[str, Seeds]]
 def results_of(runs: Sequence[Run]) -> Results:
     """The measured lines by job, arm and seed, in the order of the table."""
     lines = sorted(by_case_and_seed(runs, "natural_sites").items())
+    lines += [
+        (
+            (case.replace("averaged", "consensus"), seed),
+            {field: line[f"consensus_{field}"] for field in ("own", "new")},
+        )
+        for (case, seed), line in lines
+        if "consensus_own" in line
+    ]
     results: dict[str, dict[str, Seeds]] = {}
     for job in _JOBS:
         for arm in _ARMS:
@@ -74,6 +87,7 @@ def table(results: Results) -> list[list[str]]:
     for job, arms in results.items():
         for place, (arm, seeds) in enumerate(arms.items()):
             sent = [fmean(line["bytes"]) for line in seeds.values() if "bytes" in line]
+            spent = [line["cpu_s"] for line in seeds.values() if "cpu_s" in line]
             rows.append(
                 [
                     "" if place else _JOBS[job],
@@ -81,18 +95,17 @@ def table(results: Results) -> list[list[str]]:
                     *(_with_range(_errors(seeds, field)) for field in ("own", "new")),
                     _worst(seeds, arms.get("alone", {})),
                     f"{fmean(sent) / 1e6:.2f}" if sent else "",
-                    f"{fmean(line['cpu_s'] for line in seeds.values()):.0f}",
+                    f"{fmean(spent):.0f}" if spent else "",
                 ]
             )
     return rows
 
 
 def draw(results: Results) -> None:
-    """Write a picture of the jobs that have all arms. A dot is the mean of an arm, on a line that spans its seeds."""
+    """Write a picture. A dot is the mean of an arm, on a line that spans its seeds."""
     from matplotlib.figure import Figure
 
     shown = [arm for arm in _ARMS if arm != "flower" and not arm.endswith("-nodes")]
-    results, whole = {job: arms for job, arms in results.items() if len(arms) >= len(shown)}, results
     figure = Figure(figsize=(2.4 + 2.6 * len(results), 5.6), dpi=110, layout="constrained")
     panels = figure.subplots(2, len(results), sharey=True, squeeze=False)
     for row, field in zip(panels, ("own", "new"), strict=True):
@@ -110,7 +123,9 @@ def draw(results: Results) -> None:
             axes.tick_params(axis="y", length=0)
             axes.spines[["top", "right", "left"]].set_visible(False)
             if field == "own":
-                count = min(len(arms.get(arm) or arms.get(f"{arm}-nodes", ())) for arm in shown)
+                count = min(
+                    filter(None, (len(arms.get(arm) or arms.get(f"{arm}-nodes", ())) for arm in shown))
+                )
                 title = _JOBS[job].replace(", ", f", {count} seed{'s' * (count > 1)}\n")
                 axes.set_title(title, fontsize=10)
         row[0].set_ylabel("on a site's own data" if field == "own" else "on new sites", fontweight="bold")
@@ -118,4 +133,4 @@ def draw(results: Results) -> None:
     panels[0, 0].invert_yaxis()
     figure.supxlabel("mean and range of the seeds; lower is better, and blue is p2pcodistill", fontsize=10)
     figure.suptitle("Test error at unequal natural sites", fontweight="bold", fontsize=11)
-    figure.savefig(PICTURE, metadata={"Description": digest(whole)})
+    figure.savefig(PICTURE, metadata={"Description": digest(results)})

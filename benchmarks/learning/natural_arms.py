@@ -9,10 +9,19 @@ from pathlib import Path
 from typing import TypeAlias
 
 import torch
+from p2pcodistill.federated.cross_site.consensus import plain_mean
 
 from benchmarks.learning import natural_site
 from benchmarks.learning.late_links import LINK, TABLES, train_together
-from benchmarks.learning.natural_jobs import Hand, Job, errors_of, joined, make_learner, travelling
+from benchmarks.learning.natural_jobs import (
+    Hand,
+    Job,
+    consensus_errors,
+    errors_of,
+    joined,
+    make_learner,
+    travelling,
+)
 from benchmarks.sites.processes import ROOT, run_flower, run_modules, traffic_of
 from benchmarks.sites.site_pair import write_node_files
 from examples.speakers import Learner, cosine
@@ -83,16 +92,25 @@ def in_virtual_time(job: Job, hands: Sequence[Hand], seed: int, arm: str) -> Sit
         seed,
     )
     learners = [student.learner for student in students]
-    return [
+    sites = [
         errors_of(learner, hand) | {"bytes": num_bytes}
         for learner, hand, num_bytes in zip(learners, hands, sent, strict=True)
     ]
+    if arm == "averaged":  # virtual nodes do not pass the last weights on, as --cross-site does
+        for tensors in zip(*(travelling(learner.model) for learner in learners), strict=True):
+            mean = plain_mean(tensors)
+            for tensor in tensors:
+                tensor.copy_(mean)
+        for site, learner, hand in zip(sites, learners, hands, strict=True):
+            site.update(consensus_errors(learner, hand))
+    return sites
 
 
 def in_processes(job: Job, hands: Sequence[Hand], seed: int, arm: str) -> Sites:
     """One of our ways at real nodes on a ring, or `flower`: FedAvg by that framework's own server and clients."""
     rounds = {"training": {"num_steps": job.num_epochs}, "codistillation": {"exchange_interval_steps": 1}}
     settings = {"topology": "ring", "max_upload_mbit": LINK.bandwidth_mbit} | TABLES.get(arm, rounds)
+    settings["cross_site"] = arm == "averaged"
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         natural_site.write_hands(folder, job, hands, seed)

@@ -207,3 +207,8 @@ def travelling(model: nn.Module, *, with_buffers: bool = True) -> list[torch.Ten
 def errors_of(learner: Any, hand: Hand) -> dict[str, float]:
     """On the test rows."""
     return {"own": learner.error(hand.own), "new": learner.error(hand.new)}
+
+
+def consensus_errors(learner: Any, hand: Hand) -> dict[str, float]:
+    """`errors_of` a learner that has been given the consensus model."""
+    return {f"consensus_{key}": error for key, error in errors_of(learner, hand).items()}

@@ -14,8 +14,10 @@ from typing import Any
 
 import numpy as np
 import torch
+from safetensors.torch import load_file
 
-from benchmarks.learning.natural_jobs import Hand, Job, errors_of, make_learner, travelling
+import p2pcodistill
+from benchmarks.learning.natural_jobs import Hand, Job, consensus_errors, errors_of, make_learner, travelling
 from examples.speakers import Rows
 
 
@@ -43,7 +45,12 @@ def worker() -> None:
     else:
         learner.train(job.factors)
         learner.codistiller.finish()
-    result.write_text(json.dumps(errors_of(learner, hand)))
+    errors = errors_of(learner, hand)
+    if (file := p2pcodistill.site().folder / "consensus.safetensors").exists():
+        if unknown := learner.model.load_state_dict(load_file(file), strict=False).unexpected_keys:
+            raise RuntimeError(f"the consensus model has the unknown tensor {unknown[0]}")
+        errors |= consensus_errors(learner, hand)
+    result.write_text(json.dumps(errors))
 
 
 def flower_client(result: Path, address: str) -> None:

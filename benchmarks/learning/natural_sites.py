@@ -12,11 +12,13 @@
 By default, all `ARMS` run with the seeds 0, 1 and 2. The arm `flower` only runs if it is named, after `make bench-peers`.
 Our ways run in virtual time, or at real nodes with the word `nodes`. `reviews` always uses nodes, as the `Trainer` has a
 loop of its own. Each finished run is kept in runs/natural_sites/, so the same command at the same commit resumes.
+The arm `averaged` also tests the consensus model. With `--store`, the stored figures of all other arms and seeds stay.
 """
 
 from __future__ import annotations
 
 import functools
+import gc
 import itertools
 import statistics
 import sys
@@ -46,9 +48,7 @@ def measure(job: Job, hands: Sequence[Hand], seed: int, arm: str, *, at_nodes: b
         sites = arms.in_processes(job, hands, seed, arm)
     else:
         sites = (arms.in_virtual_time if arm in TABLES else arms.with_server)(job, hands, seed, arm)
-    each = {
-        key: [round(site[key], 4) for site in sites] for key in ("own", "new", "bytes") if key in sites[0]
-    }
+    each = {key: [round(site[key], 4) for site in sites] for key in sites[0] if key != "lag_steps"}
     return each | {"cpu_s": round(cpu_s() - start_s, 1)}
 
 
@@ -79,4 +79,5 @@ def main(arguments: list[str]) -> None:
 
 
 if __name__ == "__main__":
+    gc.freeze()  # or else each full collection walks all that PyTorch has imported
     main(sys.argv[1:])

@@ -145,6 +145,8 @@ def test_each_arm_learns_and_only_some_end_with_one_model(
     assert found["own"][0] < 0.4
     assert torch.equal(*states) == (arm in ("global", "fedavg", "pooled"))
     assert (min(found.get("bytes", [0])) > 0) == (arm not in ("alone", "pooled"))
+    if arm == "averaged":
+        assert found["consensus_new"][0] == found["consensus_new"][1] < 0.4
 
 
 def test_of_a_pretrained_resnet_only_the_norms_and_the_head_travel(tmp_path: Path) -> None:
@@ -200,9 +202,12 @@ def test_the_table_has_only_what_was_measured_and_compares_each_site_with_itself
     figures = {
         "natural_sites air-alone seed 0": line(0.1, 0.5),
         "natural_sites air-alone seed 1": line(0.2, 0.6),
+        "natural_sites air-averaged seed 0": line(0.1, 0.3, consensus_own=[0.2, 0.3], consensus_new=[0.4]),
         "natural_sites air-fedavg seed 1": line(0.25, 0.35, bytes=[1e6, 2e6]),
     }
     assert page.table(page.results_of([Run("", "", "", figures)]))[1:] == [
         ["air quality, 100 x squared error", "alone (2 of 3 seeds)", "35.0 ± 5.0", "60.0 ± 0.0", "", "", "3"],
+        ["", "`--average --wait` (1 of 3 seeds)", "20.0", "60.0", "+0.0", "", "3"],
+        ["", "its consensus model (1 of 3 seeds)", "25.0", "40.0", "+10.0", "", ""],
         ["", "FedAvg (1 of 3 seeds)", "30.0", "60.0", "+5.0", "1.50", "3"],
     ]
