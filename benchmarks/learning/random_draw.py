@@ -10,6 +10,7 @@ import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -53,7 +54,7 @@ DATA_SETS = {
 @dataclass(frozen=True)
 class Job:
     """What the scripts of all sites do. The largest site makes about `num_steps`, and the others as many epochs, unless all
-    have equal steps. A site `keeps` its last or its best epoch, or also stops early."""
+    make the mean of these steps. A site `keeps` its last or its best epoch, or also stops early."""
 
     data: str
     num_rows: tuple[int, ...]
@@ -76,7 +77,7 @@ class Job:
     def num_batches(self, index: int) -> int:
         """The steps of an epoch at the site with this index."""
         return math.ceil(
-            (max(self.num_rows) if self.has_equal_steps else self.num_rows[index]) / self.batch_size
+            (fmean(self.num_rows) if self.has_equal_steps else self.num_rows[index]) / self.batch_size
         )
 
     @property
@@ -101,7 +102,7 @@ def draw(family: str, seed: int) -> Job:
     return Job(
         data=name,
         num_rows=tuple(rng.sample(num_rows, num_sites)),
-        num_steps=rng.choice([100, 150, 250]) * (5 if family == "long" else 1),
+        num_steps=rng.choice([80, 120, 200]) * (5 if family == "long" else 1),
         architecture=rng.choice(data.architectures),
         norm=rng.choice(["batch", "layer", "none"]),
         dropout=rng.choice([0.0, 0.0, 0.1, 0.3]),

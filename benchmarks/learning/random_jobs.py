@@ -15,22 +15,22 @@ import argparse
 import functools
 import gc
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import numpy as np
 import torch
 
 from benchmarks.figure import print_figure
-from benchmarks.learning.kept_runs import KeptRuns, cpu_s
+from benchmarks.learning.kept_runs import KeptRuns
 from benchmarks.learning.late_links import TABLES, train_together
 from benchmarks.learning.natural_arms import TUNING_FACTORS, average
 from benchmarks.learning.natural_jobs import travelling
 from benchmarks.learning.random_draw import FAMILIES, SCHEDULES, Hand, Job, deal, draw, locate
 from benchmarks.learning.random_site import Site, train_alone
+from benchmarks.learning.rule_variants import with_each_end
 from p2pcodistill.core.strategies.averaging import rule
 
 _OTHER_SEED = 1_000_000
@@ -54,25 +54,28 @@ def _tuned(job: Job, hands: Sequence[Hand], seed: int) -> list[Site]:
     return sites
 
 
-def measure(job: Job, hands: Sequence[Hand], seed: int, arm: str) -> dict[str, Any]:
-    """Each site's errors and validation loss. In the arm `untilP`, sites take full means for P % of their runs."""
-    start_s = cpu_s()
-    if arm == "tuned":
-        sites = _tuned(job, hands, seed)
-    elif arm in ("alone", "reseeded"):
-        seed += _OTHER_SEED * (arm == "reseeded")
-        sites = [train_alone(Site(job, hand, seed, index)) for index, hand in enumerate(hands)]
-    else:
-        with mock.patch.object(rule, "FULL_MEANS_UNTIL", int(arm.removeprefix("until")) / 100):
-            sites, _ = train_together(
-                lambda index, join: Site(job, hands[index], seed, index, join),
-                len(hands),
-                TABLES["averaged"],
-                seed,
-                job.topology,
-            )
-    found = {"errors": [site.errors() for site in sites], "losses": [site.held_out_loss() for site in sites]}
-    return {**found, "cpu_s": round(cpu_s() - start_s, 1)}
+def _results(sites: Sequence[Site]) -> dict[str, Any]:
+    return {"errors": [site.errors() for site in sites], "losses": [site.held_out_loss() for site in sites]}
+
+
+def baselines(job: Job, hands: Sequence[Hand], seed: int) -> dict[str, Any]:
+    """Each site's errors and validation loss, in the arms without the library."""
+    return {
+        arm: _results([train_alone(Site(job, hand, own_seed, index)) for index, hand in enumerate(hands)])
+        for arm, own_seed in (("alone", seed), ("reseeded", seed + _OTHER_SEED))
+    } | {"tuned": _results(_tuned(job, hands, seed))}
+
+
+def averaged(job: Job, hands: Sequence[Hand], seed: int, percentages: Sequence[int]) -> dict[str, Any]:
+    """The same for the arms `untilP`, in which sites take full means for P % of their runs."""
+
+    def make(index: int, join: Any) -> Site:
+        return Site(job, hands[index], seed, index, join)
+
+    def train() -> dict[str, Any]:
+        return _results(train_together(make, len(hands), TABLES["averaged"], seed, job.topology)[0])
+
+    return {f"until{each}": found for each, found in with_each_end(percentages, train).items()}
 
 
 def against(found: Mapping[str, Any], alone: Mapping[str, Any]) -> dict[str, Any]:
@@ -84,7 +87,6 @@ def against(found: Mapping[str, Any], alone: Mapping[str, Any]) -> dict[str, Any
         "prefers_alone": [
             not loss <= lone for loss, lone in zip(found["losses"], alone["losses"], strict=True)
         ],
-        "cpu_s": found["cpu_s"],
     }
 
 
@@ -113,14 +115,16 @@ def main(arguments: list[str]) -> None:
     torch.set_num_threads(1)
     kept, hands_of = KeptRuns("random_jobs", str(options.folder.resolve())), functools.lru_cache(1)(deal)
 
-    def run(seed: int, arm: str) -> dict[str, Any]:
-        return measure(jobs[seed], hands_of(jobs[seed], options.folder, seed), seed, arm)
+    def run(arms: Callable[..., dict[str, Any]], seed: int, *more: Any) -> dict[str, Any]:
+        return arms(jobs[seed], hands_of(jobs[seed], options.folder, seed), seed, *more)
 
     for seed, job in jobs.items():
-        alone = kept.result(f"{options.family}-alone seed {seed}", run, seed, "alone")
-        for arm in ("reseeded", "tuned", *(f"until{each}" for each in options.until)):
-            case = f"{options.family}-{arm} seed {seed}"
-            each = against(kept.result(case, run, seed, arm), alone)
+        name = f"{options.family} seed {seed}"
+        found = kept.result(name, run, baselines, seed)
+        found |= kept.result(f"{name} until {options.until}", run, averaged, seed, options.until)
+        alone = found.pop("alone")
+        for arm, result in found.items():
+            case, each = f"{options.family}-{arm} seed {seed}", against(result, alone)
             mean = round(float(np.mean(each["rise"])), 4)
             print_figure("random_jobs", mean, "rise of the test error", on=job.data, case=case, **each)
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import math
 import runpy
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
@@ -15,6 +18,7 @@ import torch
 from benchmarks.learning import architectures, random_jobs
 from benchmarks.learning.random_draw import Job, deal, draw
 from benchmarks.learning.random_site import Site
+from benchmarks.origin import ROOT
 from benchmarks.summary import Run
 from tools import random_jobs as page
 
@@ -34,11 +38,21 @@ def test_drawn_jobs_can_be_dealt_and_trained() -> None:
         assert site.update() and math.isfinite(site.held_out_loss())
 
 
-def test_each_arm_learns_and_the_percentage_reaches_the_rule() -> None:
-    hands, arms = deal(TINY, Path(), 0), ("alone", "reseeded", "tuned", "until0", "until100")
-    found = [random_jobs.measure(TINY, hands, 0, arm) for arm in arms]
-    assert all(fmean(each["errors"][0]) < 0.6 for each in found)
-    assert len({tuple(each["losses"]) for each in found}) == len(arms)
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets PyTorch outlive a fork")
+def test_each_arm_learns_and_a_forked_variant_equals_a_run_of_its_own() -> None:
+    """In a process of its own, since earlier tests leave threads."""
+    code = f"""
+import json, pathlib, torch
+from benchmarks.learning.random_jobs import Job, averaged, baselines, deal
+torch.set_num_threads(1)
+job = {replace(TINY, dropout=0.1, has_equal_steps=True)!r}
+given = job, deal(job, pathlib.Path(), 0), 0
+print(json.dumps([baselines(*given) | averaged(*given, [10, 100]), averaged(*given, [100])]))
+"""
+    found, single = json.loads(subprocess.check_output([sys.executable, "-c", code], cwd=ROOT))
+    assert all(fmean(each["errors"][0]) < 0.6 for each in found.values())
+    assert len({tuple(each["losses"]) for each in found.values()}) == 5
+    assert found["until100"] == single["until100"]
 
 
 def test_missing_data_are_named_before_any_run(tmp_path: Path) -> None:
@@ -51,7 +65,6 @@ def test_the_table_counts_clear_changes_and_only_compares_the_same_jobs() -> Non
         return {
             "errors": [[1] * each + [0] * (100 - each) for each in num_wrong],
             "losses": losses,
-            "cpu_s": 1,
         }
 
     line = random_jobs.against(run(10, 22, 30, 50, losses=[1, 1, 1, 3]), run(20, 20, 20, 20, losses=[2] * 4))
@@ -73,6 +86,6 @@ def test_the_example_trains_both_networks_and_saves_its_own(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    names = runpy.run_path(str(Path(__file__).parents[2] / "examples/architectures.py"))
+    names = runpy.run_path(str(ROOT / "examples/architectures.py"))
     assert all(names["loss_of"](model, names["held_out"]) < 1.5 for model in names["models"].values())
     torch.testing.assert_close(torch.load("model.pt", weights_only=True), names["models"]["mlp"].state_dict())
