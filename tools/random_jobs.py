@@ -8,7 +8,7 @@ from typing import Any
 
 from benchmarks.summary import Run, by_case_and_seed
 
-_ARMS = {"reseeded": "alone, with another seed", "tuned": "FedAvg, fine-tuned"}
+_ARMS = {"reseeded": "alone, with another seed", "tuned": "best simple server"}
 _HEADING = ["jobs", "arm", "sites", "better", "worse", "worse after choosing", "mean change", "worst change"]
 
 

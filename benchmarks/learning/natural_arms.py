@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import TypeAlias
 
 import torch
-from p2pcodistill.federated.cross_site.consensus import plain_mean
 
 from benchmarks.learning import natural_site
 from benchmarks.learning.late_links import LINK, TABLES, train_together
@@ -25,6 +24,7 @@ from benchmarks.learning.natural_jobs import (
 from benchmarks.sites.processes import ROOT, run_flower, run_modules, traffic_of
 from benchmarks.sites.site_pair import write_node_files
 from examples.speakers import Learner, cosine
+from p2pcodistill.federated.cross_site.consensus import plain_mean
 
 TUNING_FACTORS = [cosine(0.7 + 0.06 * epoch) for epoch in range(5)]
 """After a server's last round, a site goes through the last 30 % of the schedule again, in five epochs."""

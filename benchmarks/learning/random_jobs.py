@@ -6,7 +6,7 @@ FOLDER holds the data of the benchmarks `natural_sites` and `photos`, under name
 `PRSA_Data`, `sent` and `cifar`. `random_draw.py` describes the families. Our sites run in virtual time.
 
 Each arm is compared with the same lone run. `reseeded` trains alone once more, which shows what chance does, and `tuned` is
-FedAvg with five more epochs at each site. The same command at the same commit resumes.
+the best simple server of `natural_sites`. The same command at the same commit resumes.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def _tuned(job: Job, hands: Sequence[Hand], seed: int) -> list[Site]:
     for epoch in range(job.num_epochs):
         for site in sites:
             all(site.epoch(SCHEDULES[job.schedule](epoch / job.num_epochs)))
-        average([travelling(site.model) for site in sites], job.num_rows)
+        average([travelling(site.model, with_buffers=False) for site in sites], [1] * len(sites))
         for site in sites:
             site.note_epoch()
     for site in sites:
