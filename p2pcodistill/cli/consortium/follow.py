@@ -103,14 +103,15 @@ class Following:
 
     async def _wait(self) -> Step:
         """Run a node without workers, until there is something to do or the members have changed."""
-        self._config, begun_s = self._reload(), time.monotonic()
+        self._config = self._reload()
+        since_s: dict[Step, float] = {}
         self._folder = StudyFolder(self._config, self._file)
         (self._folder.idle / CONFIG_FILE).unlink(missing_ok=True)  # nothing there depends on the settings
         self._refusals.clear()
         self._follower.call(secrets.token_hex(16))
         membership = StudyMembership(self._config, self._base_folder)
         service = StudyService(self._follower, self._folder, membership, self._stop, None)
-        service.on_news = lambda: self._tell_news(membership, service.step, time.monotonic() - begun_s)
+        service.on_news = lambda: self._tell_news(membership, service.step, since_s)
 
         def idle(config: NodeConfig) -> NodeConfig:
             return membership.among_members(config.model_copy(update={"run_folder": self._folder.idle}))
@@ -228,7 +229,8 @@ class Following:
             if (state := board.state(number)) in OVER
         ]
 
-    def _tell_news(self, membership: StudyMembership, step: Step, waited_s: float) -> None:
+    def _tell_news(self, membership: StudyMembership, step: Step, since_s: dict[Step, float]) -> None:
+        waited_s = time.monotonic() - since_s.setdefault(step, time.monotonic())
         before, self._outcomes = {*self._outcomes}, self._outcomes_now()
         for told in self._outcomes:
             if told not in before:
