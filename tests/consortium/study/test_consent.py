@@ -3,6 +3,7 @@
 import contextlib
 import re
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from consortium.study.sites import Sites
@@ -13,10 +14,12 @@ from p2pcodistill.assembly.config.study import Parameter, StudyConfig, as_argume
 from p2pcodistill.consortium.study.documents import CARDS, QUEUE, Entry, LastCards, Queue, Standing
 from p2pcodistill.consortium.study.folder import StudyFolder
 from p2pcodistill.consortium.study.membership import StudyMembership
+from p2pcodistill.consortium.study.runs import read_study
 from p2pcodistill.core.gossip.codec import send
 from p2pcodistill.core.gossip.relay_filter import RelayFilter
 from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.gossip.statements import sign_statement
+from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.errors import ConfigError, MalformedError, SignatureError
 
 STUDY = StudyConfig(
@@ -110,3 +113,15 @@ def test_a_relay_gets_the_queue_but_no_cards(at):
         send("hub", replace(signed(membership), topic=one, signer="tokyo")) for one in (QUEUE, CARDS)
     )
     assert RelayFilter(role, tokyo.topics, lambda _: None).screen([queue, cards]) == [queue]
+
+
+def test_the_study_that_version_0_8_0_stored_opens():
+    runs = read_study(folder := Path(__file__).parent / "stored").runs
+    assert [run.state for run in runs] == ["complete", "incomplete", *["complete"] * 4]
+    assert (runs[5].values, runs[5].repeats, [*runs[1].failures]) == (
+        {"fold": 1, "rate": 0.03},
+        2,
+        ["tokyo"],
+    )
+    (cards,) = StatementStore(folder).load(CARDS)
+    assert [card.number for card in LastCards.decode(cards.body).cards] == [1, 2, 3, 4, 5, 6]

@@ -50,7 +50,7 @@ def test_five_folds_after_one_command(tmp_path, capsys):
         assert [*runs[1].failures] == ["tokyo"]
         capsys.readouterr()
         reader.follow("See what happened")
-        (tmp_path / "seen.txt").write_text(seen := capsys.readouterr().out)
+        seen = capsys.readouterr().out
         assert "AssertionError" in seen and "consensus" in seen
         ((_, repeat),) = reader.commands("Repeat a run")
         assert repeat in seen
