@@ -398,3 +398,16 @@ def test_each_tensor_that_is_left_out_is_named_once() -> None:
     assert first == TensorsLeftOut("'criterion.pos_weight', 'offset', 'running'", "'head.bias'", True)
     assert last == TensorsLeftOut("'backbone.bias', 'backbone.weight'", "", False)
     assert all(word in left_out_in_words(first) for word in ("'offset'", "'head.bias'", "statistics"))
+
+
+@pytest.mark.parametrize("gap", [5, 7, 20])
+def test_a_generator_in_its_first_pauses_is_not_called_left_out(gap: int) -> None:
+    """Early exchanges look after every update."""
+    model, told = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)), list[Event]()
+    trained = TrainedTensors(ModelPart.of(model), Ranks(), told.append)
+    for step in range(45):
+        model(torch.ones(2)).sum().backward()
+        descend(model[1] if step % gap else model, 0.001)
+        trained.after_update(step + 1)
+        trained.look()
+    assert trained.last_names() == [*model.state_dict()] and not told

@@ -73,7 +73,7 @@ class TrainedTensors:
         self._take_steady()
         self._updates.watch((self._buffers & state.keys()) | (changed - learnt) | (self._steady or set()))
         if self._told is None and self._updates.count >= FIRST_STEPS:
-            self._tell()
+            self._tell(but=self._with_gradient())  # these may only rest, as a generator does
 
     def _take_steady(self) -> None:
         if (found := self._updates.take_steady()) is not None:
@@ -114,13 +114,13 @@ class TrainedTensors:
         before batch norm."""
         return {*self.last_names(), *self._with_gradient()}
 
-    def _tell(self) -> None:
-        """Name each tensor once: early in a launch, or at its end if it has been frozen in between."""
+    def _tell(self, but: Collection[str] = ()) -> None:
+        """Name each tensor once: early in a launch, or at its end if it has had a gradient."""
         floats, trained = floats_of(self._part).keys(), {*self._names()}
         if trained <= self._buffers | self._updates.statistics:
             return
         statistics, told = floats & self._updates.statistics, self._told or set()
-        untrained, local = floats - trained - statistics - told, self._part.local - told
+        untrained, local = floats - trained.union(but, statistics, told), self._part.local - told
         self._told = told | untrained | local | statistics
         if self._told != told:
             self._report(TensorsLeftOut(some_of(untrained), some_of(local), bool(statistics - told)))
