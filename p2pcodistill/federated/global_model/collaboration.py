@@ -798,9 +798,10 @@ class GlobalModel(Collaboration):
     def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
         """The global model replaces the weights of a training checkpoint."""
         self._saving.advance()
-        if not self._is_launched and (saved := self._saving.load(state if is_same_run else {})) is not None:
-            self._state.resume(saved)
-            self._constants.load_state_dict(saved)
+        if not self._is_launched:
+            if (saved := self._saving.load(state if is_same_run else {})) is not None:
+                self._state.resume(saved)
+            self._constants.load_state_dict(saved or {}, self._ranks)
         self.has_start |= self._ranks.broadcast_object(self._state.start.is_resumed)
         if self.has_start:
             self._first_step = state.get("first_step", 0)

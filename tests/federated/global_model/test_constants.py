@@ -222,6 +222,7 @@ def test_a_threshold_stays_in_a_launch_that_only_finishes() -> None:
     berlin.after_update = lambda: berlin.model.threshold.fill_(berlin.codistiller.num_steps // 2)
     train(berlin, tokyo)
     again = Member("berlin", board, with_threshold("buffer"), state=berlin.codistiller.state_dict())
+    again.model.load_state_dict(berlin.model.state_dict())
     again.codistiller.finish()
     assert again.model.threshold == 2
 
@@ -241,3 +242,37 @@ def test_a_layer_that_is_switched_on_for_its_updates_is_not_called_frozen() -> N
     berlin.after_update = lambda: first.backbone.requires_grad_(berlin.codistiller.num_steps == 2)
     train(berlin, tokyo)
     assert not berlin.warnings
+
+
+def test_a_moving_average_that_begins_in_the_last_quarter_is_shared() -> None:
+    berlin, tokyo = pair(Model(), Model())
+    for _ in range(22):
+        berlin.update()
+        tokyo.update()
+    berlin.after_update = lambda: berlin.model.scale.add_(0.01)
+    tokyo.after_update = lambda: tokyo.model.scale.add_(0.03)
+    train(berlin, tokyo)
+    assert berlin.model.scale == tokyo.model.scale and not berlin.warnings
+
+
+@pytest.mark.parametrize("num_updates", [0, 4])
+@pytest.mark.parametrize("kind", THRESHOLDS)
+def test_a_threshold_that_was_set_before_a_restart_stays(kind: str, num_updates: int) -> None:
+    board = MemoryBoard()
+    berlin, tokyo = (Member(name, board, with_threshold(kind)) for name in ("berlin", "tokyo"))
+    for own, member in ((1, berlin), (8, tokyo), (2, berlin)):
+        for _ in range(4):
+            member.update()
+        member.model.threshold.data.fill_(own)
+    model, state = with_threshold(kind), berlin.codistiller.state_dict()
+    if "parameter" in kind:  # a stored format
+        value = berlin.model.threshold.tolist()
+        assert unpack(state)["global_model"]["set_parameters"] == [["threshold", value]]
+    model.load_state_dict(berlin.model.state_dict())
+    again = Member("berlin", board, model, state=state)
+    for _ in range(num_updates):
+        again.update()
+    tokyo.update()
+    tokyo.codistiller.publish()
+    again.codistiller.finish()
+    assert model.threshold == 2

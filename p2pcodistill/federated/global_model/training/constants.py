@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded, to_local
 from p2pcodistill.core.strategies.offers import PoolsBuffers
 from p2pcodistill.core.teachers.copying import sample_of
@@ -30,9 +31,10 @@ _NUM_NAMED = 3
 class _Setting:
     """What the script has last put into a parameter that the global model also writes to. It never waits for the device."""
 
-    def __init__(self, weight: Tensor) -> None:
-        self.written = self.own = weight.clone()
-        self.is_set = torch.zeros((), dtype=torch.bool, device=weight.device)
+    def __init__(self, weight: Tensor, saved: Any) -> None:
+        self.written = weight.clone()
+        self.own = self.written if saved is None else weight.new_tensor(saved)
+        self.is_set = torch.full((), saved is not None, device=weight.device)
 
     def note(self, weight: Tensor) -> None:
         has_changed = (weight != self.written.to(weight)).any()
@@ -61,6 +63,8 @@ class Constants:
             if each.ndim < 2 and not is_sharded(each) and name.rpartition(".")[2] not in ("weight", "bias")
         }
         self._settings: dict[str, _Setting] = {}
+        self._saved: dict[str, Any] = {}  # the values that the script has set in earlier launches
+        self._is_writing, self._next_watch = False, 0
         self._after_first: Mapping[str, Tensor] = {}
         self._replaced: Collection[str] = ()
         self._first_samples: dict[str, Tensor] = {}
@@ -72,7 +76,8 @@ class Constants:
 
     def after_update(self, read_buffers: Callable[[], Mapping[str, Tensor]]) -> None:
         """On every rank, before the global model changes any weight. Scripts may set buffers up to their first update."""
-        if (self._updates.count + 1).bit_count() == 1:  # ever fewer updates are looked at
+        if self._updates.count >= self._next_watch:  # ever more rarely, but a moving average may begin late
+            self._next_watch = self._updates.count * 9 // 8
             self._updates.watch()
         self._updates.after_update()
         self._loose -= self._updates.with_gradient
@@ -82,14 +87,19 @@ class Constants:
                 self._loose &= {*self._frozen}
 
     def state_dict(self) -> dict[str, Any]:
-        """For a launch with too few updates to see what is trained without a gradient."""
+        """What a later launch may not see for itself: which parameters the script has set, and what is trained."""
+        self._note_settings()
+        values = self._saved | {name: self._settings[name].own.tolist() for name in self._set_by_script()}
+        state = {"set_parameters": [*map(list, values.items())]} if values else {}
         steady = sorted(self._trained() - self._updates.with_gradient)
-        return {} if self._steady is None else {"trained_without_gradient": steady}
+        return state if self._steady is None else state | {"trained_without_gradient": steady}
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from `state`."""
-        if "trained_without_gradient" in state:
-            self._steady = {*state["trained_without_gradient"]}
+    def load_state_dict(self, state: Mapping[str, Any], ranks: Ranks) -> None:
+        """On all `ranks`: continue from the `state` of rank 0."""
+        values, steady = ranks.broadcast_object(
+            [state.get("set_parameters", []), state.get("trained_without_gradient")]
+        )
+        self._saved, self._steady = dict(values), None if steady is None else {*steady}
 
     def _trained(self) -> set[str]:
         """What the site has trained at any time, apart from running statistics."""
@@ -102,24 +112,39 @@ class Constants:
         """What happens to the weights within this context is the work of the global model, and not of the script."""
         if self._updates.count and not self._first_samples:
             self._first_samples = self._sample()
-        for name, weight in self._present(self._loose & self._settings.keys()).items():
-            self._settings[name].note(weight)
-        yield
+        self._note_settings()
+        self._is_writing = True
+        try:
+            yield
+        finally:
+            self._is_writing = False
         self._updates.after_write()
         for name, weight in self._present(self._loose).items():
-            self._settings.setdefault(name, _Setting(weight)).written = weight.clone()
+            if name in self._settings:
+                self._settings[name].written = weight.clone()
+            else:
+                self._settings[name] = _Setting(weight, self._saved.get(name))
+
+    def _note_settings(self) -> None:
+        if not self._is_writing:
+            for name, weight in self._present(self._loose & self._settings.keys()).items():
+                self._settings[name].note(weight)
+
+    def _set_by_script(self) -> list[str]:
+        """Before the first update, only a training checkpoint tells settings from weights."""
+        names = self._loose & self._settings.keys()
+        if not self._updates.count:
+            names &= self._saved.keys()
+        return [name for name in sorted(names) if name not in self._trained() and self._settings[name].is_set]
 
     def put_back(self) -> None:
         """Within `writing`, once the model is the global one: restore the parameters that the script has set."""
-        if not (self._loose and self._updates.count):
-            return
         mixed = []
-        for name, weight in self._present(self._loose & self._settings.keys() - self._trained()).items():
-            if (setting := self._settings[name]).is_set:
-                self._frozen = [each for each in self._frozen if each != name]
-                if not torch.allclose(weight, setting.own):
-                    mixed.append(name)
-                    weight.copy_(setting.own)
+        for name, weight in self._present(self._set_by_script()).items():
+            self._frozen = [each for each in self._frozen if each != name]
+            if not torch.allclose(weight, own := self._settings[name].own):
+                mixed.append(name)
+                weight.copy_(own)
         self._tell_of_kept(mixed)
 
     def _present(self, names: Collection[str]) -> dict[str, Tensor]:
@@ -141,7 +166,8 @@ class Constants:
             [name for name in constant if not _are_equal(own[name], of_all.get(name, own[name]))]
         )
         kept = {name: own[name] for name in constant}
-        if self._updates.count:  # the script may have set them since the last exchange
+        # The script may have set them since the last exchange, or loaded them from its training checkpoint.
+        if self._updates.count or self._steady is not None:
             kept |= {name: each.to(own[name], copy=True) for name, each in self._present(kept).items()}
         if self._is_new("replaced", replaced := [name for name in self._replaced if name in constant]):
             self._warn(
