@@ -12,7 +12,7 @@ from pathlib import Path
 from p2pcodistill.assembly import this_site
 from p2pcodistill.assembly.config import CodistillationConfig, NodeConfig, Place, identity_file_of
 from p2pcodistill.assembly.mirror.folders import files_of_script, own_folder, project_paths, saved_by
-from p2pcodistill.assembly.mirror.guard.sitecustomize import MODEL_SUFFIXES, has_changed
+from p2pcodistill.assembly.mirror.guard.sitecustomize import MODEL_SUFFIXES
 from p2pcodistill.assembly.mirror.originals import Originals, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles
 from p2pcodistill.assembly.plan import SitePlan
@@ -106,6 +106,8 @@ class ScriptBaseline:
             print(f"p2pcodistill: the run has finished, but has no baseline: {error}", file=sys.stderr)
             report(ScriptCompared(history.state.step, "unknown", str(error).partition("\n")[0]))
             return 0
+        finally:
+            StartFiles(self._run.path).drop_unchanged()
         if (entry := compare_with_baseline(self._run.path, history)) is not None:
             for event in baseline_events(self._run.path, history, entry):
                 report(event)
@@ -130,7 +132,6 @@ class ScriptBaseline:
                 status = await self._run_node(originals)
         finally:
             originals.release()
-            files.drop_unchanged()
         if written := originals.written():
             print(
                 f"p2pcodistill: written during the baseline: {escaped(', '.join(written[:3]))}",
@@ -160,7 +161,11 @@ class ScriptBaseline:
         launches = StartFiles(self._run.path).launches
         written = {*self._originals().models(), *files_of_script(self._run.path)}
         ours = _in_words(
-            path for path in written if has_changed(path, launches) and self._folder not in path.parents
+            path
+            for path in written
+            if path.name.endswith(MODEL_SUFFIXES)
+            and any(begin <= path.stat().st_mtime <= end for begin, end in launches)
+            and self._folder not in path.parents
         )
         lone = _in_words(files_of_script(self._folder)) or (
             (folder := saved_by(self._folder)) and os.path.relpath(folder)

@@ -159,7 +159,7 @@ def test_the_files_of_the_better_model_are_named(verdict, advised):
     Identity.generate().save(Path("a.key"))
     with launch():
         write({"out/ours.pt": ""})
-    write({RUN / "baseline/lone.pt": ""})
+    write({RUN / "baseline/lone.pt": "", "of-a-later-run.pt": ""})
     config = NodeConfig(name="a", run_folder=RUN, group={"script": Path("train.py")})
     lines = ScriptBaseline(config, Path())._name_models(verdict)
     assert [line.partition(": ")[2] for line in lines if line.startswith("Use")] == advised
