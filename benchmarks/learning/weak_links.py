@@ -5,9 +5,12 @@
 DATA is as for `photos`. `waiting` is `--average --wait`, and `averaged`, which only runs if it is named, `--average`.
 An interval is a thirtieth of the run. A first run without a limit measures the usual delta frame. The upload is then limited
 so that this frame takes `--transfers` intervals to reach both neighbours. `--frame-bytes` replaces that run.
+The measured median, `transfer_intervals`, is lower: a limit lets 0.25 s of its rate and the last chunk pass at once, which
+is most of a tiny frame, and the weakest link gets coarser frames.
 
 Steps are stretched to a set time, which is therefore the time of training alone. `overrun` is the share of it by which the
-processor was too slow for that: if it is not near 0, raise `--step-ms`.
+processor was too slow for that. Exchanges need the processor, too: `cores` is how many the run would keep busy in that time.
+Unless the machine has more, the benchmark measures the processor, so raise `--step-ms`.
 
 Flower's rounds are synchronous, so its error does not depend on the link. It runs once without a limit, and its time is
 computed: the steps plus its uploads at the same rate. That favours it, as downloads and the server cost nothing.
@@ -85,6 +88,7 @@ def measure(data: dict[str, Any], job: Job, seed: int, way: str, mbit: float | N
         folder, module = Path(name), WideSite.__module__
         deal(folder, data, job if way in FLAGS else replace(job, step_ms=(0, 0)), seed, pools=False)
         results = [folder / f"{site}.json" for site in job.sites]
+        processor_s = 0.0
         if way == "alone":
             for site in map(WideSite, results):
                 while site.update():
@@ -103,14 +107,15 @@ def measure(data: dict[str, Any], job: Job, seed: int, way: str, mbit: float | N
             nodes = [
                 ["p2pcodistill", "node", str(each.with_suffix(".toml")), *FLAGS[way]] for each in results
             ]
-            run_modules(nodes, folder, {"PYTHONPATH": str(ROOT)})
+            processor_s = run_modules(nodes, folder, {"PYTHONPATH": str(ROOT)})
             print((folder / "output.log").read_text()[-4000:], file=sys.stderr)
         sites = [json.loads(each.read_text()) | traffic_of(each.with_suffix("")) for each in results]
         for figures, own in zip(sites, job.sites, strict=True) if way in FLAGS else ():
             figures.update(
                 exchanges_in([*EventTail(folder / own / "events.jsonl").read()], _neighbours_of(job))
             )
-    return {key: statistics.fmean(each[key] for each in sites if key in each) for key in sites[0]}
+    means = {key: statistics.fmean(each[key] for each in sites if key in each) for key in sites[0]}
+    return means | {"processor_s": processor_s}
 
 
 def _neighbours_of(job: Job) -> int:
@@ -126,7 +131,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--ways", nargs="+", choices=["alone", "flower", *FLAGS], default=["alone", "flower", "waiting"]
     )
     parser.add_argument("--frame-bytes", type=float)
-    for flag, default in {"--sites": 4, "--width": 2688, "--interval-steps": 10, "--step-ms": 400}.items():
+    for flag, default in {"--sites": 4, "--width": 2688, "--interval-steps": 10, "--step-ms": 2000}.items():
         parser.add_argument(flag, type=int, default=default)
     options = parser.parse_args(arguments)
     if "flower" in options.ways and not FLOWER.exists():
@@ -142,7 +147,7 @@ def main(arguments: Sequence[str]) -> None:
         num_sites=options.sites,
         num_steps=num_steps,
         step_ms=(options.step_ms, options.step_ms),
-        rate=0.03,
+        rate=0.005,
         width=options.width,
     )
     alone_s = num_steps * options.step_ms / 1000
@@ -171,6 +176,7 @@ def main(arguments: Sequence[str]) -> None:
             time=found["training_s"] / alone_s,
             time_with_ending=found["seconds"] / alone_s,
             overrun=found["overrun_s"] / alone_s,
+            cores=found["processor_s"] / alone_s,
             transfer_intervals=found["transfer_s"] / interval_s,
             **{key: found[key] for key in kept} | ({"mbit": mbit} if mbit else {}),
         )
