@@ -49,6 +49,17 @@ def choose_checkpoint(folder: Path, asked: str | bool | None, site: str | None) 
     return None if site else asked
 
 
+def is_replaceable(checkpoint: Path, folder: Path, site: str | None) -> bool:
+    """Whether `site` has written `checkpoint` into `folder` in this run, with the weights in one file. A trainer that has
+    resumed may still name that of another training as its best, and a kill could leave a mix of old and new shards."""
+    return (
+        (checkpoint / STATE_FILE).exists()
+        and checkpoint.parent.samefile(folder)
+        and load_state(checkpoint)["site"] == site
+        and not any(checkpoint.glob("*.index.json"))
+    )
+
+
 def load_codistiller(checkpoint: Path) -> dict[str, Any]:
     """The codistiller's state, with the fragments of all ranks that have saved theirs."""
     saved = load_state(checkpoint)

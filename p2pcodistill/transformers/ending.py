@@ -26,6 +26,7 @@ from p2pcodistill.federated.own_model.own_training import (
     student_of,
 )
 from p2pcodistill.federated.own_model.recommendation import forget, forget_unless_for
+from p2pcodistill.transformers.checkpoints import is_replaceable
 from p2pcodistill.transformers.logits import fit_to_copy
 
 OWN_MODEL_FOLDER, GLOBAL_MODEL_FOLDER, FINAL_MODEL_FOLDER = "own-model", "global-model", "final-model"
@@ -79,19 +80,19 @@ def _save_final_weights(trainer: Any) -> None:
         f"eval_{str(args.metric_for_best_model).removeprefix('eval_')}" == f"{trainer.evaluation_prefix}loss"
     )
     may_replace = (is_by_loss or not best or Path(best) != checkpoint) and not trainer.is_fsdp_enabled
-    folder = last.with_name(f"{'_' if args.push_to_hub else ''}{FINAL_MODEL_FOLDER}")
-    _save_as(trainer, folder)
-    if not (may_replace and checkpoint.is_dir()):
+    may_replace = may_replace and is_replaceable(checkpoint, last.parent, trainer.codistillation_site)
+    if context.ranks.broadcast_object(may_replace):
+        _save_as(trainer, staged := last.with_name("_final-weights"))
+        if args.should_save:
+            for file in sorted(each for each in staged.rglob("*") if each.is_file()):
+                os.renames(file, checkpoint / file.relative_to(staged))  # the folder goes with its last file
+            if is_replaceable(last, last.parent, trainer.codistillation_site):
+                trainer.save_codistiller(last)  # a restart from there takes no second mean
+    else:
+        _save_as(trainer, folder := last.with_name(f"{'_' if args.push_to_hub else ''}{FINAL_MODEL_FOLDER}"))
         context.judge.warn(
             "checkpoint", f"no checkpoint has the final weights: load {folder}, or call trainer.save_model()"
         )
-    elif args.should_save:
-        for file in sorted(each for each in folder.rglob("*") if each.is_file()):
-            os.renames(
-                file, checkpoint / file.relative_to(folder)
-            )  # which removes the folder with its last file
-        if last.is_dir():
-            trainer.save_codistiller(last)  # a restart from there takes no second mean
     context.ranks.barrier()  # the script may load it on any rank
 
 

@@ -14,6 +14,7 @@ from typing import Any
 import lightning
 import pytest
 import torch
+import torch.distributed as dist
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, WeightAveraging
 from safetensors.torch import load_file
 from torch import Tensor, nn
@@ -60,7 +61,7 @@ class Module(Net, lightning.LightningModule):
         return output["loss"] + self.codistiller.loss(output["logits"], *batch.values())
 
     def validation_step(self, batch: Weights) -> None:
-        self.log("val_loss", self(**batch)["loss"], batch_size=1)
+        self.log("val_loss", self(**batch)["loss"], batch_size=1, sync_dist=True)
 
     def configure_optimizers(self) -> Any:
         return torch.optim.Adam(self.parameters(), RATE)
@@ -97,6 +98,7 @@ class Sites:
         self.codistiller = joined = make_codistiller(
             model, CodistillationConfig(**keys), exchange=exchange, teachers=[{self.other: 1.0}], **options
         )
+        joined.hears_stop()  # a board only hands out what this rank has seen in its inbox
         joined.ending.afterwards.append(lambda: not self.afterwards.append(loss_of(model.state_dict())))
         return joined
 
@@ -131,6 +133,7 @@ class Sites:
             callbacks=[lightning_integration.Codistillation(), saver, *stopping, *more],
             max_epochs=NUM_EPOCHS,
             accelerator="cpu",
+            devices=dist.get_world_size() if dist.is_initialized() else 1,
             **dict.fromkeys(("logger", "enable_progress_bar", "enable_model_summary"), False),
         )
         self.module = Module()
@@ -141,7 +144,7 @@ class Sites:
 
     def transformers(self, *, stops_early: bool, **options: Any) -> Weights:
         options |= {"max_steps": NUM_EPOCHS, "learning_rate": RATE, "lr_scheduler_type": "constant"}
-        options |= {"per_device_train_batch_size": 16, "per_device_eval_batch_size": 128}
+        options |= {"per_device_train_batch_size": 16, "per_device_eval_batch_size": 64}
         options |= {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": stops_early}
         trainer = Trainer(
             Net(),
@@ -219,6 +222,35 @@ def test_the_best_checkpoint_by_another_metric_is_not_replaced(
     assert loss_of(best) == pytest.approx(sites.told("evaluated")[0].val_loss) and sites.is_warned_of(
         "final-model"
     )
+
+
+@pytest.mark.parametrize("kind", ["other folder", "other run", "shards"])
+def test_a_checkpoint_of_another_training_or_in_shards_is_not_replaced(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Sites("codistil", tmp_path, monkeypatch).transformers(stops_early=True)
+    before = {file: file.read_bytes() for file in tmp_path.glob("checkpoint-*/model.safetensors")}
+    sites = Sites("average", tmp_path, monkeypatch)
+    monkeypatch.setattr(integration, "choose_checkpoint", lambda *_: get_last_checkpoint(tmp_path))
+    if kind == "other folder":
+        sites.folder /= "other"
+    elif kind == "other run":
+        monkeypatch.setattr(integration, "find_site", lambda: "other/berlin")
+    else:
+        for file in before:
+            file.with_name("model.safetensors.index.json").write_text("{}")
+    monkeypatch.setattr(Trainer, "_determine_best_metric", lambda *_, **__: False)
+    sites.transformers(stops_early=True)
+    assert before == {file: file.read_bytes() for file in before}
+    sites.check(load_file(sites.folder / "final-model" / "model.safetensors"))
+
+
+def test_replacing_a_checkpoint_leaves_other_folders_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "final-model").mkdir()
+    Sites("average", tmp_path, monkeypatch).transformers(stops_early=True)
+    assert [each.name for each in tmp_path.glob("*final*")] == ["final-model"]
 
 
 @pytest.mark.parametrize("loop", ["lightning", "transformers"])
