@@ -105,7 +105,7 @@ class Ending:
 
     def _sequence(self, given: Evaluate, step: int) -> Iterator[None]:
         collaboration = self._collaboration
-        if self.afterwards and not collaboration.stop_requested and self.recall(step):
+        if is_recalled := bool(self.afterwards) and not collaboration.stop_requested and self.recall(step):
             self.ended_step, self.has_changed = step, True
             self._validations.note_change()
         if self.ended_step == step and not collaboration.endings:
@@ -115,7 +115,7 @@ class Ending:
             evaluate = self._choose_evaluator(given, step)
             logged = self._logged_at_end(step)
         collaboration.before_finish()
-        self._publish(collaboration.has_changed_since_publishing(step))
+        self._publish(is_recalled or collaboration.has_changed_since_publishing(step))
         has_changed: bool | None = False
         if collaboration.endings or evaluate is not unmeasured:
             while (has_changed := self.combine(evaluate, step)) is None:
@@ -126,7 +126,7 @@ class Ending:
         if not collaboration.endings and (has_changed or (self._averages and evaluate is not unmeasured)):
             self.ended_step, self._is_unpublished = step, bool(has_changed)
         if is_judged and (has_changed or logged is None):
-            self._record(given if has_changed else unmeasured, logged, step)
+            self._record(given if has_changed or is_recalled else unmeasured, logged, step)
         if not self.has_trainer:
             yield from self._conclusion()
 
