@@ -111,7 +111,7 @@ def loss_curves(
             axes.fill_between(amounts, lows, highs, color=colour, alpha=0.15, linewidth=0)
             mark = _LINE_MARKS[_LINES.index(shape)]
             is_whole = all(map(math.isfinite, arms[name].final(value).values()))
-            last = f"{losses[-1]:.3f}" if is_whole else "diverged"
+            last = f"{losses[-1]:.3f}" if is_whole else _why_no_figure(arms[name])
             ends.append(LineEnd(amounts[-1], losses[-1], f"{mark}{name}  {last}", colour))
         axes.set_ylim(*_loss_range([line for line in means.values() if line]))
         axes.set_xlabel(label)
@@ -205,6 +205,12 @@ def _loss_of(point: Point) -> float:
 
 def _metric_of(metric: str, point: Point) -> float:
     return point.metrics.get(metric, math.nan)
+
+
+def _why_no_figure(arm: ArmFigures) -> str:
+    sites = [site for of_seed in arm.histories.values() for site in of_seed.values()]
+    is_sound = all(site.is_undefined or math.isfinite(site.final_val_loss or 0.0) for site in sites)
+    return "undefined" if sites and is_sound else "diverged"
 
 
 def _mean_over_seeds(

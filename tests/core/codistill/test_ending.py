@@ -19,6 +19,7 @@ from p2pcodistill.report.against_alone import against_alone
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.simulation.board import MemoryBoard
+from p2pcodistill.simulation.report.comparison_figures import ArmFigures, _why_no_figure
 
 WAYS: dict[str, dict[str, Any]] = {
     "fitted": {},
@@ -213,6 +214,14 @@ def test_a_restart_from_the_final_weights_takes_no_second_mean_and_goes_on_with_
     assert seen == [first.model.weight.item()] * 2 == [pytest.approx(5.5, abs=0.06)] * 2
 
 
+def test_recalled_weights_get_their_loss_from_the_function_of_finish() -> None:
+    site, board = play("auto", None, "5 6 |")
+    site.codistiller.ending.afterwards.append(lambda: True)
+    site.codistiller.ending.recall = lambda _: not site.put(4.5)
+    assert [each.val_loss for each in site.do("finish-other").told(Evaluated)] == [15]
+    assert board.newest["a"].tensors["weight"].item() == pytest.approx(4.5, abs=0.06)
+
+
 @pytest.mark.parametrize(
     ("validate", "lone_validate", "weight", "verdict"),
     [
@@ -230,3 +239,5 @@ def test_only_unsound_weights_have_diverged(
     together.put(weight)
     entry = verdict_of(together.do("finish"), alone.do("5 6 finish"))
     assert entry["verdict"] == verdict and ("undefined" in str(entry["why"])) == (verdict == "unknown")
+    arm = ArmFigures("", "", {}, {}, histories={0: {"a": SiteHistory.of(map(to_record, together.events))}})
+    assert _why_no_figure(arm) == verdict.replace("unknown", "undefined")
