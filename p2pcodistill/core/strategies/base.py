@@ -86,7 +86,11 @@ class Link(Protocol):
         """
 
     def hold(self, teachers: Collection[str]) -> None:
-        """On every rank: load no newer checkpoints of these `teachers`, until the next call."""
+        """On every rank: load no newer checkpoints of these `teachers`, until the next call.
+
+        Args:
+            teachers: Their names, in place of those of the last call.
+        """
 
     def awaits_last(self, step: int, teachers: Collection[str]) -> bool:
         """On every rank, after `sync`: wait by `codistillation.wait_s` for the last weights of some teachers.
