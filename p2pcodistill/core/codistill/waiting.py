@@ -204,9 +204,9 @@ class Waiting:
         self._report(
             WorkerWarned(
                 f"the link to {' and '.join(map(named, sorted(self._slow_links)))} is too slow for {num_exchanges} "
-                f"exchanges, so waiting for it will add about {_in_words(cost_s)} to the remaining "
-                f"{_in_words(left * run_s)} of training. To wait less and learn less, lower "
-                "codistillation.min_exchanges at all sites"
+                f"exchanges of {_in_words(transfer_s)} each, encoding included. Waiting for them will add about "
+                f"{_in_words(cost_s)} to the remaining {_in_words(left * run_s)} of training. To wait less and learn "
+                "less, lower codistillation.min_exchanges at all sites"
             )
         )
 
