@@ -51,6 +51,10 @@ class ScriptBaseline:
         self._report_progress: Callable[[Event], None] | None = None
         self._hidden = hidden_folder(config, self._run.path)
 
+    def follow(self, config: NodeConfig) -> None:
+        """The node goes on among other members, which decide the site's number and its neighbours."""
+        self._config, self._plan = config, SitePlan(config, base_folder=self._base_folder)
+
     def is_all_that_is_left(self) -> bool:
         """Whether the run has finished well, and lacks its baseline. The script must not be started with peers then."""
         self._plan.check_run_folder()

@@ -245,6 +245,8 @@ def _node(options: argparse.Namespace) -> int:
             with advising_new_run(options.words, config, base_folder, lambda: node.state.is_refused):
                 while (outcome := await node.run(train_baseline if tells_gain else None)) is RESTARTING:
                     node = node.successor()
+                    if baseline is not None:
+                        baseline.follow(node.trust.config)
         if outcome.reason == "finished" and options.evaluate:
             print_evaluation(node.run_folder)
             if (lacking := node.state.rows_lacking) is None:
