@@ -25,6 +25,7 @@ from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.own_model.events import (
+    LATE_CODES,
     OTHER_MODEL_LOGGED,
     RESTORED_LATE,
     UNSEEDED,
@@ -147,7 +148,7 @@ def _tell_late_restoring(validations: Validations) -> None:
     judged = validations.last
     found = judged and validations.of_kept_model(judged.step)
     if judged and found and abs(found.val_loss - judged.val_loss) > 0:  # which NaN is not
-        logging.getLogger("p2pcodistill").warning(RESTORED_LATE)
+        logging.getLogger("p2pcodistill").warning("%s %s", RESTORED_LATE, LATE_CODES[RESTORED_LATE])
 
 
 class _Hook:

@@ -24,7 +24,7 @@ from p2pcodistill.core.teachers.part import Published
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.federated.own_model.events import OTHER_MODEL_TESTED
+from p2pcodistill.federated.own_model.events import LATE_CODES, OTHER_MODEL_TESTED
 from p2pcodistill.lightning.budget import Budget
 from p2pcodistill.lightning.checkpoints import Checkpoints
 from p2pcodistill.lightning.ending import (
@@ -272,7 +272,9 @@ class Codistillation(Callback):  # type: ignore[misc]
                 for name, of in self._global_samples.items()
                 if name in now
             ):
-                logging.getLogger("p2pcodistill").warning(OTHER_MODEL_TESTED)
+                logging.getLogger("p2pcodistill").warning(
+                    "%s %s", OTHER_MODEL_TESTED, LATE_CODES[OTHER_MODEL_TESTED]
+                )
 
     on_validation_start = on_predict_start = on_test_start
 
