@@ -129,7 +129,14 @@ class CodistillationConfig(StrictModel):
         return table
 
     def burn_in_of(self, length: float | None) -> int:
-        """The steps of burn-in in a run of `length` steps; None if that is unknown."""
+        """The burn-in of a run.
+
+        Args:
+            length: The steps of the run; None if they are unknown.
+
+        Returns:
+            `burn_in_steps`, or a tenth of the run if that is less and the file does not set the key.
+        """
         return burn_in_within(self.burn_in_steps, length if self._has_usual_burn_in else None)
 
     @property

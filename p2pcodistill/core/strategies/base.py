@@ -151,7 +151,14 @@ class Context:
     """The script's own sampler of text."""
 
     def length(self, step: int) -> float | None:
-        """The steps of the site's whole run, as far as that is known after `step` updates."""
+        """The steps of the site's whole run.
+
+        Args:
+            step: The updates so far, from which a budget of tokens is extrapolated.
+
+        Returns:
+            None if the length is unknown.
+        """
         return None if self.link is None else self.link.run_clock.known_length(step)
 
     def trusted_teachers(self) -> dict[str, nn.Module]:
