@@ -19,6 +19,7 @@ from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.script_events import ScriptCompared
 from p2pcodistill.cli.mirror import environment, hidden_folder, run_guarded
 from p2pcodistill.core.node import Node
+from p2pcodistill.core.node.workers.supervise import StopSwitch
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths, is_locked, lock_folder
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
@@ -49,6 +50,7 @@ class ScriptBaseline:
         self._folder = self._run.path / BASELINE_FOLDER
         self.was_tried = False
         self._report_progress: Callable[[Event], None] | None = None
+        self._stop: StopSwitch | None = None
         self._hidden = hidden_folder(config, self._run.path)
 
     def follow(self, config: NodeConfig) -> None:
@@ -84,15 +86,10 @@ class ScriptBaseline:
             print(*map(escaped, [*baseline_lines(entry), *self._name_models(entry["verdict"])]), sep="\n")
         return 0
 
-    async def train_beside_node(self, report: Callable[[Event], None]) -> int:
+    async def train_beside_node(self, report: Callable[[Event], None], stop: StopSwitch) -> None:
         """The `Afterwards` of the site's node, which is then still there to put the gain on its card."""
-        if self.was_tried:
-            return 0
-        print(
-            "The node stays while it trains the baseline, and up to linger_s longer, so that members hear who has gained."
-        )
-        self._report_progress = report
-        return await self._measure(report)
+        self._report_progress, self._stop = report, stop
+        await self._measure(report)
 
     async def _measure(self, report: Callable[[Event], None]) -> int:
         """Train the baseline if it is lacking, and `report` the verdict to the site's log. Returns as `conclude` does."""
@@ -222,6 +219,7 @@ class ScriptBaseline:
                 base_folder=self._base_folder,
                 features=FEATURES,
                 subscriber=lambda record: view.update("alone", config.name, record),
+                stop=self._stop,
             )
             step = None
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from p2pcodistill.assembly.config import NodeConfig
     from p2pcodistill.assembly.state import SiteState
     from p2pcodistill.core.config.strict import Flags
+    from p2pcodistill.core.node.workers.supervise import StopSwitch
     from p2pcodistill.core.telemetry.event import Event
 
 _NO_PLUGINS = "PYDANTIC_DISABLE_PLUGINS"
@@ -218,23 +219,28 @@ def _node(options: argparse.Namespace) -> int:
             return asyncio.run(baseline.conclude())
 
     tells_gain = baseline is not None and config.cards is not None and "gain" in config.cards.fields
+    started_in = Path.cwd() if tells_gain else Path()  # the lone run changes the folder while the node runs
+
+    def reload() -> NodeConfig:
+        with contextlib.chdir(started_in) if tells_gain else contextlib.nullcontext():
+            return _node_config(options)[0]
 
     async def run() -> int:
         with contextlib.ExitStack() as screen:
             view = screen.enter_context(make_view(f"{config.run}: {config.name}", sys.stdout))
 
-            async def train_baseline(report: Callable[[Event], None]) -> int:
-                screen.close()  # the lone run has a view of its own
-                return await baseline.train_beside_node(report) if baseline else 0
+            async def train_baseline(report: Callable[[Event], None], stop: StopSwitch) -> None:
+                if baseline is not None and not baseline.was_tried:
+                    screen.close()  # the lone run has a view of its own
+                    await baseline.train_beside_node(report, stop)
+                    screen.enter_context(view)
 
             node = Node(
                 config,
-                base_folder=base_folder.absolute()
-                if tells_gain
-                else base_folder,  # the lone run changes the folder
+                base_folder=started_in / base_folder,
                 features=FEATURES,
                 subscriber=lambda record: view.update(config.run, config.name, record),
-                reload=(lambda: _node_config(options)[0]) if options.file else None,
+                reload=reload if options.file else None,
             )
             if node.warning is not None:
                 print(f"p2pcodistill: {node.warning}", file=sys.stderr)
@@ -275,9 +281,8 @@ def _node(options: argparse.Namespace) -> int:
             if options.describe:
                 print_table_one(node.run_folder)
         status = outcome.exit_status
-        if baseline is not None and (
-            baseline.was_tried or not status
-        ):  # it may have been stopped while it stayed
+        # A node that was stopped while it stayed has its verdict all the same.
+        if baseline is not None and (baseline.was_tried or not status):
             status = await baseline.conclude() or status
         elif not status and _could_compare(config, node.state):
             print(_UNMEASURED)

@@ -4,9 +4,11 @@ import asyncio
 import io
 import json
 import os
+import signal
 import sys
 
 import pytest
+from helpers.patience import while_working
 from helpers.ports import free_ports
 
 from p2pcodistill.core.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE
@@ -167,18 +169,33 @@ async def test_a_gain_reaches_the_other_site_and_a_crash_has_its_exact_step(site
     script = TRAIN.replace(
         "    time.sleep(0.1)", "    assert site.number == 0 or codistiller.num_steps < 7 or not sys.argv[1:]"
     )
+    script += "while site.folder.name == 'baseline' and not (site.folder / 'go').exists(): time.sleep(0.1)\n"
     (sites.folder / "train.py").write_text(script + "codistiller.log(val_loss=loss_of(model), num_rows=1000)")
     group, cards = {"script": "train.py", "max_restarts": 0}, {"fields": ["gain", "failure"]}
     berlin, lagos = sites.make(
         "berlin", "lagos", group=group, cards=cards, linger_s=600.0, **WAYS["averaging"]
     )
-    berlin.set(trains_baseline=True)
+    averaging = WAYS["averaging"]["codistillation"]
+    for site in (berlin, lagos):  # without waiting, one may end before it has learnt from the other
+        site.set(trains_baseline=True, codistillation=averaging | {"wait_s": 600.0})
     await sites.start_together(berlin, lagos)
-    assert (await berlin.wait(), await lagos.wait()) == (0, 0), berlin.log() + lagos.log()
+    for site in (berlin, lagos):
+        await site.until("baseline-advanced")
+    await berlin.reload()  # a SIGHUP is for the site's node, and does not end the lone one
+    (berlin.run_folder / "baseline" / "go").touch()
+    await berlin.until("figures-awaited")
+    async with while_working():
+        while members_in(lagos.run_folder)[0].card.is_pending:  # noqa: ASYNC110
+            await asyncio.sleep(0.2)
+    lagos.kill(signal.SIGINT)
+    await lagos.until("node-stopping")
+    lagos.kill(signal.SIGINT)
+    assert (await berlin.wait(), await lagos.wait()) == (0, 130), berlin.log() + lagos.log()
     here, there = members_in(berlin.run_folder)[0], members_in(lagos.run_folder)[0]
     assert there.card.gain == here.card.gain and there.verdict
     assert there.evidence in dict(SiteStatus.read(berlin.run_folder).lines())["gain"]
 
+    lagos.set(codistillation=averaging | {"wait_s": 0.0})
     lagos.set(run="crash", run_folder="crash", linger_s=0.0, group=group | {"script_arguments": ["--crash"]})
     await lagos.start()
     assert await lagos.wait() == 3, lagos.log()

@@ -17,7 +17,6 @@ import asyncio
 import contextlib
 import functools
 import os
-import signal
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
@@ -71,8 +70,8 @@ from p2pcodistill.errors import MachineError, RunFolderError, UnansweredError, U
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Afterwards: TypeAlias = Callable[[Callable[[Event], None]], Awaitable[int]]
-"""Is given what writes the site's log. May handle signals itself, and returns 128 + the one that has stopped it, or 0."""
+Afterwards: TypeAlias = Callable[[Callable[[Event], None], StopSwitch], Awaitable[None]]
+"""Is given what writes the site's log, and the switch for a node of its own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -359,7 +358,9 @@ class Node(Generic[ConfigT, StateT]):
         if finished:
             self._has_trained = True
             await site.feed(gossip.TrainingFinished())
-            await self._work_afterwards()
+            if self.afterwards and not self._stop.requested.is_set() and not ending_of(self.state).is_fault:
+                await self.afterwards(self._events.write, self._stop.inner())
+            self.afterwards = None
             # Only its own frames count: it may relay those of others for as long as they train.
             delivered = functools.partial(site.uploads.delivered, self._config.name)
             lingering = linger(site.gossip, site.moved, linger_s=self._config.linger_s, delivered=delivered)
@@ -375,14 +376,6 @@ class Node(Generic[ConfigT, StateT]):
         if not finished:  # a service has stopped it
             return Outcome("stopped", 1)
         return Outcome("finished", UserError.exit_status if ending_of(self.state).is_fault else 0)
-
-    async def _work_afterwards(self) -> None:
-        if self.afterwards and not self._stop.requested.is_set() and not ending_of(self.state).is_fault:
-            status = await self.afterwards(self._events.write)
-            self._stop.listen()
-            if status:
-                self._stop.press(signal.Signals(status - 128))
-        self.afterwards = None
 
     async def _leave(self, *, has_failed: bool) -> None:
         for service in self._services:

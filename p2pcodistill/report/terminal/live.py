@@ -25,12 +25,13 @@ class LiveView:
         self._groups: Groups = {}
         self._jobs: RunProgress | None = None
         self._lock = threading.Lock()  # records come from one thread, another draws
-        self._live = Live(self, console=console, auto_refresh=False)
+        self._console = console
+
+    def __enter__(self) -> Self:
+        self._live = Live(self, console=self._console, auto_refresh=False)
         # Not rich's own thread: that one is never joined.
         self._thread = threading.Thread(target=self._redraw, name="live-view", daemon=True)
         self._left = threading.Event()
-
-    def __enter__(self) -> Self:
         self._live.start(refresh=True)
         self._thread.start()
         return self

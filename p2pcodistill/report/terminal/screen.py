@@ -393,8 +393,9 @@ def _lasting_warning_lines(groups: Groups) -> list[Text]:
     if len(sites) != 1 or sites[0][1].state not in ENDED:
         return []
     who, progress = sites[0]
-    lines = [f"! {who} warns: {warning}" for warning in progress.warnings[-MAX_WARNING_LINES:]]
-    if num_more := len(progress.warnings) - len(lines):
+    warnings = troubles.warnings_of(progress)
+    lines = [f"! {who} warns: {warning}" for warning in warnings[-MAX_WARNING_LINES:]]
+    if num_more := len(warnings) - len(lines):
         lines.append(f"! `p2pcodistill status` shows {num_more} more warning(s)")
     return [Text(printable(line, max_characters=600), style="yellow") for line in lines]
 

@@ -56,7 +56,7 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
             "alone",
             f"can reach no neighbour, and has made {state.num_lone_steps} steps without any{full_graph_advice(state)}",
         )
-    for warning in (*state.warnings, *state.notices.values(), *map(cross_site_news, state.untested.values())):
+    for warning in warnings_of(state):
         yield Trouble("warning", warning, " warns:")
     if state.sum_wait_in_words:
         yield Trouble("sum", state.sum_wait_in_words, " warns:")
@@ -83,6 +83,11 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
         yield Trouble("reload", reload_in_words(state.reloaded), ":")
     if state.state in ("stopping", "stopped") and (words := unsaved_stop(state)):
         yield Trouble("stop", words, ":")
+
+
+def warnings_of(state: SiteState) -> list[str]:
+    """What still matters once the site has ended. A short screen shows the last ones."""
+    return [*state.notices.values(), *map(cross_site_news, state.untested.values()), *state.warnings]
 
 
 def unsaved_stop(state: SiteState) -> str | None:

@@ -17,7 +17,7 @@ from p2pcodistill.report.terminal.run_progress import RunProgress
 
 
 class View(Protocol):
-    """Shows records as they arrive; a context manager that leaves the terminal as it found it."""
+    """Shows records as they arrive; a context manager that leaves the terminal as it found it, and can be entered again."""
 
     def __enter__(self) -> Self: ...
 

@@ -52,7 +52,8 @@ class StopSwitch:
         self.has_successor = False
         """Whether the switch will `serve` another node. The handlers then stay, and the loop keeps signals until then."""
         self._pressed_s = 0.0
-        self._reload: Callable[[], None] | None = None
+        self._inner: StopSwitch | None = None
+        self._is_inner = False
         self._had_terminal = _has_terminal()
         self._outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
 
@@ -67,8 +68,16 @@ class StopSwitch:
         """Write no more events for this node. It has logged its end, and would seem to be stopping for ever."""
         self._events = None
 
+    def inner(self) -> StopSwitch:
+        """The switch of a node that runs beside this one's. It takes no signals, and is pressed along with this one."""
+        self._inner = StopSwitch()
+        self._inner._is_inner = True
+        return self._inner
+
     def press(self, number: signal.Signals) -> None:
         """Handle one signal."""
+        if self._inner is not None:
+            self._inner.press(number)
         if self.is_pressed:
             if number is signal.SIGINT or time.monotonic() - self._pressed_s >= ECHO_S:
                 self.at_once.set()
@@ -84,17 +93,10 @@ class StopSwitch:
 
         A SIGHUP that was ignored before, as under nohup, never presses it.
         """
-        self._reload = reload
-        self.listen()
-        try:
+        if self._is_inner:
             yield
-        finally:
-            if not self.has_successor:
-                self.release()
-
-    def listen(self) -> None:
-        """Take the signals, also back from another switch."""
-        loop, reload = asyncio.get_running_loop(), self._reload
+            return
+        loop = asyncio.get_running_loop()
 
         def hang_up() -> None:
             if not self._outlives_terminal and (
@@ -109,6 +111,11 @@ class StopSwitch:
                 loop.add_signal_handler(number, hang_up)
             else:
                 loop.add_signal_handler(number, self.press, number)
+        try:
+            yield
+        finally:
+            if not self.has_successor:
+                self.release()
 
     def release(self) -> None:
         """Give the signals their default effect again. A SIGHUP that was ignored before is ignored again."""
