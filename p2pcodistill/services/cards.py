@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.config.cards import CardsConfig
 from p2pcodistill.assembly.script_events import CardNoticed, FiguresAwaited
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.consortium.cards import notices
@@ -65,6 +66,8 @@ class CardService(Service[NodeConfig, SiteState]):
         """Publish changes until cancelled."""
         while True:
             await self._publish(node)
+            if self._ended_s is not None and node.afterwards is not None:
+                self._ended_s = time.monotonic()  # its own baseline does not use up the time for the others'
             await asyncio.sleep(max(MIN_INTERVAL_S, INTERVAL_PER_MEMBER_S * len(self.site.role.members)))
 
     async def finish(self, node: Node[NodeConfig, SiteState]) -> None:
@@ -124,14 +127,21 @@ class CardService(Service[NodeConfig, SiteState]):
                 self._noticed[key] = notice
                 self.site.world.report(notice)
 
+    def _has_more(self, node: Node[NodeConfig, SiteState], full: Card, cards: CardsConfig) -> bool:
+        """Whether figures may still come. Nobody should stay for a baseline whose figures `min_rows` keeps at home."""
+        if self._ended_s is None:
+            return node.afterwards is not None or ("test" in cards.fields and self._config.has_own_training)
+        tested = node.state.own_test if "test" in cards.fields else None
+        num_rows = max((of.num_rows or 0) if of else 0 for of in (full.scores, tested))
+        return node.afterwards is not None and num_rows >= cards.min_rows
+
     async def _publish(self, node: Node[NodeConfig, SiteState]) -> None:
         """Publish the card if it is news. With cards off, this only withdraws one that the site has published before."""
         config, now_s, card = self._config, time.time(), Card()
         found = [*notices.of_others(self._others(), node.state.script_digest, self._lead)]
         if config.cards is not None:
-            may_test = "test" in config.cards.fields and config.has_own_training and self._ended_s is None
-            is_pending = (may_test or node.afterwards is not None) and not self._is_leaving
             full = full_card(node.state, now_s, has_failed=self._has_failed)
+            is_pending = not self._is_leaving and self._has_more(node, full, config.cards)
             card = allowed_card(
                 full, config.cards, is_private=config.privacy is not None, is_pending=is_pending
             )

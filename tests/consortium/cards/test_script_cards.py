@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
+import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,6 +23,7 @@ from p2pcodistill.consortium.cards.card import Card
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.node import Node, process
 from p2pcodistill.core.node.workers.traceback_type import exception_in
+from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingStarted
 from p2pcodistill.errors import CrashLoopError
 from p2pcodistill.federated.cross_site.events import ModelTested
 from p2pcodistill.report.federation import read_overview
@@ -107,6 +111,36 @@ async def test_a_node_stays_for_the_figures_of_a_member_beyond_its_neighbours(tm
     run = read_site_run(lima.run_folder, "run")
     assert "learning_rate" not in run.configuration_text + "".join(run.settings)
     assert (run.settings["training.seed"], run.settings["script_digest"]) == ("3", lima.state.script_digest)
+
+
+@pytest.mark.parametrize("num_rows", [49, 50])
+async def test_a_long_baseline_is_awaited_if_it_will_be_told_and_leaves_time_for_the_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_rows: int
+) -> None:
+    berlin, tokyo, lima = nodes_in(tmp_path)
+    clock = SimpleNamespace(time=time.time, monotonic=lambda: 0.0)
+    monkeypatch.setattr(cards, "time", clock)
+    monkeypatch.setattr(cards, "OLD_CARD_S", math.inf)
+    monkeypatch.setattr(process, "ending_of", lambda _: SimpleNamespace(is_fault=False))  # nobody trains here
+
+    def seen_at(node: Any, index: int) -> Any:
+        return node.state.site and read_overview(node.run_folder, node.state).members[index].card
+
+    async def baseline(report: Any, _stop: Any) -> None:
+        clock.monotonic = lambda: 3600.0
+        report(TrainingStarted(9, 9, 10, 1, "cpu", "float32"))
+        report(Evaluated(9, 0.5, 0, {"num_rows": num_rows}))
+        await until(lambda: (card := seen_at(lima, 0)) and card.progress.step == 9)
+        assert bool(seen_at(lima, 0).is_pending) == (num_rows == 50)
+        (tmp_path / "tokyo").touch()
+
+    async with asyncio.timeout(2 * GENEROUS_S), asyncio.TaskGroup() as tasks:
+        running = [*map(tasks.create_task, (berlin.run(baseline), tokyo.run(), lima.run()))]
+        await until(lambda: seen_at(berlin, 2))
+        (tmp_path / "berlin").touch()
+        await until(lambda: berlin.state.figures_awaited or running[0].done())
+        assert berlin.state.figures_awaited
+        (tmp_path / "lima").touch()
 
 
 def ranked(rank: int, text: str) -> str:
