@@ -128,6 +128,10 @@ def _on_its_card(config: NodeConfig) -> Iterator[str]:
             f", if it has at least {config.cards.min_rows} {'test' if name == 'test' else 'validation'} rows"
         )
         yield FIELDS[name] + (least if name in FIGURES else "")
+    if "gain" in config.cards.fields and config.trains and not config.trains_baseline:
+        yield "no comparison with training alone, unless its node is started with --baseline"
+    if config.has_own_training and config.trains and {"scores", "curve", "gain"} & {*config.cards.fields}:
+        yield "no figure of its validation, unless its script tells the rows: log(val_loss=..., num_rows=...)"
 
 
 def _what_is_served(config: NodeConfig) -> Iterator[str]:

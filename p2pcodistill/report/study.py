@@ -17,7 +17,6 @@ from p2pcodistill.consortium.study.runs import StudyRun
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.words import counted
 from p2pcodistill.errors import escaped
-from p2pcodistill.federated.cross_site.events import OWN
 from p2pcodistill.federated.cross_site.status import figure_in_words
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import ABSENT
@@ -31,6 +30,10 @@ RUNS_FILE = "runs.csv"
 MAX_TABLES = 32
 """Each site names its own figures. JSON and CSV have all of them."""
 _PIPED_WIDTH = 10_000
+_SOURCES = (
+    ("validation", "val_", "scores", "calls codistiller.log(val_loss=..., num_rows=...)"),
+    ("test", "test_", "test", "has a test="),
+)
 _TITLES = {
     "val_": "Validation {}, as each script last logged it",
     "test_": "Test {} of the model with which each site has ended",
@@ -159,21 +162,12 @@ def _notes(results: StudyResults) -> Iterator[str]:
         if result.outstanding:
             yield f"The last figures of run {run.number} have yet to come from {', '.join(result.outstanding)}."
     yield from _scripts(results)
-    complete = [result for result in results.runs if result.run.state == "complete"]
-    heard = {site for of in complete for sites in (*of.figures.values(), of.outstanding) for site in sites}
-    if silent := sorted({site for of in complete for site in of.run.members} - heard):
-        yield (
-            f'No figures have come from {", ".join(silent)}. A site tells them if it has "scores" or "test" in '
-            "cards.fields, and its script tells of at least cards.min_rows rows."
-        )
-    training = {
-        site for of in complete for site, cells in of.cells.items() if any(cell.kind == OWN for cell in cells)
-    }
-    if silent := sorted(training.difference(*(of.figures.get("val_loss", ()) for of in complete))):
-        yield (
-            f'The validation figures lack {", ".join(silent)}. A site tells them if it has "scores" in cards.fields, and '
-            "its script calls codistiller.log(val_loss=..., num_rows=...) with at least cards.min_rows rows."
-        )
+    for kind, prefix, field, how in _SOURCES:
+        if lacking := sorted({site for result in results.runs for site in result.lacking(prefix)}):
+            yield (
+                f'No {kind} figures have come from {", ".join(lacking)}. A site tells them if it has "{field}" in '
+                f"cards.fields, and its script {how} with at least cards.min_rows rows."
+            )
 
 
 def _scripts(results: StudyResults) -> Iterator[str]:

@@ -51,6 +51,13 @@ class RunResult:
         is_complete = self.run.state == "complete"
         return [name for name, card in self.cards.items() if is_complete and not _is_final(card, self.run)]
 
+    def lacking(self, prefix: str) -> set[str]:
+        """The members that have trained in a complete run, and tell no figure whose name begins so."""
+        heard = {site for name, sites in self.figures.items() if name.startswith(prefix) for site in sites}
+        idle = {name for name, card in self.cards.items() if card.progress and not card.progress.step}
+        is_expected = self.run.state == "complete" and (heard or prefix == "val_")
+        return {*self.run.members}.difference(heard, idle, self.outstanding) if is_expected else set()
+
     def mean(self, figure: str) -> float | None:
         """Over the sites that tell it, which count alike; None if the run is not complete, or a value undefined."""
         is_whole = self.run.state == "complete" and not self.outstanding

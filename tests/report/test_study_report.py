@@ -151,7 +151,8 @@ def test_the_report_keeps_the_text_of_the_lead_as_text(tmp_path: Path, has_runs:
         assert last["parameter fold"].startswith("'=")
 
 
-def test_a_mean_says_whose_validation_it_lacks() -> None:
-    lima = run(1, 0, 1).cards["lima"].model_copy(update={"scores": None})
+@pytest.mark.parametrize(("field", "kind"), [("scores", "validation"), ("test", "test")])
+def test_a_mean_says_whose_figures_it_lacks(field: str, kind: str) -> None:
+    lima = run(1, 0, 1).cards["lima"].model_copy(update={field: None})
     told = status(run(1, 0, 1, lima=lima))
-    assert "2 sites" in told and "lack lima" in told
+    assert "2 sites" in told and f"No {kind} figures have come from lima." in told and told.count("No ") == 1

@@ -38,8 +38,9 @@ def of_own(site: str, full: Card, allowed: Card, config: CardsConfig) -> Iterato
     if "test" in config.fields and full.test and not allowed.test:
         reasons.append("its test figures, since it has fewer test rows")
     if "gain" in config.fields and full.gain and full.gain.verdict and not allowed.gain:
-        remedy = "until the script logs the final loss of validate with log(val_loss=..., num_rows=...)"
-        reasons.append(f"its gain, {'since it has fewer validation rows' if full.gain.num_rows else remedy}")
+        remedy = "until the script calls log(val_loss=..., num_rows=...) after finish()"
+        why = "since it has fewer validation rows" if full.gain.num_rows else remedy
+        reasons.append(f"its gain on validation data, {why}")
     if reasons:
         words = f"cards.min_rows = {config.min_rows} keeps off its card {'; and '.join(reasons)}"
         yield CardNoticed(site, "withheld", words)

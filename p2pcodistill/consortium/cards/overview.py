@@ -14,7 +14,7 @@ from p2pcodistill.consortium.cards.notices import failure_in_words
 from p2pcodistill.core.telemetry.state.ending import ending_of, tell_idle_teachers
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
 from p2pcodistill.core.telemetry.state.site import printable
-from p2pcodistill.federated.cross_site.events import ConsensusSaved
+from p2pcodistill.federated.cross_site.events import LONE, ConsensusSaved
 from p2pcodistill.federated.cross_site.status import cross_site_news
 from p2pcodistill.federated.global_model.status import wait_in_words
 from p2pcodistill.federated.own_model.events import BaselineAdvanced
@@ -161,6 +161,14 @@ class Member:
         return verdict_of(self.card.gain) if self.card and self.card.gain else ""
 
     @property
+    def against_alone(self) -> str:
+        """Its `verdict`, or what is known in its place. Only a script knows whether a higher test figure is better."""
+        cells = self.card.test.cells() if self.card and self.card.test else ()
+        if any(cell.kind == LONE for cell in cells):
+            return self.verdict or "see the test figures"
+        return self.verdict or ("still training alone" if self.trains_baseline else "")
+
+    @property
     def evidence(self) -> str:
         """What the verdict rests on."""
         return evidence_of(self.card.gain) if self.card and self.card.gain else ""
@@ -248,7 +256,7 @@ class Overview:
     @property
     def gains(self) -> str:
         """Which sites have gained against training alone, in a sentence; empty while it is too early to tell."""
-        if not any(member.verdict or member.trains_baseline for member in self.members):
+        if not any(member.against_alone for member in self.members):
             if not self.lacks_baseline:
                 return ""
             return (
@@ -257,10 +265,8 @@ class Overview:
             )
         by_verdict: dict[str, list[str]] = {}
         for member in self.members:
-            if member.name in self.testing_members:
-                continue
-            unknown = "still training alone" if member.trains_baseline else "not known"
-            by_verdict.setdefault(member.verdict or unknown, []).append(member.name)
+            if member.name not in (*self.testing_members, *self.relays):
+                by_verdict.setdefault(member.against_alone or "not known", []).append(member.name)
         parts = [f"{verdict}: {', '.join(names)}" for verdict, names in sorted(by_verdict.items())]
         return f"Against training alone, {'; '.join(parts)}."
 

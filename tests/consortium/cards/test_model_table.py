@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import io
 import json
 import math
 import random
@@ -13,6 +14,7 @@ from typing import Any
 import pytest
 from consortium.cards.states import cross_site_events, state_of, training_events
 from pydantic import TypeAdapter, ValidationError
+from rich.console import Console
 
 from p2pcodistill.assembly.config.cards import FIELDS, CardsConfig
 from p2pcodistill.assembly.script_events import ScriptCompared
@@ -24,7 +26,7 @@ from p2pcodistill.consortium.cards.overview import Overview
 from p2pcodistill.consortium.cards.page import render_page
 from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.statement_store import StatementStore
-from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, NodeStarted
+from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, NodeStarted, NodeStopped
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.state.saving import saved
 from p2pcodistill.core.telemetry.training_events import (
@@ -40,6 +42,7 @@ from p2pcodistill.report.federation import overview_lines, read_overview
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.model_tables import tables_of_arms, write_tables
 from p2pcodistill.report.site_baseline import baseline_lines
+from p2pcodistill.report.terminal.live import LiveView
 from p2pcodistill.report.terminal.progress import gain_in_words
 
 ALL = CardsConfig(fields=tuple(FIELDS))
@@ -136,6 +139,25 @@ def test_the_gain_of_a_script_needs_a_fair_comparison_on_enough_known_rows() -> 
     assert [sent("a", events).gain for events in (unfair, of_other_rows, of_validate, extended)] == [None] * 4
     assert "the seeds differ" in gain_in_words(state_of("a", unfair))
     assert "lost" in gain_in_words(state_of("a", of_other_rows))
+
+
+def test_a_script_with_only_validate_and_test_tells_its_gain_by_the_test_figures() -> None:
+    events = [
+        NodeStarted("tokyo", "run", "", 1, [], 1),
+        STARTED,
+        Evaluated(9, 0.5, 0, {}, is_logged=False),
+        *(ModelTested(kind, "tokyo", "", 60, {"auc": 0.7}) for kind in ("own", "lone")),
+        ScriptCompared(9, "worse", None, {"val_loss": 0.5}, {"val_loss": 0.4}),
+    ]
+    overview = seen_from("berlin", {"berlin": [], "tokyo": events})
+    assert "see the test figures: tokyo" in overview.gains and overview.model_table.rows[1].kind == "lone"
+    (notice,) = notices.of_own("tokyo", full_card(state_of("tokyo", events), 0), sent("tokyo", events), ALL)
+    view = LiveView("run", Console(file=(out := io.StringIO()), width=200, height=40))
+    for part in (events, [notice, NodeStopped("tokyo", "finished")]):  # the lone run has its view in between
+        with view:
+            for event in part:
+                view.update("run", "tokyo", to_record(event))
+    assert "num_rows=" in out.getvalue(), "the last screen says what is lacking"
 
 
 @pytest.mark.parametrize(
