@@ -140,3 +140,22 @@ def test_a_fixed_share_beside_a_global_model_is_said_to_have_no_effect(tmp_path:
     tables: dict[str, Any] = {"topology": "ring", "codistillation": {"averaging_share": 0.5}}
     assert "0.5 has no effect" in str(one_of_four("a", tmp_path, global_model={}, **tables).warning)
     assert one_of_four("b", tmp_path, **tables).warning is None
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"), [({}, (100, 30, True)), ({"exchange_interval_steps": 70}, (70, 0, False))]
+)
+def test_the_ranks_of_a_site_that_waits_keep_the_interval_of_its_task(
+    keys: dict[str, int], expected: tuple[int, int, bool], tmp_path: Path
+) -> None:
+    Identity.generate().save(tmp_path / "a.key")
+    task = {"name": "images", "classes": ["cat", "dog"], "pretrained": "some/model", "shared": {}}
+    table = {"name": "a", "peers": [{"name": "b"}], "task": task, "codistillation": {"wait_s": 9, **keys}}
+    plan = SitePlan(parse_model(NodeConfig, table, source="a.toml"), base_folder=tmp_path)
+    folder = plan.open_run_folder()
+    specs = plan.exchange_spec(), plan.group_spec(folder, link_address="", link_token="")
+    folder.close()
+    for spec in specs:
+        told = spec.model_validate_json(spec.model_dump_json()).codistillation
+        assert (told.exchange_interval_steps, told.min_exchanges, told.exchanges_early) == expected
+        assert told.fewest_exchanges == 15

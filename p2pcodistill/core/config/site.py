@@ -25,6 +25,7 @@ from p2pcodistill.core.config.strict import (
     StrictModel,
     parse_model,
     read_by,
+    with_defaults,
 )
 from p2pcodistill.core.identity import PublicIdentity, check_site_name, tidy_address
 from p2pcodistill.errors import ConfigError, IdentityError
@@ -432,6 +433,15 @@ class CoreSpec(StrictModel):
     codistillation: CodistillationConfig
     frames: FramesConfig
     max_frame_bytes: PositiveInt = 4 << 30
+    default_interval_steps: PositiveInt | None = None
+    """The default of the task. For a site that waits, `codistillation` is only written with an interval of its file."""
+
+    @model_validator(mode="after")
+    def _take_default_interval(self) -> Self:
+        if self.default_interval_steps is not None:
+            interval = {"exchange_interval_steps": self.default_interval_steps}
+            self.__dict__["codistillation"] = with_defaults(self.codistillation, interval)
+        return self
 
 
 class LaunchSpec(CoreSpec):

@@ -287,6 +287,7 @@ class CorePlan(Generic[ConfigT]):
             codistillation=self._codistillation,
             frames=config.frames,
             max_frame_bytes=config.max_frame_bytes,
+            default_interval_steps=self._codistillation.exchange_interval_steps,
         )
 
     def group_spec(self, folder: RunPaths, *, link_address: str, link_token: str) -> LaunchSpec:
