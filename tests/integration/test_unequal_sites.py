@@ -56,3 +56,17 @@ async def test_a_short_site_waits_for_a_long_one_that_starts_late(sites, monkeyp
         assert site.all("final-mean-tried")[0]["teachers"]
     first, second = (json.loads((lagos.run_folder / f"rank-{rank}.json").read_text()) for rank in (0, 1))
     assert first == second and first["pos_weight"] == 2.0
+
+
+async def test_two_ranks_agree_on_exchanges_that_are_put_off(sites, monkeypatch):
+    monkeypatch.chdir(sites.folder)
+    no_link_is_quick = "from p2pcodistill.core.codistill import deliveries\ndeliveries.QUICK_S = 0\n"
+    (sites.folder / "train.py").write_text(no_link_is_quick + TRAIN)
+    berlin, lagos = sites.make("berlin", "lagos", group={"script": "train.py"})
+    await berlin.start("--average", "--wait", "600", "--set", "group.num_ranks=2")
+    await lagos.start("--average", "--wait", "600")
+    assert (await berlin.wait(), await lagos.wait()) == (0, 0), berlin.log() + lagos.log()
+    for site in (berlin, lagos):
+        assert len(site.all("frame-published")) >= 15 and site.all("weights-averaged")
+        assert not any(each["given_up"] for each in site.all("wait-ended"))
+    assert len({(berlin.run_folder / f"rank-{rank}.json").read_text() for rank in (0, 1)}) == 1
