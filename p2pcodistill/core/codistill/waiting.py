@@ -206,7 +206,7 @@ class Waiting:
                 f"the link to {' and '.join(map(named, sorted(self._slow_links)))} is too slow for {num_exchanges} "
                 f"exchanges of {_in_words(transfer_s)} each, encoding included. Waiting for them will add about "
                 f"{_in_words(cost_s)} to the remaining {_in_words(left * run_s)} of training. To wait less and learn "
-                "less, lower codistillation.min_exchanges at all sites"
+                f"less, set codistillation.min_exchanges below {num_exchanges} at all sites, but not to 0"
             )
         )
 

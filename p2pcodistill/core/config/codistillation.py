@@ -48,8 +48,8 @@ class CodistillationConfig(StrictModel):
     min_exchanges: NonNegativeInt = 0
     """Consent to shorten the interval, so that a run has at least this many exchanges. It applies with `wait_s`, and to
     members of a global model whose numbers of steps differ by an interval or more. With `wait_s` in this table or with
-    `--wait`, the default is 30, unless the file sets `exchange_interval_steps`. 0: never shorten it. If the file
-    sets this key, a site with `wait_s` stands still for a weak link to get so many exchanges, and otherwise to get 15."""
+    `--wait`, the default is 30, unless the file sets `exchange_interval_steps`. 0: never shorten it. A site with
+    `wait_s` stands still for a weak link to get 15 exchanges, or as many as its file gives here, unless that is 0."""
     weight: NonNegativeFloat | Literal["fitted"] = "fitted"
     """Factor by which the distillation loss is multiplied; the paper uses 1. `fitted`: each teacher gets the weight that it
     earns on this site's validation data. With 0 and an `averaging_share`, sites only average."""
