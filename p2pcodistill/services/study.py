@@ -41,7 +41,7 @@ class StudyService(Service[NodeConfig, SiteState]):
         self._follower, self._folder, self._membership = follower, folder, membership
         self._stop, self._number = stop, number
         self._list = membership.newest
-        follower.listed = self._list.listed
+        follower.follow(self._list.listed)
         self.step = Step("wait")
         """The last decision."""
         self.on_news: Callable[[], None] = lambda: None
@@ -70,7 +70,7 @@ class StudyService(Service[NodeConfig, SiteState]):
         follower, membership = self._follower, self._membership
         judged, renewed_s = None, time.monotonic()
         while True:
-            follower.listed = membership.newest.listed
+            follower.follow(membership.newest.listed)
             self._listen()
             if self.step.action == "wait" and self.step.number and time.monotonic() - renewed_s > RENEWAL_S:
                 renewed_s = time.monotonic()

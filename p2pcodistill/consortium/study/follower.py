@@ -68,7 +68,7 @@ class Held:
 
 
 class Follower:
-    """The `site` with this `identity` in the `study`. `listed` is the lead's newest list, which its owner keeps so."""
+    """The `site` with this `identity` in the `study`. `listed` is the lead's newest list."""
 
     def __init__(self, study: str, site: str, identity: Identity, listed: MemberList, disk: Disk) -> None:
         self.study, self.site, self.listed = study, site, listed
@@ -119,6 +119,13 @@ class Follower:
             raise UnknownPeerError(f"{statement.signer!r} may not sign that")
         verify_statement(statement, self.study, keys[statement.signer])
 
+    def follow(self, listed: MemberList) -> None:
+        """Go by the lead's newest list. A member with a new key numbers its statements anew, so its old ones have to go."""
+        if listed != self.listed:
+            statements = self.held.statements.values()
+            self.listed, self.held = listed, Held(())
+            self.recall(statements)
+
     def recall(self, statements: Iterable[Statement]) -> None:
         """Take those of the `statements` on the disk that are newer, and genuine."""
         for statement in statements:
@@ -148,6 +155,10 @@ class Follower:
         """Take a statement that has passed the rules of its topic. Returns whether it is news."""
         topic, signer = statement.topic, statement.signer
         if statement.serial <= self.held.serial(topic, signer) or not self._may_sign(statement):
+            return False
+        try:
+            self._verify(statement)  # the node may have taken it under an earlier list
+        except RefusedError:
             return False
         own = self.own
         self._keep(statement)
