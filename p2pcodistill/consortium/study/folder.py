@@ -31,7 +31,7 @@ from p2pcodistill.core.gossip.statements import verify_statement
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.runfolder import STUDY_FILE, RunPaths
 from p2pcodistill.core.statement_store import StatementStore
-from p2pcodistill.errors import RefusedError
+from p2pcodistill.errors import ConfigError, RefusedError
 
 
 class Description(Document):
@@ -58,11 +58,21 @@ class StudyFolder:
         self.idle = self.path / "idle"
         self._store = StatementStore(self.path)
         key = identity_file_of(config, base_folder)
-        self._lasting = StatementStore(key.with_name(f".{config.name}.studies") / config.run)
+        self._beside_key = key.with_name(f".{config.name}.studies") / config.run
+        self._lasting = StatementStore(self._beside_key)
 
     def follower(self, identity: Identity, listed: MemberList) -> Follower:
-        """The site with all that it remembers."""
-        return Follower(self._config.run, self._config.name, identity, listed, self)
+        """The site with all that it remembers. Raises ConfigError if that is of another lead's study of the same name,
+        whose runs would pass for those of this one."""
+        follower = Follower(self._config.run, self._config.name, identity, listed, self)
+        has_first_queue = any((one.topic, one.signer) == (QUEUE, "0") for one in self.load())
+        if has_first_queue and not follower.held.serial(QUEUE, "0"):
+            folders = " and ".join(str(one) for one in (self.path, self._beside_key) if one.exists())
+            raise ConfigError(
+                f"this site has followed another study named {self._config.run}, whose lead had another key: move "
+                f"{folders} away, or ask the lead for a study with another name"
+            )
+        return follower
 
     def run_folder(self, number: int) -> Path:
         """The folder of one run."""
