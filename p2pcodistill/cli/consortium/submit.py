@@ -20,7 +20,7 @@ from p2pcodistill.consortium.membership import MembershipState, require_fit
 from p2pcodistill.consortium.study.decisions import OVER, Board, outcome_in_words
 from p2pcodistill.consortium.study.documents import MAX_ENTRIES, Entry, Queue, run_name
 from p2pcodistill.consortium.study.folder import StudyFolder
-from p2pcodistill.consortium.study.runs import read_study
+from p2pcodistill.consortium.study.runs import is_study, read_study
 from p2pcodistill.core.runfolder import is_locked
 from p2pcodistill.errors import ConfigError, UserError
 
@@ -43,13 +43,16 @@ def submit(options: argparse.Namespace) -> None:
         folder = StudyFolder(config, options.file)
         follower = folder.follower(membership.identity, membership.newest.listed)
         board = follower.board
-        named = _numbers(options.cancel or options.repeat, config.run, board)
+        named = _numbers(options.cancel or options.repeat, config.run, board, folder.path)
         cancelled = [number for number in named if board.state(number) not in OVER]
         if options.cancel and not cancelled:
             raise ConfigError("nothing is cancelled, as none of these runs is queued or under way")
         if options.repeat:
             entries = board.queue.numbered
-            added = [_entry(study.checked(entries[one].values), membership, options, one) for one in named]
+            added = [
+                _entry(study.checked(entries[one].values), membership, options, one, entries[one].without)
+                for one in named
+            ]
         else:
             grid = [] if options.cancel else _grid(options.values, study)
             added = [_entry(values, membership, options) for values in grid]
@@ -81,9 +84,13 @@ def _quoted(path: Path) -> str:
     return shlex.quote(os.path.relpath(path))
 
 
-def _numbers(words: Sequence[str], study: str, board: Board) -> list[int]:
+def _numbers(words: Sequence[str], study: str, board: Board, folder: Path) -> list[int]:
     """The runs that the user means, by their numbers or names, or as `open` or `incomplete`."""
     states, numbers = {number: board.state(number) for number in board.queue.numbered}, []
+    if "incomplete" in ",".join(words) and is_study(
+        folder
+    ):  # a member with a new key knows nothing of its earlier runs
+        states |= {run.number: run.state for run in read_study(folder).runs if run.state == "complete"}
     repeated = {entry.repeats for entry in board.queue.entries}
     for word in filter(None, ",".join(words).split(",")):
         if word == "open":
@@ -125,12 +132,14 @@ def _entry(
     membership: MembershipState,
     options: argparse.Namespace,
     repeats: int | None = None,
+    left_out: Sequence[str] = (),
 ) -> Entry:
-    """A run among today's members."""
+    """A run among today's members. Those that were `left_out` of the run that it `repeats` stay out."""
     listed, without = membership.listed, ",".join(options.without).split(",") if options.without else []
     names = [member.name for member in listed.members if not member.only_relays]
     if unknown := [name for name in without if name not in names]:
         raise ConfigError(f"--without {unknown[0][:70]!r} is none of the sites, which are {', '.join(names)}")
+    without += left_out
     listed = listed.model_copy(update={"members": [one for one in listed.members if one.name not in without]})
     if len(listed.training_names) < 2:
         raise ConfigError(
@@ -155,6 +164,7 @@ def _extended(board: Board, added: Sequence[Entry], cancelled: Sequence[int], st
         raise ConfigError(
             f"the sites have agreed to {study.max_runs} runs, which leaves room for {num_left} more, not {len(added)}: "
             "cancel queued runs, or raise study.max_runs in the run's file, which each site then has to accept again"
+            " (one with [privacy] cannot, once it has trained)"
         )
     return Queue(entries=(*queue.entries, *added), cancelled=queue.cancelled)
 
