@@ -46,7 +46,8 @@ def privacy_spec_of(config: NodeConfig, identity_file: Path) -> PrivacySpec | No
         num_steps=_num_steps_of(config),
     )
     ledger = ledger_of(identity_file, config.name, config.hello_run)
-    share = config.part_of_study and (config.part_of_study.num_charged, config.training.num_steps)
+    num_charged = config.part_of_study.num_charged if config.part_of_study else 0
+    share = (num_charged, config.training.num_steps) if config.study else None
     return PrivacySpec(plan=plan, ledger=ledger, max_rows_at_once=table.max_rows_at_once, share=share)
 
 

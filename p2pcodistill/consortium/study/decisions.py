@@ -80,7 +80,7 @@ class Board:
             elif name not in self.standings:
                 found[name] = "it has not followed the study so far"
             elif standing.at is None:
-                found[name] = "it has not answered"
+                found[name] = "it has not answered, or has yet to accept the newest settings or members"
             elif standing.at != number:
                 found[name] = f"it was last heard of at run {standing.at}"
             elif own.at == number and standing.answer != own.answer:

@@ -114,8 +114,9 @@ def require_plan(balance: Balance, spec: PrivacySpec) -> None:
                 fix = (
                     f"{balance.num_charged} steps are spent, so restore it, or begin a run with another name"
                 )
+            times = " times study.max_runs" if spec.share and key == "num_steps" else ""
             raise ConfigError(
-                f"{_KEYS.get(key, f'privacy.{key}')} is {now}, but the ledger {spec.ledger} has {was}: {fix}"
+                f"{_KEYS.get(key, f'privacy.{key}')}{times} is {now}, but the ledger {spec.ledger} has {was}: {fix}"
             )
 
 

@@ -1,0 +1,83 @@
+"""A study whose members, keys or settings change after its first run."""
+
+import shutil
+
+import pytest
+from consortium.study.sites import Sites
+
+from p2pcodistill.consortium.study.documents import QUEUE, STANDING, Mark, Standing
+from p2pcodistill.consortium.study.folder import StudyFolder
+from p2pcodistill.consortium.study.membership import StudyMembership
+
+DECLARED, OWN = "--max-runs 4 --parameter fold=0..4", "--script train.py --arguments {fold}"
+pytestmark = pytest.mark.usefixtures("nobody_answers")
+
+
+def follower_at(desks, name):
+    config, membership = StudyMembership.of_file(file := desks.folder(name) / f"{name}.toml")
+    return StudyFolder(config, file).follower(membership.identity, membership.newest.listed)
+
+
+def end_first_run(site, lead, stage):
+    site.hear(lead.held.statements[QUEUE, "0"])
+    site.declare(Standing(marks={1: Mark(digest=lead.held.queue.entries[0].digest, stage=stage)}))
+    lead.hear(site.held.statements[STANDING, site.site])
+
+
+def test_a_repeat_does_not_wait_for_a_site_that_its_run_has_left_out(desks):
+    sites = Sites(desks, DECLARED, "{fold}", lima="", oslo="")
+    sites.submit("fold=0 --without lima")
+    sites.submit("--repeat 1")
+    sites.submit("--repeat open --without oslo")
+    desks.do("berlin", "revoke berlin.toml lima")
+    sites.submit("--repeat open")
+    assert [run.without for run in sites.runs()] == [("lima",), ("lima",), ("lima", "oslo"), ("oslo",)]
+
+
+def test_a_site_with_a_new_key_is_heard_and_its_complete_runs_are_not_repeated(desks):
+    sites = Sites(desks, DECLARED, "{fold}", lima="")
+    sites.submit("fold=0")
+    lead = follower_at(desks, "berlin")
+    for site in (lead, follower_at(desks, "tokyo"), follower_at(desks, "lima")):
+        end_first_run(site, lead, "finished")
+    sites.submit("fold=1")
+
+    shutil.rmtree(desks.folder("lima"))
+    (desks.folder("lima") / "train.py").touch()
+    desks.do("berlin", "revoke berlin.toml lima")
+    desks.admit(desks.accept("lima", OWN))
+    lead.follow(follower_at(desks, "berlin").listed)
+    end_first_run(follower_at(desks, "lima"), lead, "away")
+    assert lead.board.stages(1) == {"berlin": "finished", "tokyo": "finished", "lima": "away"}
+    assert sites.runs()[0].state == "complete"
+    assert "no run" in desks.refuse("berlin", "submit berlin.toml --repeat incomplete")
+
+
+def test_the_runs_of_an_earlier_study_do_not_count_for_another_of_its_name(desks, monkeypatch):
+    sites = Sites(desks, DECLARED, "{fold}")
+    sites.submit("fold=0")
+    end_first_run(follower_at(desks, "tokyo"), follower_at(desks, "berlin"), "finished")
+    for folder in (desks.folder("berlin"), sites.folder("tokyo")):
+        shutil.rmtree(folder)
+    for file in desks.folder("tokyo").glob("*.toml"):
+        file.unlink()
+    Sites(desks, DECLARED, "{fold}")
+    monkeypatch.delattr("p2pcodistill.cli.consortium.follow.Following.run")
+    assert ".tokyo.studies" in desks.refuse("tokyo", "node tokyo.toml --follow")
+    shutil.rmtree(desks.folder("tokyo") / ".tokyo.studies/trial")
+    assert not follower_at(desks, "tokyo").own.marks
+
+
+@pytest.mark.slow
+def test_more_runs_do_not_enlarge_a_privacy_budget_that_is_in_use(desks, monkeypatch):
+    monkeypatch.setattr("p2pcodistill.federated.privacy.accounting.noise_multiplier_for", lambda _: 9.0)
+    privacy = """--set 'privacy={epsilon=3.0,num_units=100,unit="row"}' --set training.num_steps=5"""
+    Sites(desks, f"{DECLARED} --set global_model={{}}", "{fold}", tokyo=privacy)
+    desks.do("tokyo", "privacy tokyo.toml")
+    (ledger,) = desks.folder("tokyo").glob("*.ledgers/*.ledger")
+    ledger.write_bytes(ledger.read_bytes() + b".")
+    desks.run_file.write_text(desks.run_file.read_text().replace("max_runs = 4", "max_runs = 6"))
+    desks.do("berlin", "invite berlin.toml")
+    desks.accept("tokyo", "")
+    for command in ("privacy tokyo.toml", "node tokyo.toml --follow"):
+        assert "training.num_steps times study.max_runs is 30" in desks.type("tokyo", command).err
