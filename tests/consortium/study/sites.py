@@ -15,10 +15,13 @@ from helpers.ports import free_ports
 from p2pcodistill.consortium.study.runs import StudyRun, read_study
 
 
-def until(condition: Callable[[], object], root: Path) -> None:
+def until(condition: Callable[[], object], root: Path, nodes: dict[str, subprocess.Popen]) -> None:
     patience = Patience()
     while not condition():
-        assert not patience.is_over(), "\n".join(log.read_text() for log in root.rglob("node.log"))
+        are_alive = all(node.poll() is None for node in nodes.values())
+        assert are_alive and not patience.is_over(), "\n".join(
+            log.read_text() for log in root.rglob("node.log")
+        )
         time.sleep(0.2)
 
 
@@ -54,12 +57,7 @@ class Sites:
                 )
 
     def until(self, condition: Callable[[], object]) -> None:
-        def look() -> object:
-            for name, node in self.nodes.items():
-                assert node.poll() is None, self.log(name)
-            return condition()
-
-        until(look, self.desks.root)
+        until(condition, self.desks.root, self.nodes)
 
     def ended(self) -> list[str]:
         """The states of all runs, once the lead knows that they are over."""

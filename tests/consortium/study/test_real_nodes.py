@@ -5,10 +5,11 @@ import shutil
 
 import pytest
 from consortium.study.sites import Sites
+from helpers.patience import LIMIT_S
 
 from p2pcodistill.federated.privacy.ledger import read_ledger
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * LIMIT_S)]
 FOLDS = "--parameter fold=0..9"
 SCRIPT = """
 import pathlib, sys, time, torch, p2pcodistill

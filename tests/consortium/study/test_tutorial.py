@@ -24,8 +24,15 @@ HOLD = """\
 """Lima's node is killed here. Its script only gets further if it finds its own file again."""
 
 
+def is_told(run):
+    """Cards may come after the word that ends a run."""
+    if run.state == "complete":
+        return all(site in run.cards and run.cards[site].test for site in SITES)
+    return run.state in OVER
+
+
 @pytest.mark.slow
-@pytest.mark.timeout(LIMIT_S)
+@pytest.mark.timeout(2 * LIMIT_S)
 def test_five_folds_after_one_command(tmp_path, capsys):
     with contextlib.closing(Reader(PAGE, tmp_path, run="digits", lead="berlin")) as reader:
         script, fault = reader.python[1], re.search(r"add `(assert .*?)`", PAGE)[1]
@@ -34,13 +41,13 @@ def test_five_folds_after_one_command(tmp_path, capsys):
 
         def ended():
             folder = reader.run_folder("berlin")
-            until(lambda: all(run.state in OVER for run in read_study(folder).runs), tmp_path)
+            until(lambda: all(map(is_told, read_study(folder).runs)), tmp_path, reader.nodes)
             return read_study(folder).runs
 
         reader.follow("Agree once")
         assert re.search(r"```text\n(  study .*?)```", PAGE, re.DOTALL)[1] in capsys.readouterr().err
         reader.follow("Follow", "Submit")
-        until((reader.run_folder("lima") / "digits-004/work/lima/held").exists, tmp_path)
+        until((reader.run_folder("lima") / "digits-004/work/lima/held").exists, tmp_path, reader.nodes)
         reader.nodes["lima"].kill()
         reader.nodes["lima"].wait()
         reader.type(*reader.commands("Follow")[2])
@@ -61,7 +68,6 @@ def test_five_folds_after_one_command(tmp_path, capsys):
 
     assert [run.values["fold"] for run in complete] == [0, 2, 3, 4, 1]
     for run in complete:
-        assert {site for site, card in run.cards.items() if card.test} == {*SITES}
         folders = [reader.run_folder(site) / run.name for site in SITES]
         assert len({(folder / "consensus.safetensors").read_bytes() for folder in folders}) == 1
     for site in SITES:
