@@ -28,6 +28,9 @@ def run(tmp_path, monkeypatch):
 
     def of(number):
         config = config_of_run(study, project, number, Entry(values={}, members=("a", "b")))
+        config.run_folder.parent.mkdir(parents=True, exist_ok=True)
+        for name in ("lock", "study.json"):  # by which the search for the user's files skips the mirrors
+            (config.run_folder.parent / name).touch()
         return config.run_folder, in_mirror(config, project)
 
     return of
