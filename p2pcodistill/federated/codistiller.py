@@ -260,6 +260,8 @@ class Codistiller(CoreCodistiller):
             raise ConfigError(
                 f"codistiller.{method} needs the site's own weights: call it outside of `with codistiller.global_weights()`"
             )
+        if method == "step" and self._cross_site is not None:
+            self._cross_site.note_update(self.num_steps + 1)
 
     def sum(self, name: str, tensor: Tensor, *, num_rows: float | None = None, **options: Any) -> Tensor:
         """On every rank of every member: the sum of the members' tensors, each of which leaves its site masked.

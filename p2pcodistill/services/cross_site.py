@@ -172,10 +172,10 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         )
 
     def _take_offer(self, state: SiteState) -> None:
-        """Kept weights are withdrawn if the site trains again after its end, or beyond them."""
+        """Kept weights are withdrawn if the site trains again, and its ranks no longer offer them."""
         offer = read_note(self._folder.offer, KeptFile)
         is_training = state.state == "training" and self.site.world.ranks.is_heard
-        if offer is not None and not (is_training and state.step > offer.step + 1):  # see `publish_last`
+        if offer is not None:
             self._own = self._own.model_copy(update={"kept": offer, "has_ended": False})
         elif is_training or (self._config.only_tests and self.site.world.ranks.is_heard):
             self._own = self._own.model_copy(update={"kept": None, "has_ended": False})

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import runpy
+import signal
 
 import pytest
 import torch
@@ -150,3 +151,24 @@ async def test_the_global_model_is_tested_at_all_members(make):
     check_cells(made, {"": made[0].run_folder / "model.safetensors"})
     (tested,) = made[-1].all("model-tested", kind="global")
     assert made[0].all("global-model-finished")[0]["digest"].startswith(tested["digest"])
+
+
+async def test_a_stop_ends_the_wait_for_a_member_and_the_script_saves_its_model(make):
+    site, *_ = make("a", "absent", "external", cross_site=True)
+    await site.start()
+    await site.until("kept-weights-awaited")
+    site.kill(signal.SIGINT)
+    await site.wait()
+    kept = load_file(site.run_folder / "cross-site" / "kept.safetensors")
+    torch.testing.assert_close(load_file(site.run_folder / "model.safetensors"), kept, rtol=0, atol=0)
+
+
+async def test_sites_end_although_their_last_checkpoints_are_numbered_beyond_their_last_step(sites):
+    """As after a restored best epoch and a final mean, in a run that has stopped early."""
+    finish, again = "    codistiller.finish()", "    codistiller.publish(has_changed=True)\n"
+    script = TRAIN.replace("num_steps=24", "num_steps=30").replace(finish, 2 * again + finish)
+    (sites.folder / "train.py").write_text(script)
+    made = sites.make("a", "b", cross_site=True, group={"script": "train.py"})
+    await asyncio.gather(*(site.start() for site in made))
+    await end(*made)
+    assert all(site.all("model-tested", kind="member") for site in made)

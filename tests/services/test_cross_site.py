@@ -206,7 +206,10 @@ async def test_a_site_that_extends_its_run_withdraws_its_weights(labs):
     await begin(pair, offering=pair)
     await run(*pair, seconds=8)
     assert "berlin" in tokyo.told[0]
-    berlin.node.state.state, berlin.node.state.step = "training", 50
+    berlin.node.state.state, berlin.node.state.step = "training", 13  # the ending's checkpoints count on
+    await run(*pair, seconds=3)
+    assert "berlin" in tokyo.told[0]
+    berlin.folder.offer.unlink()
     await run(*pair, seconds=3)
     assert "berlin" in tokyo.told[1] - tokyo.told[0]
 

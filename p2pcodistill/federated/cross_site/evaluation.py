@@ -56,6 +56,8 @@ class CrossSite:
         self._architectures = [self._part, *unlike]
         self._folder = CrossSiteFolder(spec.run_folder)
         self.only_tests = site not in spec.members
+        offer = None if self._ranks.rank else read_note(self._folder.offer, KeptFile)
+        self._offered_step = None if offer is None else offer.step
 
     def _warn(self, why: str) -> None:
         self._context.report(WorkerWarned(why))
@@ -115,11 +117,21 @@ class CrossSite:
             file = KeptFile(hash=digest_of_file(staged), num_bytes=staged.stat().st_size, step=step)
             staged.replace(folder.file_of(self._site, file.hash))
             write_note(folder.offer, file)
+            self._offered_step = step
             folder.remove_others(self._site, file.hash)
         except OSError as error:
             self._warn(f"this site takes no part in cross_site, as it cannot save its weights: {error}")
-            with contextlib.suppress(OSError):
-                folder.offer.unlink()
+            self._withdraw()
+
+    def note_update(self, step: int) -> None:
+        """A site that trains beyond the weights that it has offered will keep others."""
+        if self._offered_step is not None and step > self._offered_step:
+            self._withdraw()
+
+    def _withdraw(self) -> None:
+        self._offered_step = None
+        with contextlib.suppress(OSError):
+            self._folder.offer.unlink()
 
     # --- the members' weights ----------------------------------------------------------------------------------------
 

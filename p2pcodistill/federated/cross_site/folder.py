@@ -5,7 +5,7 @@
   cross-site/
     kept.safetensors               this site's model, with its local tensors; it never leaves the site
     members/NAME.HASH.safetensors  what travels of each member's model
-    offer.json                     from rank 0: the file to send. It is there until the workers have ended in order.
+    offer.json                     from rank 0: the file to send. It goes when the workers end in order, or train beyond it.
     arrivals.json                  from the node: the members' files that are here, and who is awaited
 """
 

@@ -221,6 +221,7 @@ def test_an_interrupted_ending_keeps_its_weights_unless_the_run_is_longer_now(
     first = Member(tmp_path, "a", local=["3.*"]).train()
     first.codistiller.finish()
     again = Member(tmp_path, "a", local=["3.*"]).train(num_steps, rate=0.2)
+    assert again.folder.offer.exists() == is_recalled
     expected = state_of((first if is_recalled else again).model)
     end(again)
     assert_same(state_of(again.model), expected)
