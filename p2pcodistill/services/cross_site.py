@@ -72,6 +72,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         self._retries: dict[tuple[str, str], tuple[float, float]] = {}  # by peer and hash: time and pause
         self._requests = PieceRequests()
         self._arrivals: Arrivals | None = None
+        self._other_digests: set[str] = set()  # of the consensus models that the user has been warned of
         self._num_fetched = 0
         self._beaten_s = self._ended_s = -math.inf
 
@@ -129,6 +130,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         for event in self._news(self._state, now_s):
             await self.site.feed_locked(event)
         self._read_statements()
+        await self._compare_consensus()
         await self._fetch(now_s)
         arrivals = Arrivals(
             hashes={name: file.hash for name, file in self._here.items()}, awaited=tuple(self._awaited(now_s))
@@ -150,6 +152,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         self._find_files()
         for event in self._news(node.state, self._ended_s):
             await self.site.feed(event)
+        await self._compare_consensus()
 
     async def stay(self, node: Node[NodeConfig, SiteState]) -> None:
         """See `Service`."""
@@ -205,6 +208,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         update: dict[str, object] = {
             "holds": tuple(sorted({file.hash for file in self._here.values()})),
             "expects": tuple(name for name in near if name not in self._without),
+            "consensus": state.consensus.digest if state.consensus else "",
         }
         if now_s - self._beaten_s >= self._heartbeat_s:
             self._beaten_s = now_s
@@ -214,6 +218,19 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         if self._own == self._standings.of.get(self._name):
             return []
         return [gossip.Declared(TOPIC_NAME, self._own.model_dump_json().encode())]
+
+    async def _compare_consensus(self) -> None:
+        """A member that the others have given up still gets all weights, and would take its mean for everybody's."""
+        own = self._own.consensus
+        for name, standing in sorted(self._standings.of.items()):
+            if own and name != self._name and standing.consensus not in ("", own, *self._other_digests):
+                self._other_digests.add(standing.consensus)
+                await self.site.report(
+                    WorkerWarned(
+                        f"{name} has the consensus model {standing.consensus}, and this site has {own}: see whose "
+                        "weights each holds with `p2pcodistill status`, and agree on one of the files"
+                    )
+                )
 
     def _lacking(self) -> list[str]:
         """Members of a global model have it already, and one copy is enough for a member that only tests."""

@@ -24,6 +24,7 @@ from p2pcodistill.core.node.site import Site
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.transport.base import Received
 from p2pcodistill.errors import MalformedError
+from p2pcodistill.federated.cross_site.events import ConsensusSaved
 from p2pcodistill.federated.cross_site.folder import (
     Arrivals,
     CrossSiteFolder,
@@ -212,6 +213,16 @@ async def test_a_site_that_extends_its_run_withdraws_its_weights(labs):
     berlin.folder.offer.unlink()
     await run(*pair, seconds=3)
     assert "berlin" in tokyo.told[1] - tokyo.told[0]
+
+
+async def test_sites_are_told_once_of_another_consensus_also_without_cards(labs):
+    await begin(labs, offering=[])
+    for lab, digest in zip(labs, "aab", strict=False):
+        assert not any(each.names("worker-warned") for each in labs)
+        lab.node.state.consensus = ConsensusSaved(16 * digest, [], [], "")
+        await run(*labs, seconds=6)
+    named = [[each["why"].split()[0] for each in lab.names("worker-warned")] for lab in labs]
+    assert named == [["oslo"], ["oslo"], ["berlin"], []]
 
 
 STATED = (

@@ -13,6 +13,7 @@ from pydantic import Field
 
 from p2pcodistill.core.config.strict import NonNegativeInt, StrictModel
 from p2pcodistill.errors import MalformedError
+from p2pcodistill.federated.cross_site.events import DIGEST_CHARS
 from p2pcodistill.federated.cross_site.folder import FileHash, KeptFile
 
 MAX_MEMBERS = 256
@@ -26,6 +27,8 @@ class Standing(StrictModel, extra="ignore"):
     """The files that its peers can fetch there."""
     expects: Annotated[tuple[str, ...], Field(max_length=MAX_MEMBERS)] = ()
     """Its neighbours and the members that only test, but for those that have turned out to lack `cross_site`."""
+    consensus: Annotated[str, Field(pattern=f"^[0-9a-f]{{0,{DIGEST_CHARS}}}$")] = ""
+    """The digest of the consensus model that it has saved."""
     has_ended: bool = False
     heartbeat: NonNegativeInt = 0
     """Rises while the member's ranks are there."""
