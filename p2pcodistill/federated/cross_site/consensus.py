@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import is_same_start
+from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.cross_site.weights import Header, WeightsFile, digest_of, save
 
 
@@ -47,5 +48,8 @@ def save_consensus(files: Mapping[str, WeightsFile], path: Path) -> WeightsFile:
     first = files[members[0]]
     trained = {name for file in files.values() for name in file.header.averaged}.intersection(first.names)
     mean = {name: plain_mean(files[member].tensor(name) for member in members) for name in sorted(trained)}
+    for name, tensor in mean.items():  # a member only vouches for what it has trained itself
+        if not tensor.float().isfinite().all():
+            raise MalformedError(f"the mean of {name!r} is not finite")
     save(mean, Header(digest=digest_of(mean.items()), members=members), path)
     return WeightsFile(path)

@@ -110,6 +110,7 @@ class CrossSite:
         if self._ranks.rank:
             return
         if not all(sent[name].float().isfinite().all() for name in header.averaged if name in sent):
+            self._warn("this site's weights are not all finite, so they are left out of the consensus model")
             header = header.model_copy(update={"averaged": ()})
         try:
             weights.save(*of_whole, folder.kept)
@@ -204,6 +205,11 @@ class CrossSite:
         except (OSError, MalformedError) as error:
             self._warn(f"there is no consensus model: {error}")
             return None
+        if self._site not in members and self._site in files and files[self._site].header.averaged:
+            self._warn(
+                f"this site is left out of the consensus model, as it has another start than {members[0]}: make the "
+                "model with the same seed or pretrained weights"
+            )
         missing = [name for name in self._spec.members if name not in members]
         self._context.report(events.ConsensusSaved(consensus.header.digest, members, missing, str(path)))
         return consensus

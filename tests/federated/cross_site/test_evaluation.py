@@ -153,6 +153,17 @@ def test_another_start_is_tested_but_left_out_as_are_ruined_and_absent_members(t
         assert weights.WeightsFile(member.folder.consensus).header.members == ("b", "c")
         assert member.cells["a"] == members[0].cells["a"] and math.isnan(member.cells["d"])
         assert [each.owner for each in member.said(ModelNotTested)] == ["e"]
+    for words, member in (("another start than b", members[0]), ("not all finite", members[3])):
+        assert [each for each in members if words in str(each.said(WorkerWarned))] == [member]
+
+
+def test_no_consensus_is_saved_if_a_layer_that_only_others_have_trained_is_ruined(tmp_path):
+    model = network()
+    model[0].requires_grad_(False)
+    a, b = Member(tmp_path, "a").train(), Member(tmp_path, "b", model).train()
+    model[0].bias.data.fill_(math.nan)
+    end(a, b)
+    assert not a.folder.consensus.exists() and "'0.bias' is not finite" in a.said(WorkerWarned)[-1].why
 
 
 def test_another_architecture_needs_an_instance_and_other_classes_are_refused(tmp_path):
