@@ -139,6 +139,7 @@ def _what_is_served(config: NodeConfig) -> Iterator[str]:
         return
     if config.cross_site:
         yield "its final weights, unrounded, also beyond its neighbours, unless it sets cross_site = false"
+        yield "with these, its model's constants, such as class weights, unless they are local tensors"
     if (table := config.global_model) is None:
         return
     if table.serves_checkpoints:

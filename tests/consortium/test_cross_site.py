@@ -25,7 +25,7 @@ pytestmark = pytest.mark.usefixtures("nobody_answers")
 def test_a_site_is_shown_what_it_agrees_to_and_has_the_last_word(desks, of_lead, of_site, sends):
     desks.lead(f"{SCRIPT} --average --address 127.0.0.1:1 {of_lead}")
     said = desks.do("tokyo", f"accept {desks.mail('tokyo')} --name tokyo {SCRIPT} {of_site}")
-    assert ("final weights" in said.err) == sends
+    assert ("final weights" in said.err) == ("constants" in said.err) == sends
     assert ("final weights" in desks.do("tokyo", "node tokyo.toml --check").out) == sends
 
 
