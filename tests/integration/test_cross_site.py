@@ -169,6 +169,6 @@ async def test_sites_end_although_their_last_checkpoints_are_numbered_beyond_the
     script = TRAIN.replace("num_steps=24", "num_steps=30").replace(finish, 2 * again + finish)
     (sites.folder / "train.py").write_text(script)
     made = sites.make("a", "b", cross_site=True, group={"script": "train.py"})
-    await asyncio.gather(*(site.start() for site in made))
+    await asyncio.gather(*(site.start("--wait", "600") for site in made))
     await end(*made)
     assert all(site.all("model-tested", kind="member") for site in made)
