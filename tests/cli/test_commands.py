@@ -220,7 +220,7 @@ def test_a_check_says_that_only_predictions_leave_the_site(folder, capsys):
 
 @pytest.mark.parametrize("num_steps", [20, 21])
 def test_a_run_that_is_all_burn_in_is_told_so_at_once_and_may_start(folder, capsys, monkeypatch, num_steps):
-    async def stop_at_once(node):
+    async def stop_at_once(node, *_):
         node._events.close()
         node._store.close()
         node._folder.close()

@@ -111,6 +111,8 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
             "core/telemetry/records.py": 1,
             "simulation/processes/run.py": 1,
             "assembly/mirror/originals.py": 1,  # it is compared with the times of files on the same machine
+            "assembly/mirror/start_files.py": 1,  # likewise
+            "cli/consortium/follow.py": 1,  # stamps a card
             "simulation/reporting.py": 1,
             "core/node/workers/attached.py": 1,  # stamps a job's events
         }
