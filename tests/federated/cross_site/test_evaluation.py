@@ -7,7 +7,6 @@ import shutil
 import sys
 import weakref
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import safetensors
@@ -129,8 +128,9 @@ def test_the_consensus_has_no_local_tensor_and_no_constant_and_the_script_keeps_
         assert member.model.training and not any(
             "3.weight" in load_file(path) for path in member.folder.members.iterdir()
         )
-        site = SimpleNamespace(folder=tmp_path / member.name)
-        exec(LOADING, {"model": member.model, "safetensors": safetensors, "site": site})
+        exec(
+            LOADING, {"model": member.model, "safetensors": safetensors, "run_folder": tmp_path / member.name}
+        )
         assert member.cells["consensus"] == score(member.model.eval())[0]["size"].item()
 
 
