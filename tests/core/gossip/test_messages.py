@@ -122,7 +122,7 @@ def test_a_message_survives_the_wire(message: Message) -> None:
     assert len(payload[0]) <= MAX_HEADER_BYTES
     assert (
         len(payload) == 2
-        if isinstance(message, Announce | Ballast | Chunk | Statement | Subscribe)
+        if isinstance(message, Announce | Ballast | Chunk | Pace | Statement | Subscribe)
         else len(payload) == 1
     )
 
