@@ -20,12 +20,12 @@ def test_the_baseline_follows_the_members_that_were_admitted_after_the_start(des
         for opened in (node._store, node._events, node._folder):
             opened.close()
         if not lines:
-            await afterwards(print)  # with the gain on its card, the node is still there
+            await afterwards(print, node._stop)  # with the gain on its card, the node is still there
             return Outcome("stopped", 0)
         await asyncio.to_thread(desks.admit, lines.pop())
         return RESTARTING
 
-    async def measure(baseline, _report):
+    async def measure(baseline, *_):
         seen.append((Place.of(baseline._config).num_members, baseline._plan.neighbours))
         return 0
 
