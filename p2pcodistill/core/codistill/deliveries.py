@@ -77,10 +77,12 @@ class Deliveries:
     def note_exchange(self, step: int, step_s: float | None) -> None:
         """The site is about to publish. An update takes `step_s` without any waiting, if that is known.
 
-        A weak link first makes exchanges rarer, down to the floor. Only then do frames get coarser."""
+        A weak link first makes exchanges rarer, down to the floor. Only then do frames get coarser. A frame may
+        not take longer than the site has trained, either: the run may stop early, and its first steps are slow."""
         if self._exchange is not None and step_s is not None:
             interval = max(self._clock.usual_interval(step), 1 / self._config.fewest_exchanges)
-            self._exchange.allow_frames(interval * self._clock.length(step) * step_s, self._min_frame_bytes)
+            num_steps = min(interval * self._clock.length(step), step)
+            self._exchange.allow_frames(num_steps * step_s, self._min_frame_bytes)
         if self._config.wait_s or not self.pending:  # or else nothing would keep a queue from growing
             self._last_busy_s, self._busy_s = self._busy_s, 0.0
 
