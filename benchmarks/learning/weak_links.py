@@ -61,7 +61,7 @@ def exchanges_in(events: Sequence[Mapping[str, Any]], num_neighbours: int) -> Fi
     # A wait may go through several phases before it ends.
     waits = [each for each in events if each["event"] in ("teachers-awaited", "wait-ended")]
     for wait, following in itertools.pairwise(waits):
-        if wait.get("phase") == "start":
+        if wait.get("phase") in ("start", "keyframe"):
             first_s = following["time_unix_s"]
         elif wait.get("phase") not in (None, "end"):
             waited_s += following["time_unix_s"] - wait["time_unix_s"]

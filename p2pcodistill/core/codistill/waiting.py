@@ -162,6 +162,8 @@ class Waiting:
             self._began_s, before = None, []
         reasons = {self._reason(name, step) for name in self._awaited if name in self._bank.teachers}
         phase = "end" if is_end else "start" if "start" in reasons else "pace" if any(reasons) else "link"
+        if phase == "start" and all(map(self._is_long_under_way, self._awaited)):
+            phase = "keyframe"
         if self._awaited:
             self._began_s = now_s if self._began_s is None else self._began_s
             if (self._awaited, phase) != (before, self._phase):
@@ -233,6 +235,9 @@ class Waiting:
 
     def _is_under_way(self, name: str) -> bool:
         return self._rounds.newest.get(name) not in (None, self._bank.versions.get(name))
+
+    def _is_long_under_way(self, name: str) -> bool:
+        return self._is_under_way(name) and self._silences[name].waited_s >= MIN_TOLD_COST_S
 
 
 def _in_words(duration_s: float) -> str:

@@ -46,6 +46,7 @@ _TROUBLES = {
 }
 _WAITS = {
     "start": "to start",
+    "keyframe": "to send a first, whole checkpoint over a slow link",
     "present": "to send the present model",
     "checkpoint": "to send a checkpoint in place of pruned steps",
     "fork": "to settle whose model the run goes on from",

@@ -159,7 +159,9 @@ class PlainView:
         now_s = self._clock()
         if unpublished_before is None and shown.progress.unpublished is not None:
             self._print(f"{group} {site}: {troubles.failed_publishing(shown.progress)}")
-        if isinstance(event, TeachersAwaited) and not was_waiting and event.phase in ("start", "end"):
+        if isinstance(event, TeachersAwaited) and (
+            event.phase == "keyframe" or (not was_waiting and event.phase in ("start", "end"))
+        ):
             self._print(f"{group} {site}: {awaited_in_words(event)}")
         if isinstance(event, TaskDescribed):
             self._print_facts(f"{group} {site}", event.facts)

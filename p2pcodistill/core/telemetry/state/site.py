@@ -489,7 +489,7 @@ class CoreState:
     def state_in_words(self) -> str:
         """`state` for people. To them, a site only trains once it has told of a step."""
         is_starting = not self.step or (
-            self.wait is not None and self.wait.phase == "start" and self.step == 1
+            self.wait is not None and self.wait.phase in ("start", "keyframe") and self.step == 1
         )
         return "starting" if self.state == "training" and is_starting else self.state
 
