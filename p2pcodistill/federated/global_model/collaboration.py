@@ -698,7 +698,7 @@ class GlobalModel(Collaboration):
         if self._has_begun and not self._has_published_last and not self.stop_requested:
             self._exchange(is_final=True)
             self._has_published_last = True
-            if self._context.config.min_exchanges and (why := wrong_length_warning(step, self._num_steps)):
+            if why := wrong_length_warning(step, self._num_steps):
                 self._context.report(WorkerWarned(why))
         return 0.0
 

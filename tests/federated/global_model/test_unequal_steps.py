@@ -69,8 +69,9 @@ def test_a_member_that_only_comes_for_the_end_changes_no_interval() -> None:
     assert common_interval(Metadata(num_steps=120), others, 50, 30) == 4
 
 
-def test_a_member_that_stops_far_before_its_planned_steps_is_told() -> None:
-    run = train({"a": 10, "b": 10}, untold="a", instead=1000, min_exchanges=30)
+@pytest.mark.parametrize("min_exchanges", [0, 30])
+def test_a_member_that_stops_far_before_its_planned_steps_is_told(min_exchanges: int) -> None:
+    run = train({"a": 10, "b": 10}, untold="a", instead=1000, min_exchanges=min_exchanges)
     assert [len(warnings_of(run, name, "were planned")) for name in "ab"] == [1, 0]
 
 
