@@ -26,6 +26,7 @@ class Bulletin(NamedTuple):
     held_out_loss: float | None
     is_slow: bool
     is_sign_of_life_due: bool = False
+    has_stalled: bool = False
 
     def encode(self) -> bytes:
         offers = [

@@ -48,6 +48,9 @@ class Collaboration:
     def note_held_out_loss(self, loss: float | None) -> None:
         """The student has this `loss` on held-out data, which may not be finite. None: its figure may be a score."""
 
+    def note_stall(self) -> None:
+        """The script has logged a validation loss that is no lower than an earlier one, so it may stop soon."""
+
     # --- between two updates -----------------------------------------------------------------------------------------
 
     def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:

@@ -72,9 +72,9 @@ class Publisher:
         self.position: Position | None = None
         """What the next snapshot tells of the site's progress, if anything."""
 
-    def update_average(self, num_steps: int, length: float | None) -> None:
+    def update_average(self, num_steps: int, burn_in_steps: int) -> None:
         """Call this after each update, to include the model in the average if it counts by now."""
-        if self._average is not None and averaging_is_due(self._config, num_steps, length):
+        if self._average is not None and averaging_is_due(self._config, num_steps, burn_in_steps):
             self._average.update()
 
     def publish(self, num_steps: int, *, is_last: bool = False, is_declined: bool = False) -> None:

@@ -68,6 +68,8 @@ class TeacherRounds:
         """The newest version of each teacher, as the last round knew it."""
         self.held_out_loss: float | None = None
         """The student's last held-out loss, as far as this rank knows."""
+        self.has_stalled = False
+        """Whether that loss has stopped falling since the last round, as far as this rank knows."""
         self.held: frozenset[str] = frozenset()
         """The teachers whose newer checkpoints are left aside."""
         self.is_impatient = True
@@ -116,6 +118,7 @@ class TeacherRounds:
         inbox = self._exchange.inbox()
         return (
             self._candidates.is_any_decoded
+            or self.has_stalled
             or bool(self._gate.on_trial)
             or self._candidates.wants(inbox.offers)
         )
@@ -147,7 +150,9 @@ class TeacherRounds:
             self.held_out_loss,
             is_slow,
             self._run_clock.is_sign_of_life_due,
+            self.has_stalled,
         )
+        self.has_stalled = False
         votes = [self._candidates.vote(name) for name in names]
         self._agreement.propose(votes, self._gate.take_tally(), self._bulletin.encode())
 
@@ -160,6 +165,8 @@ class TeacherRounds:
         bulletin = self._bulletin if self.is_rank_zero else Bulletin.decode(decision.bulletin)
         self.is_impatient = bulletin.is_slow
         self._run_clock.owes_exchange |= bulletin.is_sign_of_life_due
+        if bulletin.has_stalled and step < self._run_clock.burn_in_steps(step):
+            self._run_clock.stalled_step = step + 1
         self._loaded.clear()
         for verdict in self._gate.judge(decision.tally):
             self._exchange.report(self._bank.event_of(verdict, step))

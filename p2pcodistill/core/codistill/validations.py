@@ -51,6 +51,7 @@ class Validations:
         self._saved: Validation | None = None
         self._has_changed = False
         self._curve_step: float = 0
+        self._lowest = math.inf, 0  # logged loss, and its step
         self.last: Evaluated | None = None
         """The last validation in the log."""
         self.is_closed = False
@@ -66,6 +67,10 @@ class Validations:
             self._collaboration.note_held_out_loss(loss)
         if context.fit is not None:
             context.fit.note_logged_loss(loss, event.step)
+        if loss is not None and loss < self._lowest[0]:
+            self._lowest = loss, event.step
+        elif loss is not None and math.isfinite(loss) and event.step > self._lowest[1]:
+            self._collaboration.note_stall()
         self._record(event)
 
     def _record(self, event: Evaluated) -> None:

@@ -183,6 +183,10 @@ class WithTeachers(Collaboration):
         if loss is None or math.isfinite(loss):
             self.rounds.held_out_loss = loss
 
+    def note_stall(self) -> None:
+        """That ends a default burn-in at the next round."""
+        self.rounds.has_stalled |= self._step < self._run_clock.burn_in_steps(self._step)
+
     def sync(self, step: int) -> None:
         """See `Link`."""
         self.rounds.conclude(step)
@@ -225,7 +229,7 @@ class WithTeachers(Collaboration):
             self._wait_for_training()
         start_s = time.perf_counter()
         if self._publisher is not None:
-            self._publisher.update_average(step, self._progress.length(step))
+            self._publisher.update_average(step, self._run_clock.burn_in_steps(step))
         self.rounds.conclude(step)
         if is_due:
             self._publish(step, is_last=is_last)
@@ -360,6 +364,7 @@ class WithTeachers(Collaboration):
             "gate": self._gate.state_dict(),
             "held_out_loss": self._gate.held_out_loss,
             "noted_held_out_loss": self.rounds.held_out_loss,  # of this rank alone, until the next round
+            "stalled_step": self._run_clock.stalled_step,
             "average": None if self._publisher is None else self._publisher.state_dict(),
             # Apart, because `torch.distributed.checkpoint` loads no tensor in the place of None.
             "start": {"samples": start.pop("samples")},
@@ -369,6 +374,7 @@ class WithTeachers(Collaboration):
     def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
         """Wait until the teachers that `state` lists are loaded again."""
         self._is_held, self._run_clock.is_put_off, self._run_clock.published = False, False, None
+        self._run_clock.stalled_step = state.get("stalled_step")
         teachers = state.get("teachers", {}) if is_same_run else {}
         self._bank.load_state_dict(teachers)
         if state.get("teacher_batch_share", 1.0) != self._config.teacher_batch_share:

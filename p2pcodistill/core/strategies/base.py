@@ -161,6 +161,17 @@ class Context:
         """
         return None if self.link is None else self.link.run_clock.known_length(step)
 
+    def burn_in_steps(self, step: int) -> int:
+        """The steps before the student learns from teachers.
+
+        Args:
+            step: The updates so far. A default burn-in may get shorter as the run goes on.
+
+        Returns:
+            `codistillation.burn_in_steps`, or what has become of its default.
+        """
+        return self.config.burn_in_steps if self.link is None else self.link.run_clock.burn_in_steps(step)
+
     def trusted_teachers(self) -> dict[str, nn.Module]:
         """The loaded teachers with the student's definition that are not gated, expired or revoked.
 

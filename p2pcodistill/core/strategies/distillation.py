@@ -122,10 +122,10 @@ class Distillation(Teaching):
         self._same_batch = SameBatch(context)
         if self._fits_weights and self._bank.teachers:
             self.fit = TeacherFit(
-                context.judge, context.config, context.schedule, context.limits, context.length
+                context.judge, context.config, context.schedule, context.limits, context.burn_in_steps
             )
         self._unmeasured: list[str] = []
-        self._length, self._told_burn_in = context.length, context.config.burn_in_steps
+        self._burn_in_steps, self._told_burn_in = context.burn_in_steps, context.config.burn_in_steps
 
     def teacher_weights(self, step: int) -> dict[str, float]:
         """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank.
@@ -155,7 +155,7 @@ class Distillation(Teaching):
     def _weight(self, step: int) -> float:
         if self._gate.outputs.kind == "none":
             return 0.0
-        return distillation_weight(self._config, step, self._length(step))
+        return distillation_weight(self._config, step, self._burn_in_steps(step))
 
     def _eligible(self, step: int) -> dict[str, float]:
         """The teachers whose turn it is, and whose checkpoint has been loaded and is within the limits, gated or not; with
@@ -232,7 +232,7 @@ class Distillation(Teaching):
 
     def _tell_burn_in(self, step: int) -> None:
         """The node only knows that of the site's file. Once burn-in is over, another length changes nothing."""
-        num_steps, told = self._config.burn_in_of(self._length(step)), self._told_burn_in
+        num_steps, told = self._burn_in_steps(step), self._told_burn_in
         is_open = told == self._config.burn_in_steps or step <= max(num_steps, told)
         if self._bank.teachers and is_open and num_steps != told:
             self._told_burn_in = num_steps

@@ -78,7 +78,7 @@ class WrittenText(Teaching):
         self._warned_of: set[str] = set()
 
     def _weight(self, step: int) -> float:
-        return distillation_weight(self._config, step, self._context.length(step))
+        return distillation_weight(self._config, step, self._context.burn_in_steps(step))
 
     def running(self, step: int) -> list[str]:
         """The teacher that writes for the next update, if any."""

@@ -50,11 +50,11 @@ class TeacherFit:
         config: CodistillationConfig,
         tables: Sequence[Collection[str]],
         limits: Limits,
-        length: Callable[[int], float | None],
+        burn_in_steps: Callable[[int], int],
     ) -> None:
         self._judge, self._config, self._tables, self._limits = judge, config, tables, limits
         self._bank, self._gate, self._ranks = judge.bank, judge.gate, judge.ranks
-        self._length = length
+        self._burn_in_steps = burn_in_steps
         self.weights: dict[str, float] = {}
         """Of the teachers that have been measured; the same on every rank."""
         self.repeats = Repeats(self._ranks)
@@ -110,7 +110,7 @@ class TeacherFit:
         is_first, self._has_tried = not self._has_tried, True
         if is_first and judge.has_function:
             self._try_mixing()
-        if not teachers or step < self._config.burn_in_of(self._length(step)):
+        if not teachers or step < self._burn_in_steps(step):
             return
         is_outdated = schedule.is_outdated(step, teachers) or (judge.can_mix and not self._is_from_validation)
         is_due = is_outdated or step >= schedule.due_step

@@ -54,6 +54,8 @@ class RunClock:
         """The progress that the last exchange stands for. Signs of life leave it as it is."""
         self.num_exchanges = self.num_put_off = 0
         """Those of this launch."""
+        self.stalled_step: int | None = None
+        """The first step after the ranks have learnt that the validation loss has stopped falling."""
         self._shortest: dict[str, float] = {}  # outlasts a teacher's connection
         self._first = 0.0  # the progress at the first exchange
         self._stretched = 0.0  # the last interval, if its exchange was put off
@@ -72,7 +74,7 @@ class RunClock:
 
     def burn_in_steps(self, step: int) -> int:
         """The steps of the site's burn-in, as far as that is known after `step` updates."""
-        return self._config.burn_in_of(self._length_of(step))
+        return self._config.burn_in_of(self._length_of(step), self.stalled_step)
 
     def progress(self, step: int) -> float:
         """The fraction of the run that is done after `step` updates."""
@@ -120,12 +122,13 @@ class RunClock:
         """Whether to publish after `step` updates. A site that waits begins with an exchange, once burn-in is over."""
         if self.is_put_off:
             return True
-        if not self._config.wait_s or step < self.burn_in_steps(step):
-            return exchange_is_due(self._config, step, self.known_length(step))
+        burn_in_steps = self.burn_in_steps(step)
+        if not self._config.wait_s or step < burn_in_steps:
+            return exchange_is_due(self._config, step, burn_in_steps)
         if self.published is None or self.owes_exchange:
             return True
         if not self._goes_by_progress:
-            return exchange_is_due(self._config, step, self.known_length(step))
+            return exchange_is_due(self._config, step, burn_in_steps)
         # Progress goes back if the run turns out to be longer.
         return self._slot(self.progress(step), step) != self._slot(self.published, step)
 
@@ -229,8 +232,8 @@ class RunClock:
 
     def is_far(self, teacher: str, lead: float, step: int) -> bool:
         """Whether weights with this `lead` are from another stage of training. The run may be nearly over, whatever its
-        length. So between sites that keep pace, half of the progress so far is far, too."""
-        half = (self.progress(step) - min(lead, 0.0)) / 2 if teacher in self.paces else FAR
+        length. So half of the progress so far is far, too."""
+        half = (self.progress(step) - min(lead, 0.0)) / 2
         return abs(lead) > self.far(teacher, step, min(FAR, half))
 
 

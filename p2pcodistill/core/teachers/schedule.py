@@ -1,6 +1,6 @@
 """When the student learns from its teachers, and when it publishes (Anil et al. 2018, Algorithm 1).
 
-`num_steps` is always the number of completed updates, and `length` that of the whole run, if it is known.
+`num_steps` is always the number of completed updates, and `burn_in_steps` what `RunClock` makes of the file's.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 
 
-def distillation_weight(config: CodistillationConfig, num_steps: int, length: float | None = None) -> float:
+def distillation_weight(config: CodistillationConfig, num_steps: int, burn_in_steps: int) -> float:
     """The weight of the distillation loss in the update after `num_steps`: 0 during burn-in, then ramped up to `weight`."""
-    num_steps_after_burn_in = num_steps + 1 - config.burn_in_of(length)
+    num_steps_after_burn_in = num_steps + 1 - burn_in_steps
     if num_steps_after_burn_in <= 0:
         return 0.0
     return config.fixed_weight * min(1.0, num_steps_after_burn_in / max(1, config.ramp_steps))
@@ -38,25 +38,22 @@ def in_turn(shares: Mapping[str, float], num_steps: int) -> dict[str, float]:
     return {}
 
 
-def exchange_is_due(config: CodistillationConfig, num_steps: int, length: float | None = None) -> bool:
+def exchange_is_due(config: CodistillationConfig, num_steps: int, burn_in_steps: int) -> bool:
     """Whether to publish the student after `num_steps`: at the end of its burn-in, and then at every multiple of the
     interval. So a long interval does not delay the first teachers.
 
     Before that, what the student has learned would harm its own students (Anil et al. 2018, section 2.1), however far they
     are: this site may have started late, or again.
     """
-    if num_steps <= config.burn_in_of(length):
-        return num_steps == config.burn_in_of(length) > 0
+    if num_steps <= burn_in_steps:
+        return num_steps == burn_in_steps > 0
     return num_steps % config.exchange_interval_steps == 0
 
 
-def averaging_is_due(config: CodistillationConfig, num_steps: int, length: float | None = None) -> bool:
+def averaging_is_due(config: CodistillationConfig, num_steps: int, burn_in_steps: int) -> bool:
     """Whether the student after `num_steps` counts towards the published average. It does from one interval before the end
     of burn-in, so that the first published model is already an average."""
-    return (
-        config.published_average_decay > 0
-        and num_steps > config.burn_in_of(length) - config.exchange_interval_steps
-    )
+    return config.published_average_decay > 0 and num_steps > burn_in_steps - config.exchange_interval_steps
 
 
 def agreement_is_due(config: CodistillationConfig, num_steps: int) -> bool:

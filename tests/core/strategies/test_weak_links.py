@@ -18,13 +18,16 @@ from p2pcodistill.core.checkpoint.position import Pace
 from p2pcodistill.core.gossip import messages
 from p2pcodistill.core.gossip.fetching.transfers import Transfers
 from p2pcodistill.core.gossip.pacing import Pacing
+from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.telemetry.training_events import (
+    TeachersAwaited,
     TeacherSwapped,
     WeightsAveraged,
     WeightsKept,
     WorkerWarned,
 )
+from p2pcodistill.report.terminal.averaging import awaited_in_words
 from p2pcodistill.simulation import copies
 
 PAIR, STEP_S = {"a": 150, "b": 150}, 0.4
@@ -65,6 +68,24 @@ def test_a_site_stands_still_for_its_fewest_exchanges_and_says_early_for_how_lon
         60 if " min " in warned.why else 1
     )
     assert cost_s == pytest.approx(run.waited_s("a"), rel=0.35)
+
+
+def test_a_long_wait_for_the_first_checkpoint_is_blamed_on_the_link() -> None:
+    for mbit, expected in ((None, []), (WEAKER / 4, ["waits for b to send a first, whole checkpoint"])):
+        waits = Run({"a": 5, "b": 5}, mbit=mbit, wait_s=600.0).told("a", TeachersAwaited)
+        lines = [awaited_in_words(each, is_brief=True) for each in waits if each.step == 1]
+        assert lines == ["waits for b to start", *(f"{each} over a slow link" for each in expected)]
+
+
+@pytest.mark.parametrize("plans", [1, 100])
+def test_no_frame_may_take_longer_than_the_site_has_trained(
+    plans: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    allowed_s: list[float] = []
+    monkeypatch.setattr(FrameSender, "allow", lambda _self, allowance: allowed_s.append(allowance[0]))
+    Run({"a": 60, "b": 60}, STEP_S, plans=plans, wait_s=600.0)
+    assert allowed_s[0] <= 2 * STEP_S
+    assert 0.7 < max(allowed_s) / (60 * STEP_S * min(1, plans / 15)) <= 1.01
 
 
 def test_a_lower_floor_spares_that_wait() -> None:
@@ -117,9 +138,10 @@ def test_a_run_that_goes_on_far_beyond_its_length_is_told_once() -> None:
     assert "step 16, although 10 were planned" in warned.why
 
 
-def test_untrained_weights_are_far_behind_however_long_the_run_was_planned() -> None:
-    clock = RunClock(CodistillationConfig(wait_s=9, burn_in_steps=0), lambda _step: 1e6, lambda: 0.0)
-    clock.note_paces({"b": Pace(1e-6, 1e-6, 1e-6, 1e-6, False)})
+@pytest.mark.parametrize("wait_s", [0.0, 9.0])
+def test_untrained_weights_are_far_behind_however_long_the_run_was_planned(wait_s: float) -> None:
+    clock = RunClock(CodistillationConfig(wait_s=wait_s, burn_in_steps=0), lambda _step: 1e6, lambda: 0.0)
+    clock.note_paces({"b": Pace(1e-6, 1e-6, 1e-6, 1e-6, False)} if wait_s else {})
     assert [clock.is_far("b", clock.lead("b", theirs, 1000), 1000) for theirs in (1, 900)] == [True, False]
 
 

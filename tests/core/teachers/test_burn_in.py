@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 from typing import Any
 
 import pytest
@@ -70,6 +72,50 @@ def test_a_short_run_is_taught_after_a_tenth_and_its_node_knows(length: dict[str
     state = SiteState()
     state.learning.update(BurnInPlanned(6))
     assert state.learning.burn_in_steps == 6
+
+
+def _pair_that_logs(events: list[Event], **table: Any) -> list[Codistiller]:
+    board = MemoryBoard()
+    return [
+        Codistiller(
+            nn.Linear(3, 2),
+            CodistillationConfig(weight=1.0, gate_margin=0.0, **table),
+            exchange=board.exchange(name, teacher, on_event=events.append),
+            teachers=[{teacher: 1.0}],
+            progress=Progress(20_000),
+        )
+        for name, teacher in ("ab", "ba")
+    ]
+
+
+@pytest.mark.parametrize(
+    ("losses", "table", "expected"),
+    [
+        ([2.0, 1.5, 1.6, 1.7, 1.8], {}, 14),
+        ([2.0, 1.5, 1.5, 1.5, 1.5], {}, 14),
+        ([2.0, 1.5, 1.4, 1.3, 1.2], {}, None),
+        ([2.0, 1.5, math.nan, 1.3, 1.2], {}, None),
+        ([2.0, 1.5, 1.6, 1.7, 1.8], {"burn_in_steps": 200}, None),
+    ],
+)
+def test_a_default_burn_in_ends_before_a_script_stops_early(
+    losses: list[float], table: dict[str, int], expected: int | None
+) -> None:
+    events, inputs, taught = list[Event](), torch.randn(8, 3), set()
+    sites = _pair_that_logs(events, **table)
+    for loss in losses:
+        for _, site in itertools.product(range(4), sites):
+            if site.loss(site.context.model(inputs), inputs) > 0:
+                taught.add(site.num_steps)
+            site.step()
+        for _, site in itertools.product(range(2), sites):  # a repeated figure is no stall
+            site.log(val_loss=loss)
+    planned = [event.num_steps for event in events if isinstance(event, BurnInPlanned)]
+    assert planned == ([expected] * 2 if expected else [])
+    assert (expected <= min(taught) <= expected + 3) if expected else not taught
+    resumed = _pair_that_logs([], **table)[0]
+    resumed.load_state_dict(sites[0].state_dict())
+    assert resumed.context.burn_in_steps(20) == (expected or 200)
 
 
 def test_what_only_the_first_mixture_costs_does_not_put_off_later_fits(
