@@ -35,6 +35,13 @@ class ArmResult:
         return any(history.state.has_global_model for history in self.sites.values())
 
     @property
+    def way(self) -> str:
+        """What the sites of an arm of the kind `codistilled` have done, as a label."""
+        teachers = (each for of in self.sites.values() for each in of.state.learning.teachers.values())
+        way = "averaged" if any(each.has_given_weights for each in teachers) else "codistilled"
+        return "global model" if self.has_global_model else way
+
+    @property
     def num_sites(self) -> int:
         """Including sites that `sites` lacks."""
         return self.num_members or len(self.sites)

@@ -29,14 +29,20 @@ def mark_done(run_folder: Path, history: SiteHistory) -> None:
     (run_folder / BASELINE_FOLDER / _DONE_FILE).write_text(f"{history.num_steps}\n", encoding="ascii")
 
 
+def lone_arm(run_folder: Path, site: str) -> ArmResult:
+    """The baseline within `run_folder`."""
+    return ArmResult(
+        "alone", "alone", 0, {site: SiteHistory.read(run_folder / BASELINE_FOLDER / EVENTS_FILE)}
+    )
+
+
 def compare_with_baseline(run_folder: Path, history: SiteHistory) -> dict[str, Any] | None:
     """An entry of `against_alone`; None unless a script's baseline has been trained for the run with this `history`."""
     folder, site = run_folder / BASELINE_FOLDER, history.state.site
     with contextlib.suppress(FileNotFoundError, NotADirectoryError, ValueError):
         if int((folder / _DONE_FILE).read_bytes()) == history.num_steps:
             together = ArmResult("together", "codistilled", 0, {site: history})
-            alone = ArmResult("alone", "alone", 0, {site: SiteHistory.read(folder / EVENTS_FILE)})
-            (entry,) = against_alone([together, alone], alone.name)
+            (entry,) = against_alone([together, lone_arm(run_folder, site)], "alone")
             return entry | {"is_start_checked": history.start is not None}
     return None
 

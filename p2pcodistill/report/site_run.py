@@ -37,7 +37,7 @@ from p2pcodistill.report.recorded import (
 )
 from p2pcodistill.report.regression import RegressionResults
 from p2pcodistill.report.results import REPORT_FILE, tell, write_summary
-from p2pcodistill.report.site_baseline import baseline_lines, compare_with_baseline
+from p2pcodistill.report.site_baseline import baseline_lines, compare_with_baseline, lone_arm
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.report.table import table
 
@@ -155,12 +155,13 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     outgoing = Outgoing.read(run.folder / EVENTS_FILE, run.examples)
     if (gain := compare_with_baseline(run.folder, history)) is not None:
         summary["baseline"] = gain
+    lone = [lone_arm(run.folder, history.state.site)] if gain and not gain["why"] else []
     write_summary(summary | {"federation": overview.as_json()}, out)
     write_report(
         out / REPORT_FILE,
         title=run.name,
         summary=summary,
-        arms=run.results,
+        arms=[*run.results, *lone],
         configuration_text=run.configuration_text,
         configuration_name="The site's configuration, in full",
         versions={},

@@ -145,12 +145,10 @@ def _lines(arms: Iterable[ArmResult]) -> list[_Line]:
     """All lines to draw. Codistilled sites come last, on top, and the first codistilled arm comes last of all."""
     names: dict[Kind, list[str]] = {}
     curves: dict[tuple[Kind, str, str], list[Curve]] = {}
-    global_arms, arms = set(), list(arms)
+    arms = list(arms)
     trained = [history for arm in arms for history in arm.sites.values() if history.has_steps]
     ends = 0, max([1, *(step for history in trained for step, _ in history.evaluations[-1:])])
     for arm in arms:
-        if arm.has_global_model:
-            global_arms.add(arm.name)
         of_kind = names.setdefault(arm.kind, [])
         if arm.name not in of_kind:
             of_kind.append(arm.name)
@@ -165,8 +163,8 @@ def _lines(arms: Iterable[ArmResult]) -> list[_Line]:
         others = OTHER_ARM_STYLES[(index - 1) % len(OTHER_ARM_STYLES)]
         style = LINE_STYLES.get(kind, others) if index == 0 else others
         word = ARM_WORDS.get(kind, name) if len(names[kind]) == 1 else name
-        if word == "codistilled" and name in global_arms:
-            word = "global model"
+        if word == "codistilled":
+            word = next(arm.way for arm in arms if arm.name == name)
         lines.append(_Line(kind, word, site, evaluations, index == 0, style))
     return sorted(lines, key=lambda line: (line.kind == "codistilled", line.is_first))
 

@@ -92,7 +92,7 @@ def traffic(arms: Sequence[ArmResult]) -> Figure:
         if len(arm.sites) <= MAX_NAMED_LINES and over_steps.get_legend_handles_labels()[0]:
             over_steps.legend(
                 loc="lower right",
-                title="members" if arm.has_global_model else "codistilled",
+                title="members" if arm.has_global_model else arm.way,
                 title_fontsize=9,
             )
         totals.set_title("In all, per site")
