@@ -171,3 +171,10 @@ def test_the_models_of_cross_site_are_not_named_as_the_scripts(tmp_path: Path) -
     for path in (tmp_path / "own.pt", shared.members / "lima.safetensors", shared.consensus):
         path.touch()
     assert saved_by(tmp_path) == tmp_path / "own.pt"
+
+
+def test_the_files_that_0_8_0_kept_are_restored() -> None:
+    """The script had changed one of five files. Their folder has been renamed to `/site`, where none is left."""
+    start = StartFiles(Path(__file__).parent / "stored-start")
+    restored = [(path, way, copy.read_text()) for path, way, copy in start.restored([])]
+    assert restored == [(Path("/site/notes.txt"), "file", "before")]

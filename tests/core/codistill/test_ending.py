@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -212,6 +213,18 @@ def test_a_restart_from_the_final_weights_takes_no_second_mean_and_goes_on_with_
     )
     again.do("finish finish")
     assert seen == [first.model.weight.item()] * 2 == [pytest.approx(5.5, abs=0.06)] * 2
+
+
+def test_the_state_that_0_8_0_saved_after_a_final_mean_takes_no_second_one() -> None:
+    """It is that of `first` in the test above."""
+    stored = torch.load(Path(__file__).with_name("stored-ended-0.8.0.pt"), weights_only=True)
+    board = MemoryBoard()
+    Site(board, "b", "").do("1.5 2 changed")
+    again = Site(board, "a", "b")
+    again.model.load_state_dict(stored["model"])
+    again.codistiller.load_state_dict(stored["codistiller"])
+    assert again.codistiller.ending.ended_step == 2
+    assert again.do("poll finish").model.weight.item() == 5.5
 
 
 def test_recalled_weights_get_their_loss_from_the_function_of_finish() -> None:

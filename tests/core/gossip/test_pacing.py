@@ -1,9 +1,12 @@
 """Paces and receipts between nodes."""
 
+import json
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from p2pcodistill.core.checkpoint import position
 from p2pcodistill.core.gossip.codec import decode_message, encode_message, send
 from p2pcodistill.core.gossip.messages import MAX_PACE_BYTES, AskReceipt, Pace, Receipt
 from p2pcodistill.core.gossip.pacing import Pacing
@@ -79,3 +82,14 @@ def test_fast_ranks_cause_no_flood_and_their_last_pace_is_sent():
         sent += pacing.next_actions(step / 1000)
     assert len(sent) < 10 * MAX_MESSAGES_PER_S / 2
     assert (sent + pacing.next_actions(11.0))[-1] == send("student", Pace(b"9999"))
+
+
+def test_the_pace_and_the_receipts_that_0_8_0_sends_are_understood() -> None:
+    recorded = json.loads((Path(__file__).parent / "golden/version-11.json").read_bytes())
+    payloads = [tuple(map(bytes.fromhex, parts)) for parts in recorded["messages"]]
+    pace, *others = messages = [*map(decode_message, payloads)]
+    assert position.Pace.decode(pace.data) == position.Pace(
+        progress=0.5, published=0.375, interval=0.125, shortest=0.0625, is_last=True
+    )
+    assert others == [Pace(b""), AskReceipt(70000), Receipt(70000)]
+    assert [*map(encode_message, messages)] == payloads
