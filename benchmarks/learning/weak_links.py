@@ -131,7 +131,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--ways", nargs="+", choices=["alone", "flower", *FLAGS], default=["alone", "flower", "waiting"]
     )
     parser.add_argument("--frame-bytes", type=float)
-    for flag, default in {"--sites": 4, "--width": 2688, "--interval-steps": 10, "--step-ms": 2000}.items():
+    for flag, default in {"--sites": 4, "--width": 2688, "--interval-steps": 10, "--step-ms": 3000}.items():
         parser.add_argument(flag, type=int, default=default)
     options = parser.parse_args(arguments)
     if "flower" in options.ways and not FLOWER.exists():

@@ -49,7 +49,7 @@ class Collaboration:
         """The student has this `loss` on held-out data, which may not be finite. None: its figure may be a score."""
 
     def note_stall(self) -> None:
-        """The script has logged a validation loss that is no lower than an earlier one, so it may stop soon."""
+        """The script has logged a validation loss that is higher than the one before, so it may stop soon."""
 
     # --- between two updates -----------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
+from collections.abc import Collection
 
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.core.checkpoint.position import Pace
@@ -74,11 +75,16 @@ class Deliveries:
         """Whether the next exchange may begin."""
         return self.is_quick or not self.pending
 
+    @property
+    def fetching(self) -> Collection[str]:
+        """The teachers whose frames are on their way here, as far as this rank knows."""
+        return () if self._exchange is None else self._exchange.links().fetching
+
     def note_exchange(self, step: int, step_s: float | None) -> None:
         """The site is about to publish. An update takes `step_s` without any waiting, if that is known.
 
-        A weak link first makes exchanges rarer, down to the floor. Only then do frames get coarser. A frame may
-        not take longer than the site has trained, either: the run may stop early, and its first steps are slow."""
+        A weak link first makes exchanges rarer. Frames get coarser if they would miss the floor, or take longer than the
+        site has trained so far: the run may stop early, and its first steps say little about its speed."""
         if self._exchange is not None and step_s is not None:
             interval = max(self._clock.usual_interval(step), 1 / self._config.fewest_exchanges)
             num_steps = min(interval * self._clock.length(step), step)

@@ -44,14 +44,14 @@ class LengthWarnings:
         """Call this once, unless the site was asked to stop."""
         clock = self._clock
         length, exchanges = clock.length(step), counted(clock.num_exchanges, "exchange")
+        num_put_off = clock.num_put_off + clock.is_put_off
+        is_links_fault = clock.num_exchanges < min(2 * num_put_off, self._config.fewest_exchanges)
         if self._may_warn and 0 < FAR_OFF * step < length and not clock.is_assumed(step):
+            why = ", as the links had no time for more" * is_links_fault
             self._warn(
-                f"training stopped early, after {step} of {length:.0f} planned steps and {exchanges}. {self._advice}"
+                f"training stopped early, after {step} of {length:.0f} planned steps and {exchanges}{why}. {self._advice}"
             )
-        was_put_off = clock.num_put_off + clock.is_put_off
-        if not self._config.wait_s and clock.num_exchanges < min(
-            2 * was_put_off, self._config.fewest_exchanges
-        ):
+        elif is_links_fault and not self._config.wait_s:
             self._warn(
                 f"the links only had time for {exchanges}. With --wait, training takes longer, and sites learn more from "
                 "each other"

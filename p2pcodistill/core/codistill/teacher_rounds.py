@@ -69,7 +69,7 @@ class TeacherRounds:
         self.held_out_loss: float | None = None
         """The student's last held-out loss, as far as this rank knows."""
         self.has_stalled = False
-        """Whether that loss has stopped falling since the last round, as far as this rank knows."""
+        """Whether that loss has risen since the last round, as far as this rank knows."""
         self.held: frozenset[str] = frozenset()
         """The teachers whose newer checkpoints are left aside."""
         self.is_impatient = True
@@ -165,8 +165,6 @@ class TeacherRounds:
         bulletin = self._bulletin if self.is_rank_zero else Bulletin.decode(decision.bulletin)
         self.is_impatient = bulletin.is_slow
         self._run_clock.owes_exchange |= bulletin.is_sign_of_life_due
-        if bulletin.has_stalled and step < self._run_clock.burn_in_steps(step):
-            self._run_clock.stalled_step = step + 1
         self._loaded.clear()
         for verdict in self._gate.judge(decision.tally):
             self._exchange.report(self._bank.event_of(verdict, step))
@@ -176,6 +174,7 @@ class TeacherRounds:
         for candidate, vote in self._candidates.conclude(votes):
             self._settle(candidate, vote, step)
         self._candidates.take_up(bulletin.offers, self._exchange)
+        self._run_clock.note_round(step, has_stalled=bulletin.has_stalled)
         self._apply_limits(bulletin, step)
         versions = self._bank.versions.items()
         self._gate.outdated = frozenset(

@@ -51,7 +51,7 @@ class Validations:
         self._saved: Validation | None = None
         self._has_changed = False
         self._curve_step: float = 0
-        self._lowest = math.inf, 0  # logged loss, and its step
+        self._logged = -1, math.inf  # the last step with a logged figure, and the first of these
         self.last: Evaluated | None = None
         """The last validation in the log."""
         self.is_closed = False
@@ -67,10 +67,10 @@ class Validations:
             self._collaboration.note_held_out_loss(loss)
         if context.fit is not None:
             context.fit.note_logged_loss(loss, event.step)
-        if loss is not None and loss < self._lowest[0]:
-            self._lowest = loss, event.step
-        elif loss is not None and math.isfinite(loss) and event.step > self._lowest[1]:
-            self._collaboration.note_stall()
+        if event.step != self._logged[0]:  # further figures of a step may be of other data
+            if loss is not None and loss > self._logged[1]:
+                self._collaboration.note_stall()
+            self._logged = event.step, event.val_loss
         self._record(event)
 
     def _record(self, event: Evaluated) -> None:

@@ -162,7 +162,7 @@ class Waiting:
             self._began_s, before = None, []
         reasons = {self._reason(name, step) for name in self._awaited if name in self._bank.teachers}
         phase = "end" if is_end else "start" if "start" in reasons else "pace" if any(reasons) else "link"
-        if phase == "start" and all(map(self._is_long_under_way, self._awaited)):
+        if phase == "start" and (self._phase == "keyframe" or any(map(self._is_slow, self._awaited))):
             phase = "keyframe"
         if self._awaited:
             self._began_s = now_s if self._began_s is None else self._began_s
@@ -236,8 +236,9 @@ class Waiting:
     def _is_under_way(self, name: str) -> bool:
         return self._rounds.newest.get(name) not in (None, self._bank.versions.get(name))
 
-    def _is_long_under_way(self, name: str) -> bool:
-        return self._is_under_way(name) and self._silences[name].waited_s >= MIN_TOLD_COST_S
+    def _is_slow(self, name: str) -> bool:
+        """Whether a frame of this teacher has been travelling for long. Only rank 0 knows."""
+        return name in self._deliveries.fetching and self._silences[name].waited_s >= MIN_TOLD_COST_S
 
 
 def _in_words(duration_s: float) -> str:

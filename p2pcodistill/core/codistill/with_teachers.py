@@ -364,7 +364,7 @@ class WithTeachers(Collaboration):
             "gate": self._gate.state_dict(),
             "held_out_loss": self._gate.held_out_loss,
             "noted_held_out_loss": self.rounds.held_out_loss,  # of this rank alone, until the next round
-            "stalled_step": self._run_clock.stalled_step,
+            "burn_in_end": self._run_clock.burn_in_end,
             "average": None if self._publisher is None else self._publisher.state_dict(),
             # Apart, because `torch.distributed.checkpoint` loads no tensor in the place of None.
             "start": {"samples": start.pop("samples")},
@@ -374,7 +374,7 @@ class WithTeachers(Collaboration):
     def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
         """Wait until the teachers that `state` lists are loaded again."""
         self._is_held, self._run_clock.is_put_off, self._run_clock.published = False, False, None
-        self._run_clock.stalled_step = state.get("stalled_step")
+        self._run_clock.burn_in_end = state.get("burn_in_end")
         teachers = state.get("teachers", {}) if is_same_run else {}
         self._bank.load_state_dict(teachers)
         if state.get("teacher_batch_share", 1.0) != self._config.teacher_batch_share:

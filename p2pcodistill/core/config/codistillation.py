@@ -36,7 +36,7 @@ class CodistillationConfig(StrictModel):
     start from its weights and step."""
     burn_in_steps: NonNegativeInt = USUAL_BURN_IN_STEPS
     """Steps before distillation starts, as in the paper: early teachers know little, and models should stay diverse. The
-    default is at most a tenth of a run whose length is known, and ends once a logged `val_loss` stops falling. It is 0 with
+    default is at most a tenth of a run whose length is known, and ends once a logged `val_loss` rises. It is 0 with
     `averaging_share = "auto"`."""
     ramp_steps: NonNegativeInt = 0
     """Steps after burn-in over which the distillation weight grows from 0; 0: full weight at once, as in the paper."""
@@ -129,19 +129,19 @@ class CodistillationConfig(StrictModel):
             table.pop(key, None)
         return table
 
-    def burn_in_of(self, length: float | None, stalled_step: int | None = None) -> int:
+    def burn_in_of(self, length: float | None, latest_step: int | None = None) -> int:
         """The burn-in of a run.
 
         Args:
             length: The steps of the run; None if they are unknown.
-            stalled_step: The step at which the validation loss has stopped falling, if it has. The run may stop early then.
+            latest_step: Where a default burn-in has to end, because the run may stop early.
 
         Returns:
-            `burn_in_steps`. Unless the file sets that key, it is cut to a tenth of the run, and to `stalled_step`.
+            `burn_in_steps`. Unless the file sets that key, it is cut to a tenth of the run, and to `latest_step`.
         """
         if not self._has_usual_burn_in:
             return self.burn_in_steps
-        return min(burn_in_within(self.burn_in_steps, length), stalled_step or self.burn_in_steps)
+        return min(burn_in_within(self.burn_in_steps, length), latest_step or self.burn_in_steps)
 
     @property
     def fewest_exchanges(self) -> int:

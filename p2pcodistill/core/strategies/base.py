@@ -150,17 +150,6 @@ class Context:
     write: Write | None = None
     """The script's own sampler of text."""
 
-    def length(self, step: int) -> float | None:
-        """The steps of the site's whole run.
-
-        Args:
-            step: The updates so far, from which a budget of tokens is extrapolated.
-
-        Returns:
-            None if the length is unknown.
-        """
-        return None if self.link is None else self.link.run_clock.known_length(step)
-
     def burn_in_steps(self, step: int) -> int:
         """The steps before the student learns from teachers.
 

@@ -54,8 +54,8 @@ class RunClock:
         """The progress that the last exchange stands for. Signs of life leave it as it is."""
         self.num_exchanges = self.num_put_off = 0
         """Those of this launch."""
-        self.stalled_step: int | None = None
-        """The first step after the ranks have learnt that the validation loss has stopped falling."""
+        self.burn_in_end: int | None = None
+        """See `note_round`."""
         self._shortest: dict[str, float] = {}  # outlasts a teacher's connection
         self._first = 0.0  # the progress at the first exchange
         self._stretched = 0.0  # the last interval, if its exchange was put off
@@ -68,13 +68,16 @@ class RunClock:
         """The steps of the whole run."""
         return self._length_of(step) or ASSUMED_EXCHANGES * self._config.exchange_interval_steps
 
-    def known_length(self, step: int) -> float | None:
-        """The `length`, unless it is assumed."""
-        return self._length_of(step)
-
     def burn_in_steps(self, step: int) -> int:
         """The steps of the site's burn-in, as far as that is known after `step` updates."""
-        return self._config.burn_in_of(self._length_of(step), self.stalled_step)
+        return self._config.burn_in_of(self._length_of(step), self.burn_in_end)
+
+    def note_round(self, step: int, *, has_stalled: bool) -> None:
+        """Call this after each round of agreement. A default burn-in ends with the next update if the validation loss
+        `has_stalled`, since the run may stop soon. It also ends once the site is level with a teacher that waits for it."""
+        is_level = any(told.progress <= self.progress(step) for told in self.told.values())
+        if (has_stalled or is_level) and step < self.burn_in_steps(step):
+            self.burn_in_end = step + 1
 
     def progress(self, step: int) -> float:
         """The fraction of the run that is done after `step` updates."""
@@ -232,9 +235,10 @@ class RunClock:
 
     def is_far(self, teacher: str, lead: float, step: int) -> bool:
         """Whether weights with this `lead` are from another stage of training. The run may be nearly over, whatever its
-        length. So half of the progress so far is far, too."""
-        half = (self.progress(step) - min(lead, 0.0)) / 2
-        return abs(lead) > self.far(teacher, step, min(FAR, half))
+        length. So a large share of the progress so far is far, too. Sites that keep no pace often differ by half."""
+        share = 0.5 if teacher in self.paces else 0.75
+        of_progress = share * (self.progress(step) - min(lead, 0.0))
+        return abs(lead) > self.far(teacher, step, min(FAR, of_progress))
 
 
 def _early(usual: float, shortest: float, progress: float) -> float:

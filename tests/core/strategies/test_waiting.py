@@ -44,7 +44,10 @@ TRUTH = torch.randn(8, 3, generator=torch.Generator().manual_seed(0))
 
 
 class Student:
-    def __init__(self, join: Join, num_steps: int, seed: int, planned_steps: int | None) -> None:
+    def __init__(
+        self, join: Join, num_steps: int, seed: int, planned_steps: int | None, logged: Mapping[int, float]
+    ) -> None:
+        self.logged = logged
         with torch.random.fork_rng():
             torch.manual_seed(seed)
             self.model = nn.Linear(8, 3)
@@ -65,12 +68,14 @@ class Student:
         self.optimizer.step()
         self.optimizer.zero_grad()
         self.codistiller.step()
+        if (loss := self.logged.get(self.codistiller.num_steps)) is not None:
+            self.codistiller.log(val_loss=loss)
         return True
 
 
 class Run:
     """Sites on a ring, whose `lengths` are given by their names. Each `plans` so many times its steps. The uplinks of the
-    `thin` ones have `mbit`."""
+    `thin` ones have `mbit`. Site a logs the validation losses that `logged` has for its steps."""
 
     def __init__(
         self,
@@ -82,6 +87,7 @@ class Run:
         plans: float = 1.0,
         mbit: float | None = None,
         thin: str = "abcd",
+        logged: Mapping[int, float] | None = None,
         **keys: Any,
     ) -> None:
         self._events: dict[str, list[tuple[float, Event]]] = defaultdict(list)
@@ -90,7 +96,11 @@ class Run:
         Copies(
             build_topology("ring" if len(lengths) > 2 else "pair", [*lengths]),
             lambda name, join: Student(
-                join, lengths[name], own_seeds * ord(name), round(plans * lengths[name]) or None
+                join,
+                lengths[name],
+                own_seeds * ord(name),
+                round(plans * lengths[name]) or None,
+                (name == "a" and logged) or {},
             ),
             codistillation=CodistillationConfig(**config | keys),
             step_time_s=step_time_s,

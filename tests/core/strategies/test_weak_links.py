@@ -128,6 +128,19 @@ def test_a_run_that_stops_early_has_exchanged_and_is_told() -> None:
     assert "160 of 20000" in warned.why and "num_steps=" in warned.why
 
 
+def test_a_site_whose_loss_rises_ends_the_burn_in_of_those_that_it_waits_for() -> None:
+    keys = {"averaging_share": 0.0, "weight": 1.0, "wait_s": 600.0}
+    run = Run({"a": 60, "b": 60}, STEP_S, plans=100, logged={4: 2.0, 8: 1.5, 12: 1.6}, **keys)
+    assert run.published("a")[0] == 14 and run.published("b")[0] <= 18
+    assert min(len(run.told(name, TeacherSwapped)) for name in "ab") >= 5
+    assert run.waited_s("a") + run.waited_s("b") <= 10 * STEP_S
+
+
+def test_a_run_that_stops_early_on_a_weak_link_is_told_why_it_has_few_exchanges() -> None:
+    [warned] = Run({"a": 60, "b": 60}, STEP_S, plans=100, mbit=WEAK, wait_s=600.0).told("a", WorkerWarned)
+    assert "60 of 6000" in warned.why and "links" in warned.why
+
+
 def test_a_file_that_sets_its_interval_gets_no_early_exchanges() -> None:
     run = Run({"a": 60, "b": 60}, plans=100, exchange_interval_steps=50, min_exchanges=30, wait_s=600.0)
     assert run.published("a")[:3] == [1, 50, 60]
@@ -142,7 +155,11 @@ def test_a_run_that_goes_on_far_beyond_its_length_is_told_once() -> None:
 def test_untrained_weights_are_far_behind_however_long_the_run_was_planned(wait_s: float) -> None:
     clock = RunClock(CodistillationConfig(wait_s=wait_s, burn_in_steps=0), lambda _step: 1e6, lambda: 0.0)
     clock.note_paces({"b": Pace(1e-6, 1e-6, 1e-6, 1e-6, False)} if wait_s else {})
-    assert [clock.is_far("b", clock.lead("b", theirs, 1000), 1000) for theirs in (1, 900)] == [True, False]
+    assert [clock.is_far("b", clock.lead("b", theirs, 1000), 1000) for theirs in (1, 400, 900)] == [
+        True,
+        wait_s > 0,
+        False,
+    ]
 
 
 def test_exchanges_go_on_when_the_run_turns_out_to_be_longer() -> None:

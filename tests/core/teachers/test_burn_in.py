@@ -92,7 +92,7 @@ def _pair_that_logs(events: list[Event], **table: Any) -> list[Codistiller]:
     ("losses", "table", "expected"),
     [
         ([2.0, 1.5, 1.6, 1.7, 1.8], {}, 14),
-        ([2.0, 1.5, 1.5, 1.5, 1.5], {}, 14),
+        ([2.0, 1.5, 1.5, 1.5, 1.5], {}, None),
         ([2.0, 1.5, 1.4, 1.3, 1.2], {}, None),
         ([2.0, 1.5, math.nan, 1.3, 1.2], {}, None),
         ([2.0, 1.5, 1.6, 1.7, 1.8], {"burn_in_steps": 200}, None),
@@ -108,8 +108,9 @@ def test_a_default_burn_in_ends_before_a_script_stops_early(
             if site.loss(site.context.model(inputs), inputs) > 0:
                 taught.add(site.num_steps)
             site.step()
-        for _, site in itertools.product(range(2), sites):  # a repeated figure is no stall
+        for site in sites:
             site.log(val_loss=loss)
+            site.log(val_loss=loss - 0.5)  # of easier data
     planned = [event.num_steps for event in events if isinstance(event, BurnInPlanned)]
     assert planned == ([expected] * 2 if expected else [])
     assert (expected <= min(taught) <= expected + 3) if expected else not taught
