@@ -246,13 +246,14 @@ def test_waits_at_every_exchange_do_not_flood_the_log() -> None:
     paced = [TeachersAwaited(50, RING, "pace", 600.0), WaitEnded(50, 2.0, [])] * 30
     start = [
         *(TeachersAwaited(1, names, "start", 600.0) for names in (RING, ["tokyo"])),
+        TeachersAwaited(1, ["tokyo"], "keyframe", 600.0),
         WaitEnded(1, 600.2, ["tokyo"]),
     ]
     for event in (*LAUNCH, *start, *paced):
         view.update("run", "berlin", to_record(event))
     told = stream.getvalue()
     assert told.count("to start, or until 600 s") == told.count("goes on without tokyo") == 1
-    assert "catch up" not in told
+    assert told.count("slow link") == 1 and "catch up" not in told
 
 
 def test_a_neighbour_is_shown_by_its_progress_and_never_past_its_last_step() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -117,6 +118,12 @@ def test_a_default_burn_in_ends_before_a_script_stops_early(
     resumed = _pair_that_logs([], **table)[0]
     resumed.load_state_dict(sites[0].state_dict())
     assert resumed.context.burn_in_steps(20) == (expected or 200)
+
+
+def test_the_state_of_0_8_0_keeps_the_end_of_its_burn_in() -> None:
+    site = _pair_that_logs([])[0]
+    site.load_state_dict(torch.load(Path(__file__).with_name("stored-burn-in-0.8.0.pt"), weights_only=True))
+    assert (site.num_steps, site.context.burn_in_steps(16)) == (16, 14)
 
 
 def test_what_only_the_first_mixture_costs_does_not_put_off_later_fits(
