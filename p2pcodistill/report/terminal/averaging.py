@@ -48,8 +48,11 @@ def left_out_in_words(left: TensorsLeftOut) -> str:
 def adoption_in_words(adopted: WeightsAdopted) -> str:
     """Why a site has taken a neighbour's weights."""
     loss, own = adopted.loss, adopted.student_loss
-    is_better = loss is not None and own is not None and loss < own
-    why = f"whose loss is {loss:.3f} against its own {own:.3f}" if is_better else "to have the same start"
+    why = "to have the same start"
+    if loss is not None and own is not None and loss < own:
+        why = f"whose loss is {loss:.3f} against its own {own:.3f}"
+    elif loss is not None and own is not None and 0 < 2 * own < loss:
+        why += f". Its loss rises from {own:.3f} to {loss:.3f}, which a common seed avoids"
     return f"replaces its weights with those of {named(adopted.teacher)}, {why}"
 
 

@@ -29,6 +29,7 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsKept,
     WorkerWarned,
 )
+from p2pcodistill.report.terminal.averaging import adoption_in_words
 from p2pcodistill.simulation.board import MemoryBoard
 
 Kind = TypeVar("Kind")
@@ -223,17 +224,29 @@ def test_a_validation_that_raises_on_a_neighbours_weights_refuses_them() -> None
     assert site.told(WeightsKept) and not site.told(WeightsAveraged)
 
 
-def test_a_site_that_came_with_a_trained_model_keeps_it_from_a_worse_one() -> None:
+@pytest.mark.parametrize(("excess", "adopts"), [(0.3, False), (0.15, True)])
+def test_a_site_keeps_a_trained_model_from_a_worse_one_but_not_the_lead_of_one_update(
+    excess: float, adopts: bool
+) -> None:
     board, trained = MemoryBoard(), network()
     trained.load_state_dict(alone("a").model.state_dict())
     ahead = Site(board, "b", "", model=network(1))
     train(120, ahead)
     own = trained[0].weight.detach().clone()
     site = Site(
-        board, "a", "b", model=trained, validate=lambda model: 1 + 0.3 * ((model[0].weight - own).norm() > 1)
+        board,
+        "a",
+        "b",
+        model=trained,
+        validate=lambda model: 1 + excess * ((model[0].weight - own).norm() > 1),
     )
     train(10, site)
-    assert site.codistiller.teacher_versions and not site.told(WeightsAdopted)
+    assert site.codistiller.teacher_versions and bool(site.told(WeightsAdopted)) == adopts
+
+
+def test_a_costly_adoption_is_told_with_its_losses() -> None:
+    cheap, costly = (adoption_in_words(WeightsAdopted(7, "b", 1, 7, 2.2, own)) for own in (2.1, 0.09))
+    assert "seed" not in cheap and "0.090 to 2.200" in costly and "seed" in costly
 
 
 @pytest.mark.parametrize(

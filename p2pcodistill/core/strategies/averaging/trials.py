@@ -44,8 +44,8 @@ RECOVERY_STEPS = 10
 """A mean may cost accuracy for a few steps. If training ends within so many, the student may go back to before it."""
 MAX_DISTANCE_RATIO = 3.0
 """Sound sites are hardly further from each other than from their start. This is how much further a teacher may be."""
-START_MARGIN = 0.1
-"""Untrained networks differ in their loss by about this fraction."""
+START_MARGIN = 0.2
+"""After one update each on skewed labels, new networks differ in their loss by up to about this fraction."""
 _ADOPTIONS = (Action.ADOPT, Action.ADOPT_IF_BETTER)
 
 
