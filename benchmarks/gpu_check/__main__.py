@@ -111,7 +111,8 @@ def main(arguments: Sequence[str]) -> int:
 def _conclude(has_passed: Mapping[str, bool]) -> int:
     failed = [name for name in has_passed if not has_passed[name]]
     which = f" These have not: {', '.join(failed)}" if failed else ""
-    print(f"{len(has_passed) - len(failed)} of {len(has_passed)} checks have passed.{which}", file=sys.stderr)
+    told = f"{len(has_passed) - len(failed)} of {len(has_passed)} checks have passed.{which}"
+    print(told if has_passed else "No check has run: --tiny tries them on the CPU.", file=sys.stderr)
     return 1 if failed else 0
 
 
