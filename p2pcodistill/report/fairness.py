@@ -34,15 +34,23 @@ def obstacles(site: str, together: ArmResult, alone: ArmResult, outcome: str) ->
     counted = together.sites.keys() & alone.sites.keys() if together.has_global_model else {site}
     num_ours, num_lone = (sum(arm.sites[name].num_steps for name in counted) for arm in (together, alone))
     despite = "better" if num_ours < num_lone else "worse"
-    if min(num_ours, num_lone) < MIN_STEPS_RATIO * max(num_ours, num_lone) and not outcome.endswith(despite):
+    is_unlike = min(num_ours, num_lone) < MIN_STEPS_RATIO * max(num_ours, num_lone)
+    has_stopped_early = not together.has_global_model and all(map(_has_levelled_off, (ours, lone)))
+    if is_unlike and not (has_stopped_early or outcome.endswith(despite)):
         yield (
             f"training took {num_ours} steps together, and {num_lone} alone: end it by steps or tokens, and not by "
-            "time or early stopping"
+            "time. With early stopping, log val_loss after each epoch"
         )
     if not (ours.has_result and lone.has_result):
         yield "the final model was not validated: call codistiller.finish() after the last step"
     elif any(run.evaluations[-1][0] < run.num_steps / 2 for run in (ours, lone)):
         yield "the last validation was in the first half of the training: log val_loss after the last step, too"
+
+
+def _has_levelled_off(run: SiteHistory) -> bool:
+    """Whether the loss had stopped falling before the end. A final mean may have lowered the last one."""
+    losses = [loss for _, loss in run.evaluations]
+    return any(len(each) > 1 and min(each[:-1]) <= each[-1] for each in (losses, losses[:-1]))
 
 
 def is_score(own: Sequence[SiteHistory], of_script: Sequence[SiteHistory]) -> bool:

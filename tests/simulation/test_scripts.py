@@ -365,6 +365,9 @@ def swapped(step: int) -> TeacherSwapped:
         (events(1, held_out="a"), events(2, held_out="b"), "unknown", "other rows"),
         (events(2), events(2, 1), "unknown", "200 alone"),
         (events(1), events(2, 2), "better", "better"),
+        (events(3, 2, 4, 2), events(3, 2, 1.5, 1, 1.2, 1), "worse", "worse"),  # both restore their best epoch
+        (events(3, 2, 2.1, 2.2, 2.1, 1), events(3, 2, 4, 2), "better", "better"),  # a final mean has helped
+        (events(3, 2.5, 2), events(3, 2, 1.5, 1, 1.2, 1), "unknown", "600 alone"),
         (taught() + events(1), events(1), "unknown", "nothing was learnt"),
         (taught(0) + events(1), events(1), "tie", "tied"),
         (taught(0) + events(1), events(2), "unknown", "chance"),
