@@ -33,6 +33,8 @@ MAX_TOLD_SAMPLES = 4
 METADATA = "p2pcodistill.note"
 """Name of the bytes that describe a contribution to a global model. They are no part of the schema either."""
 MAX_METADATA_BYTES = 1 << 18
+DRAFT_ROUNDING = 2.0**-11
+"""The relative error of a weight in fp16, at most."""
 FROZEN = "p2pcodistill.frozen."
 """Begins the name of an empty tensor. The rest is the digest of the frozen weights, which do not travel."""
 PREDICTIONS = "shared_predictions_"
@@ -174,7 +176,8 @@ class Snapshot:
     not parameters. `tolerances` has the rms error that students' copies of a parameter may have, where that is limited.
     `copied` are the events that end copying from GPUs, which goes on in the background: see `wait`. `base_tag` travels in
     the tensor `START`, if that is added. `format_version` is one of frames that all its receivers are known to read.
-    If it `fits_links`, its frame is made as coarse as slow links need.
+    If it `fits_links`, its frame is made as coarse as slow links need. If it `is_draft`, it has learnt next to nothing, so its
+    tolerances only say how exact later frames have to be: its keyframe may have `DRAFT_ROUNDING`.
     """
 
     step: int
@@ -186,6 +189,7 @@ class Snapshot:
     base_tag: BaseTag | None = None
     format_version: int | None = None
     fits_links: bool = True
+    is_draft: bool = False
 
     def wait(self) -> None:
         """Wait until the tensors have their values."""

@@ -25,6 +25,8 @@ this, a site keeps to its plan. It may wait for them for `GRACE_S` in all, and f
 GRACE_S, GRACE_SHARE = 3.0, 0.01
 MIN_AVERAGED_BITS = 1
 """For each weight. Coarser frames would leave out most of what a site has learnt, and a mean with them would undo steps."""
+OVERDUE_S = 600.0
+"""An exchange that has not been completed within `wait_s`, or else within this time, may never be."""
 _PACES_PER_INTERVAL = 4
 
 
@@ -49,8 +51,9 @@ class Deliveries:
         self.is_quick = True
         """See `QUICK_S`."""
         self.used_grace_s = 0.0
+        self._is_overdue = False
         # Only rank 0 uses the following.
-        self._began_s = self._now_s()
+        self._began_s = self._exchanged_s = self._now_s()
         self._announced: dict[str, list[tuple[Version, float]]] = defaultdict(list)  # with their progress
         self._busy_s = self._last_busy_s = 0.0  # the time of transfers, in this exchange and the one before
         self._seen_busy_s: float | None = None
@@ -65,7 +68,7 @@ class Deliveries:
         is_round = self._rounds.is_impatient or agreement_is_due(self._config, step)
         if not clock.is_put_off or self._ranks.world_size == 1 or is_round:
             self.look(step)
-        if not self.is_complete and clock.may_put_off(step):
+        if not self.is_complete and clock.may_put_off(step, is_overdue=self._is_overdue):
             clock.is_put_off = True
             return False
         return True
@@ -85,6 +88,7 @@ class Deliveries:
 
         A weak link first makes exchanges rarer. Frames get coarser if they would miss the floor, or take longer than the
         site has trained so far: the run may stop early, and its first steps say little about its speed."""
+        self._exchanged_s = self._now_s()
         if self._exchange is not None and step_s is not None:
             interval = max(self._clock.usual_interval(step), 1 / self._config.fewest_exchanges)
             num_steps = min(interval * self._clock.length(step), step)
@@ -100,7 +104,10 @@ class Deliveries:
         has_grace = self.used_grace_s < GRACE_S + GRACE_SHARE * (self._now_s() - self._began_s)
         is_quick = has_grace and max(self._busy_s, self._last_busy_s) < QUICK_S
         paces = self._exchange.links().paces if self._config.wait_s else {}
-        pending, self.is_quick, paces = self._ranks.broadcast_object([pending, is_quick, {**paces}])
+        is_overdue = self._now_s() - self._exchanged_s >= (self._config.wait_s or OVERDUE_S)
+        pending, self.is_quick, self._is_overdue, paces = self._ranks.broadcast_object(
+            [pending, is_quick, is_overdue, {**paces}]
+        )
         self.num_completed.update({*self.pending} - {*pending})
         self.pending = pending
         self._clock.note_paces({name: pace for name in paces if (pace := Pace.decode(paces[name]))})

@@ -129,7 +129,8 @@ class Publisher:
             yield self._model
 
     def _marked(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
-        start = self._start
+        """Sites that wait begin with an exchange after one update, and stand still for its keyframes."""
+        start, snapshot = self._start, replace(snapshot, is_draft=snapshot.step == 1 and not is_last)
         return start.mark(snapshot, is_last=is_last) if self._tells_start else start.limit_error(snapshot)
 
     def _placed(self, snapshot: Snapshot) -> Snapshot:

@@ -158,10 +158,15 @@ class OwnFragments:
         """The next frame of a fragment. `limit_bytes` is for all fragments together."""
         layout, encoder, held = self._layout, self._encoders[index], self._snapshots[step]
         tensors = {name: held.tensors[name] for name in layout.fragments[index]}
-        snapshot = Snapshot(frame_step, tensors, dict(layout.schema_of(index).aliases), self._buffers)
+        snapshot = Snapshot(step, tensors, dict(layout.schema_of(index).aliases), self._buffers)
         limited = held if self._limit_error is None else self._limit_error(snapshot)
-        # Whoever reads series also reads this version.
-        snapshot = replace(snapshot, tolerances=limited.tolerances, format_version=RAW_CODES_VERSION)
+        snapshot = replace(
+            snapshot,
+            step=frame_step,
+            tolerances=limited.tolerances,
+            is_draft=limited.is_draft,
+            format_version=RAW_CODES_VERSION,  # whoever reads series also reads this version
+        )
         if limit_bytes is not None:
             encoder.limit(math.ceil(limit_bytes * layout.sizes[index] / sum(layout.sizes)))
         with self._stream.beside_training(tensors):

@@ -138,12 +138,14 @@ class RunClock:
     def _slot(self, progress: float, step: int) -> float:
         return _slot_of(progress, self.planned_interval(step))
 
-    def may_put_off(self, step: int) -> bool:
-        """A neighbour that never confirms a checkpoint must not keep them from all others. A site only trains past
-        its floor once it has given such a neighbour up."""
+    def may_put_off(self, step: int, *, is_overdue: bool) -> bool:
+        """A neighbour that never confirms a checkpoint must not keep them from all others. So a site publishes anyway
+        when its steps have doubled, if the last exchange `is_overdue` or a third of the run ago. It only trains past its
+        floor once it has given such a neighbour up."""
         if self.published is None or (self.is_put_off and self.is_at_floor(step - 1)):
             return False
-        return self.is_at_floor(step) or self.progress(step) < self.published + max(1 / 3, self.published)
+        patience = max(0.0 if is_overdue else 1 / 3, self.published)
+        return self.is_at_floor(step) or self.progress(step) < self.published + patience
 
     def is_at_floor(self, step: int) -> bool:
         """Whether a site that waits would get too few exchanges if it trained on without the next."""

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from p2pcodistill import CodistillationConfig
 from p2pcodistill.core.checkpoint.codec.rate import LinkBudget
 from p2pcodistill.core.checkpoint.position import Pace
+from p2pcodistill.core.codistill import deliveries
 from p2pcodistill.core.gossip import messages
 from p2pcodistill.core.gossip.fetching.transfers import Transfers
 from p2pcodistill.core.gossip.pacing import Pacing
@@ -117,6 +118,14 @@ def test_a_student_that_confirms_nothing_cannot_end_the_exchange(
     run = Run(PAIR, STEP_S, wait_s=wait_s, exchange_interval_steps=5)
     assert len([step for step in run.published("a") if 30 < step < 150]) >= (10 if wait_s else 2)
     assert run.waited_s("a") <= 2 * wait_s
+
+
+@pytest.mark.parametrize("wait_s", [0.0, 6.0])
+def test_nor_can_it_in_a_run_that_stops_early(wait_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Transfers, "is_fetching", lambda _self, origin: origin == "a")
+    monkeypatch.setattr(deliveries, "OVERDUE_S", 6.0)
+    run = Run(PAIR, STEP_S, plans=100, wait_s=wait_s, exchange_interval_steps=5)
+    assert 2 <= len([step for step in run.published("a") if 30 < step < 150]) <= 3
 
 
 def test_a_run_that_stops_early_has_exchanged_and_is_told() -> None:

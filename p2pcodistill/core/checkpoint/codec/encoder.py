@@ -212,7 +212,9 @@ class FrameEncoder:
             for name, source in sources.items()
         }
         coded = self._find_int8(snapshot, tensors, threads)
-        checksums = self._cast(snapshot, tensors, [name for name in tensors if name not in coded], threads)
+        drafted = self._draft(snapshot, tensors)
+        plain = [name for name in tensors if name not in coded and name not in drafted]
+        checksums = self._cast(snapshot, tensors, plain, threads)
         dtypes = {name: source.dtype for name, source in sources.items()}
         entries = [
             _entry(name, dtypes[name], tensors[name], INT8 if name in coded else EXACT) for name in dtypes
@@ -223,7 +225,8 @@ class FrameEncoder:
         ]
         writer = FrameWriter(sink)
         write_entries(writer, entries, jobs, threads)
-        checksums |= zip(coded, checksum_each(coded.values(), threads), strict=True)
+        rounded = coded | drafted
+        checksums |= zip(rounded, checksum_each(rounded.values(), threads), strict=True)
         checksum = combine_checksums(checksums[name] for name in tensors)
         reference = Reference(snapshot.step, tensors, dtypes, snapshot.aliases, checksum)
         writer.finish(reference.step, None, reference.checksum, reference.aliases)
@@ -346,6 +349,22 @@ class FrameEncoder:
             name: wires[name]
             for name, largest in _largest_by_name(narrow, threads).items()
             if self._choose_wire_dtype(snapshot, name, check_finite(name, largest)) == torch.float16
+        }
+
+    def _draft(self, snapshot: Snapshot, wires: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Fill and return those of a draft's `wires` that are only fp32 for the sake of later frames. They get values of
+        fp16, whose spare bits compress to nothing. Raises NonFiniteError."""
+        if not snapshot.is_draft or self._config.keyframe == "fp32":
+            return {}
+        wide = {
+            name: wire
+            for name, wire in wires.items()
+            if wire.dtype == torch.float32 and is_codable(snapshot, name)
+        }
+        return {
+            name: wire.copy_(snapshot.tensors[name].half())
+            for name, wire in wide.items()
+            if largest_magnitude(name, snapshot.tensors[name]) <= _LARGEST[torch.float16]
         }
 
     def _cast(

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import tells_last
 from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.snapshot import DRAFT_ROUNDING
 from p2pcodistill.core.strategies.averaging.moves import (
     Move,
     Origin,
@@ -256,7 +257,8 @@ class MeanTrials:
             own = floats_of(self._student)
             distance, size = distance_and_size(own, theirs, weights, self._ranks)
             travelled = self._link.start.distance_to(self._student.read(), weights)
-            limits = [(distance, min(size, MAX_DISTANCE_RATIO * max(1.0, version.step / step) * travelled))]
+            explained = MAX_DISTANCE_RATIO * max(1.0, version.step / step) * travelled + DRAFT_ROUNDING * size
+            limits = [(distance, min(size, explained))]
             if buffers := [name for name in theirs if name in self._buffers]:
                 limits.append(distance_and_size(own, theirs, buffers, self._ranks))
         return self._ranks.min_max(not all(found < limit or found == 0 for found, limit in limits))[1] > 0
