@@ -363,6 +363,51 @@ def test_finish_keeps_the_best_of_three(best: float) -> None:
     torch.testing.assert_close(site.model[0].weight, wanted, rtol=0, atol=5e-4)
 
 
+@pytest.mark.parametrize("is_better", [True, False])
+def test_finish_also_tries_the_last_weights_of_a_neighbour_with_another_start(is_better: bool) -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", "b"), Site(board, "b", "", model=network(1))
+    train(9, site, other)
+    other.codistiller.publish()
+    wanted, tried = (other if is_better else site).model[0].weight.detach().clone(), []
+
+    def distance() -> float:
+        tried.append(float((site.model[0].weight.detach() - wanted).norm()))
+        return tried[-1]
+
+    while site.codistiller.ending.combine(distance, site.num_steps) is None:
+        pass
+    torch.testing.assert_close(site.model[0].weight, wanted, rtol=0, atol=5e-4)
+    assert len(tried) == 2, "their mean is no model"
+    assert (
+        site.codistiller.context.link.start.is_same(site.codistiller.context.teachers.teachers["b"].start)
+        == is_better
+    )
+
+
+@pytest.mark.parametrize(("num_steps", "is_told"), [(14, True), (60, False)])
+def test_a_site_that_stops_soon_after_a_copy_has_set_it_back_is_told(num_steps: int, is_told: bool) -> None:
+    board = MemoryBoard()
+    sites = [
+        Site(board, name, other, model=network(ord(name)), shift=ord(name), length=12000)
+        for name, other in ("ab", "ba")
+    ]
+    train(num_steps, *sites)
+    [site] = [each for each in sites if each.told(WeightsAdopted)]
+    site.codistiller.ending.combine(lambda: 1.0, num_steps)
+    assert any("same seed" in each.why for each in site.told(WorkerWarned)) == is_told
+
+
+def test_the_rounding_of_a_first_keyframe_is_not_taken_for_divergence() -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", "b"), Site(board, "b", "")
+    site.optimizer.param_groups[0]["lr"] = other.optimizer.param_groups[0]["lr"] = 1e-5  # as in a warm-up
+    with torch.no_grad():
+        other.model[0].weight.copy_(other.model[0].weight.half())
+    train(15, site, other)
+    assert [each.chosen_by for each in site.told(WeightsAveraged)] == ["rule"]
+
+
 @pytest.mark.parametrize("is_score", [True, False])
 def test_an_f1_that_noise_beats_at_first_is_checked_again_before_it_chooses(is_score: bool) -> None:
     def validate(model: nn.Module) -> float:

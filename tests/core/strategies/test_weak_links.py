@@ -6,6 +6,7 @@ import itertools
 import math
 import re
 import struct
+from typing import BinaryIO
 
 import pytest
 from core.strategies.test_waiting import Run
@@ -13,8 +14,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pcodistill import CodistillationConfig
+from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.core.checkpoint.codec.rate import LinkBudget
 from p2pcodistill.core.checkpoint.position import Pace
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill import deliveries
 from p2pcodistill.core.gossip import messages
 from p2pcodistill.core.gossip.fetching.transfers import Transfers
@@ -76,6 +79,18 @@ def test_a_long_wait_for_the_first_checkpoint_is_blamed_on_the_link() -> None:
         waits = Run({"a": 5, "b": 5}, mbit=mbit, wait_s=600.0).told("a", TeachersAwaited)
         lines = [awaited_in_words(each, is_brief=True) for each in waits if each.step == 1]
         assert lines == ["waits for b to start", *(f"{each} over a slow link" for each in expected)]
+
+
+def test_only_the_checkpoint_of_the_first_update_is_a_draft(monkeypatch: pytest.MonkeyPatch) -> None:
+    drafts, encode = set(), FrameEncoder.encode
+
+    def note(encoder: FrameEncoder, snapshot: Snapshot, sink: BinaryIO) -> EncodedFrame:
+        drafts.add((snapshot.step, snapshot.is_draft))
+        return encode(encoder, snapshot, sink)
+
+    monkeypatch.setattr(FrameEncoder, "encode", note)
+    Run({"a": 4, "b": 4})
+    assert sorted(drafts)[:3] == [(1, True), (2, False), (3, False)]
 
 
 @pytest.mark.parametrize("plans", [1, 100])

@@ -1,8 +1,8 @@
 """After the last step, a site keeps the best on its held-out data: its own weights, or their mean with its teachers' last.
 
 One such mean often gains once more, since it averages out what each site has learnt by heart. With "auto", the last weights
-of each teacher are candidates, too. So are the site's own from before a mean of the very last steps, which left no time to
-recover.
+of each teacher are candidates, too, also if they have another start: a run may stop before the sites have agreed on one.
+So are the site's own from before a mean of the very last steps, which left no time to recover.
 
 Weights are changed in place, tensor by tensor, and what may have to be restored waits on the host.
 """
@@ -28,6 +28,8 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsAdopted,
     WeightsKept,
 )
+
+_OTHER_START = "started from other weights"
 
 
 class FinalMean:
@@ -62,9 +64,10 @@ class FinalMean:
             return None
         reasons = {name: self._why_not(name) for name in self._bank.teachers}
         names = [name for name, why in reasons.items() if not why]
+        has_mean = any(map(self._trials.is_like, names))
         has_changed = (bool(names) or self._trials.recent is not None) and self._choose(names, evaluate)
-        if not names:
-            why = "; ".join(f"{name} {why}" for name, why in reasons.items())
+        if not has_mean:
+            why = "; ".join(f"{name} {why or _OTHER_START}" for name, why in reasons.items())
             self._report(FinalMeanTried(self._num_steps, [], None, None, False, why))
         return has_changed
 
@@ -86,8 +89,8 @@ class FinalMean:
 
     def _why_never(self, name: str) -> str:
         """Why it is no use to wait for later weights of this loaded teacher; empty if it is."""
-        if not self._trials.is_like(name):
-            return "started from other weights"
+        if not (self._trials.is_like(name) or self._trials.may_adopt(name)):
+            return _OTHER_START
         if name in self._limits.expired:
             return "is too old by now, or not trusted any more"
         return (
@@ -120,7 +123,8 @@ class FinalMean:
                 self._report(WeightsKept(step, recent.teacher, *recent.version, why))
                 own, own_loss = self._copy_to_host(), loss
         # The teachers of each candidate, and whether the student is part of it.
-        candidates = [(names, True)] if names else []
+        alike = [name for name in names if self._trials.is_like(name)]
+        candidates = [(alike, True)] if alike else []
         candidates += [([name], False) for name in names if self._trials.is_auto]
         # The candidate's running statistics suit sites with like data, and the student's own suit unlike ones.
         losses = {}
@@ -140,12 +144,14 @@ class FinalMean:
             if not has_own:
                 version = self._bank.versions[teachers[0]]
                 self._report(WeightsAdopted(step, teachers[0], *version, losses[best], own_loss))
-        if names and math.isnan(own_loss):
+            if teachers[0] not in alike:
+                self._link.start.adopt(self._bank.teachers[teachers[0]].start, self._student.read())
+        if alike and math.isnan(own_loss):
             why = "its validation gives no number (NaN) to choose by"
             self._report(FinalMeanTried(step, [], None, None, False, why, is_skipped=True))
-        elif names:
+        elif alike:
             loss = min(loss for (index, _), loss in losses.items() if index == 0)
-            self._report(FinalMeanTried(step, names, loss, own_loss, best is not None and best[0] == 0))
+            self._report(FinalMeanTried(step, alike, loss, own_loss, best is not None and best[0] == 0))
         best_loss = own_loss if best is None else losses[best]
         if not best_loss < first_loss:
             return False

@@ -81,6 +81,7 @@ class Averaging(Strategy):
         assert self._trials is not None, "it has an ending"
         if self._final_mean is None:
             self._trials.stop()
+            self._trials.after_training(step)
             self._trials.origins.forget_snapshots()
             self._final_mean = FinalMean(self._context, self._trials, num_steps=step)
         return self._final_mean.poll(evaluate)

@@ -87,6 +87,7 @@ class MeanTrials:
         self.validation = MoveValidation(context)
         self._trial: _Proposal | None = None
         self._first_loss: float | None = None  # of the weights that the student came with
+        self._setback: tuple[str, int] | None = None  # the last adoption that was not for the better
         self._early: dict[str, float] = {}  # the student's last exchange when these came early
         self._exchanges: dict[str, float | None] = {}  # that of each teacher's last checkpoint
         self._tried_steps = dict.fromkeys(self._bank.teachers, -1)
@@ -147,6 +148,21 @@ class MeanTrials:
         self._link.start.reconsider(told)
         teacher.is_averaged = self._link.start.is_same(told)
         return teacher.is_averaged
+
+    def may_adopt(self, name: str) -> bool:
+        """Whether the student could come to share the start of this teacher."""
+        return not self._why_never(name)
+
+    def after_training(self, step: int) -> None:
+        """Call this once. Weights that were given up in time for the planned run may have been given up late in the real
+        one, and the rise of the loss may even have stopped it."""
+        name, at = self._setback or ("", 0)
+        if at > 2 * YOUNG_UNTIL * step:
+            self._judge.warn(
+                "setback",
+                f"this site gave up its weights for those of {name} at step {at}, and training ended at step "
+                f"{step}, maybe because that raised its loss: give all sites the same seed or pretrained model",
+            )
 
     # --- when a checkpoint counts ----------------------------------------------------------------------------------------
 
@@ -352,6 +368,8 @@ class MeanTrials:
             move.add_to(state)
             self.trained.note_move(state, move.theirs)
         if proposal.action in _ADOPTIONS:
+            if loss is not None and own_loss is not None and loss >= own_loss:
+                self._setback = name, step
             self._begin_anew(proposal, loss if chosen_by == "validation" else None)
             self._report(WeightsAdopted(step, name, *version, loss, own_loss))
         else:
