@@ -378,6 +378,26 @@ def test_lightning_ends_with_the_global_model_in_the_module_and_its_last_checkpo
     ]
 
 
+@pytest.mark.parametrize(("num_epochs", "told"), [(2, (8, 12)), (3, (10, 18))])
+def test_the_members_learn_the_length_that_lightning_really_has(
+    members: Members, tmp_path: Path, num_epochs: int, told: tuple[int, int]
+) -> None:
+    for _ in range(2):  # the second launch only comes for the end
+        members.start("berlin", own_model_share=0)
+        callbacks = [
+            lightning_integration.Codistillation(),
+            lightning.pytorch.callbacks.GradientAccumulationScheduler({1: 3}),
+            lightning.pytorch.callbacks.ModelCheckpoint(tmp_path, save_last=True),
+        ]
+        trainer = lightning.Trainer(
+            max_epochs=num_epochs, callbacks=callbacks, accelerator="cpu", logger=False
+        )
+        torch.manual_seed(0)
+        trainer.fit(Adaptive(), rows := DataLoader(INPUTS, batch_size=4), rows, ckpt_path="last")
+        metadata = members.metadata_in("berlin")
+        assert (metadata.num_steps, metadata.work.first_steps) == told and metadata.done_share == 1
+
+
 def test_lightning_starts_from_what_the_module_loads_when_fitting_begins(
     members: Members, tmp_path: Path
 ) -> None:

@@ -680,6 +680,7 @@ class CoreCodistiller:
             num_steps: The updates that the site will make; None if they are unknown.
         """
         self._progress.plan(num_steps)
+        self._collaboration.plan_steps(self._planned_steps)
 
     def _count_from(self, step: int) -> None:
         self._num_steps = step

@@ -127,7 +127,7 @@ class GlobalModel(Collaboration):
         self._is_launched = self._began_at_zero = False
         self._has_begun = False
         """Whether the weights have been replaced by the global model, from which training begins."""
-        self._has_published_last = False
+        self._has_published_last = self._has_stalled = False
         self._due: frozenset[int] = frozenset()
         """The turns that wait for their exchange."""
         self._has_rest = False
@@ -150,6 +150,13 @@ class GlobalModel(Collaboration):
         self._budget_tokens = budget_of(self._config, local.num_tokens)
         self._num_steps = 0 if self._budget_tokens else steps_of(local.num_steps)
         self._class_counts = counts_of(local.class_counts) if self.wants_class_counts else None
+
+    def plan_steps(self, num_steps: int) -> None:
+        """The others learn of it at the next exchange."""
+        self._num_steps = num_steps or self._num_steps
+
+    def note_trend(self, *, has_stalled: bool) -> None:
+        self._has_stalled = has_stalled
 
     @property
     def rate_factor(self) -> float:
@@ -336,6 +343,7 @@ class GlobalModel(Collaboration):
         pending: list[int] = []
         if coordinator is not None:
             coordinator.collect()
+            self._tell_length(coordinator.member, interval, is_final=is_final)
             wants_importance = coordinator.member.wants_importance and not (is_final or via_rpc)
             pending = [*coordinator.correction.excess & turns]
         if is_collective:
@@ -369,6 +377,16 @@ class GlobalModel(Collaboration):
             read(weights.read, excess)
             if coordinator is not None and not coordinator.member.has_diverged:
                 coordinator.correction.subtract_global_model(excess)
+
+    def _tell_length(self, member: Member, interval: Interval, *, is_final: bool) -> None:
+        """Only at an exchange: members that compared other lengths than they have published could wait for each other.
+
+        A member that stops because its loss has stalled is done, and has not left early."""
+        num_steps = max(0, self._num_steps - self._first_step)
+        if is_final and self._has_stalled and (num_made := member.own.metadata.step + interval.num_steps):
+            member.plan(min(num_steps, num_made))
+        elif interval.num_steps:
+            member.plan(num_steps)
 
     def _sync(self, *, waits: bool = False) -> None:
         """Apply pending outer steps on all ranks. This is skipped while the background thread works, unless it `waits`."""

@@ -742,6 +742,12 @@ class Member:
         """Replace these fields of the metadata that the site publishes next."""
         self.own = replace(self.own, metadata=replace(self.own.metadata, **changes))
 
+    def plan(self, num_steps: int) -> None:
+        """Tell this length of the run from the next exchange on."""
+        first_steps = self.origin.empty.metadata.num_steps
+        work = replace(self.own.metadata.work, first_steps=first_steps if num_steps != first_steps else 0)
+        self.tell(num_steps=num_steps, work=work)
+
     def repeat(self, digest: str | None = None, recipe: str = "") -> None:
         """Publish the contribution again without compression; if given, with the `digest` and the `recipe` of the model that
         this site ends with."""

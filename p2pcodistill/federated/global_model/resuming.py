@@ -164,11 +164,14 @@ def resume(
         )
     if not metadata.step and unpublished is None:
         return begin(empty, replace(own, metadata=metadata), num_spent=num_spent), None
-    has_more_steps = now.num_steps > metadata.num_steps > 0 and not num_spent
+    # A launch that begins with the same plan as the last one knows less than that did in the end.
+    first_steps = metadata.work.first_steps or metadata.num_steps
+    is_same_plan = now.num_steps == first_steps
+    has_more_steps = now.num_steps > first_steps > 0 and not num_spent
     is_longer = has_more_steps or now.work.budget_tokens > metadata.work.spent_tokens
     metadata = replace(
         metadata,
-        num_steps=metadata.num_steps if num_spent else now.num_steps,
+        num_steps=metadata.num_steps if num_spent or is_same_plan else now.num_steps,
         interval_steps=now.interval_steps,
         class_rarities=metadata.class_rarities if now.class_rarities else b"",
         is_final=metadata.is_final and not is_longer,
@@ -178,6 +181,7 @@ def resume(
             spent_tokens=metadata.work.spent_tokens,
             usual_speeds=metadata.work.usual_speeds,
             cosine_floors=metadata.work.cosine_floors,
+            first_steps=metadata.work.first_steps if is_same_plan else 0,
         ),
     )
     return replace(own, metadata=metadata), unpublished

@@ -75,6 +75,8 @@ class Work:
     """Of its outer steps, if these are sparse."""
     serves_checkpoints: bool = False
     """With sparse steps: whether the others can fetch its sum, and so need not keep old steps."""
+    first_steps: _Count = 0
+    """The length that it has told at its start, if it has corrected that since; otherwise 0."""
 
     def after(self, interval: Interval) -> Work:
         """This work, and one more `interval`."""

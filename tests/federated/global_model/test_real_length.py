@@ -1,0 +1,98 @@
+"""Members go by the length that their runs turn out to have. They run in virtual time, and frames are late."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+import torch
+from federated.global_model.hospitals import NUM_STEPS, Run, Site, Student, train
+
+from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
+from p2pcodistill.federated.global_model.events import MembersGivenUp
+from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.resuming import resume
+from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.work import Work
+
+PLANNED_STEPS = 6000
+
+
+def member_of(run: Run, name: str) -> Member:
+    return run.students[name].codistiller.exchanging._coordinator.member
+
+
+def planning(lengths: Callable[[int], int]) -> Callable[[Student], None]:
+    """As a trainer, which has told `join` no length."""
+
+    def before_step(student: Student) -> None:
+        student.codistiller._progress._given_steps = None
+        student.codistiller.plan_steps(lengths(student.codistiller.num_steps))
+
+    return before_step
+
+
+@pytest.mark.parametrize("first_steps", [NUM_STEPS // 3, 10 * NUM_STEPS])
+def test_members_keep_pace_by_a_length_that_changes(first_steps: int) -> None:
+    changing = Site(before_step=planning(lambda step: first_steps if step < 15 else NUM_STEPS))
+    run = train(names="ab", sites={"a": changing}, step_time_s={"a": 0.02, "b": 0.1}, late_steps=2)
+    assert not run.of(MembersGivenUp, "a") + run.of(MembersGivenUp, "b") + run.differ()
+    published = {
+        name: [
+            (time_s, event)
+            for time_s, site, event in run.events
+            if site == name and event.name == "frame-published"
+        ]
+        for name in "ab"
+    }
+    fifth_s = {name: next(time_s for time_s, event in published[name] if event.step >= 50) for name in "ab"}
+    assert abs(fifth_s["a"] - fifth_s["b"]) < 2
+
+
+def test_a_length_is_only_compared_once_it_is_published() -> None:
+    seen = {}
+
+    def before_step(student: Student) -> None:
+        planning(lambda step: NUM_STEPS if step < 12 else 90)(student)
+        seen[student.codistiller.num_steps] = (
+            student.codistiller.exchanging._coordinator.member.own.metadata.num_steps
+        )
+
+    run = train(names="ab", sites={"a": Site(before_step=before_step)})
+    assert (seen[19], seen[20], member_of(run, "b").others["a"].num_steps) == (NUM_STEPS, 90, 90)
+
+
+@pytest.mark.parametrize(
+    ("losses", "is_done"),
+    [((2.0, 1.0, 1.2, 1.1), True), ((2.0, 1.0, 1.2, 0.9), False), ((), False)],
+    ids=["stalled", "still learning", "nothing logged"],
+)
+def test_a_member_that_early_stopping_ends_has_not_left_early(
+    losses: tuple[float, ...], is_done: bool
+) -> None:
+    logged = dict(zip((5, 10, 15, 19), losses, strict=False))
+
+    def before_step(student: Student) -> None:
+        planning(lambda _step: PLANNED_STEPS)(student)
+        if loss := logged.get(student.codistiller.num_steps):
+            student.codistiller.log(val_loss=loss)
+
+    going_on = Site(before_step=planning(lambda _step: PLANNED_STEPS))
+    run = train(
+        names="ab", sites={"a": Site(num_steps=20, before_step=before_step), "b": going_on}, late_steps=2
+    )
+    assert member_of(run, "b").absent == ([] if is_done else ["a"]) and not run.differ()
+
+
+@pytest.mark.parametrize(
+    ("planned", "expected"), [(900, (40, True)), (1200, (1200, False)), (500, (500, True))]
+)
+def test_only_a_longer_plan_than_the_first_reopens_a_finished_run(
+    planned: int, expected: tuple[int, bool]
+) -> None:
+    empty = Contribution(Metadata(num_steps=planned), Amounts(torch.zeros(4).half()), torch.zeros(0), {})
+    work = Work.decode(b'{"first_steps":900}')  # as 0.8.0 stores it
+    ended = Metadata(step=40, num_exchanges=4, num_steps=40, is_final=True, work=work)
+    own, _ = resume("a", empty, None, replace(empty, metadata=ended), num_spent=0)
+    assert (own.metadata.num_steps, own.metadata.is_final) == expected
