@@ -54,6 +54,8 @@ class Site:
     """By default, two of the eight."""
     learning_rate: float = 0.01
     num_steps: int = NUM_STEPS
+    planned_steps: int | None = None
+    """What it tells `join`, if not its `num_steps`."""
     num_rows: int | None = None
     seed: int = 0
     has_norm: bool = False
@@ -74,7 +76,7 @@ class Student:
             optimizer=self.optimizer,
             weight=len(labels_N),
             class_counts=self.labels_N.bincount(minlength=NUM_CLASSES),
-            num_steps=site.num_steps,
+            num_steps=site.planned_steps or site.num_steps,
         )
         self.generator = torch.Generator().manual_seed(index)
         self.num_updates = 0

@@ -24,7 +24,7 @@ def member_of(run: Run, name: str) -> Member:
 
 
 def planning(lengths: Callable[[int], int]) -> Callable[[Student], None]:
-    """As a trainer, which has told `join` no length."""
+    """As a trainer, whose first length is only an estimate."""
 
     def before_step(student: Student) -> None:
         student.codistiller._progress._given_steps = None
@@ -35,7 +35,9 @@ def planning(lengths: Callable[[int], int]) -> Callable[[Student], None]:
 
 @pytest.mark.parametrize("first_steps", [NUM_STEPS // 3, 10 * NUM_STEPS])
 def test_members_keep_pace_by_a_length_that_changes(first_steps: int) -> None:
-    changing = Site(before_step=planning(lambda step: first_steps if step < 15 else NUM_STEPS))
+    changing = Site(
+        planned_steps=first_steps, before_step=planning(lambda step: first_steps if step < 15 else NUM_STEPS)
+    )
     run = train(names="ab", sites={"a": changing}, step_time_s={"a": 0.02, "b": 0.1}, late_steps=2)
     assert not run.of(MembersGivenUp, "a") + run.of(MembersGivenUp, "b") + run.differ()
     published = {
@@ -46,8 +48,8 @@ def test_members_keep_pace_by_a_length_that_changes(first_steps: int) -> None:
         ]
         for name in "ab"
     }
-    fifth_s = {name: next(time_s for time_s, event in published[name] if event.step >= 50) for name in "ab"}
-    assert abs(fifth_s["a"] - fifth_s["b"]) < 2
+    third_s = {name: next(time_s for time_s, event in published[name] if event.step >= 30) for name in "ab"}
+    assert abs(third_s["a"] - third_s["b"]) < 2
 
 
 def test_a_length_is_only_compared_once_it_is_published() -> None:
@@ -74,13 +76,14 @@ def test_a_member_that_early_stopping_ends_has_not_left_early(
     logged = dict(zip((5, 10, 15, 19), losses, strict=False))
 
     def before_step(student: Student) -> None:
-        planning(lambda _step: PLANNED_STEPS)(student)
         if loss := logged.get(student.codistiller.num_steps):
             student.codistiller.log(val_loss=loss)
 
-    going_on = Site(before_step=planning(lambda _step: PLANNED_STEPS))
+    going_on = Site(planned_steps=PLANNED_STEPS)
     run = train(
-        names="ab", sites={"a": Site(num_steps=20, before_step=before_step), "b": going_on}, late_steps=2
+        names="ab",
+        sites={"a": Site(num_steps=20, planned_steps=PLANNED_STEPS, before_step=before_step), "b": going_on},
+        late_steps=2,
     )
     assert member_of(run, "b").absent == ([] if is_done else ["a"]) and not run.differ()
 
