@@ -45,6 +45,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingEnded,
     TrainingStarted,
     WaitEnded,
+    WeightsAdopted,
     WeightsAveraged,
 )
 from p2pcodistill.report.link_words import link_sentence
@@ -98,6 +99,13 @@ def test_a_site_learns_from_a_neighbour_with_which_it_averages(rest: Event) -> N
     shown = screen_of(*MET, *AVERAGED, rest)
     assert "averages with tokyo" in shown
     assert "does not learn from tokyo" not in shown + "".join(lines_of(*MET, *AVERAGED, rest))
+
+
+def test_a_copy_is_not_called_a_mean() -> None:
+    shown = describe(
+        state_of(*MET, TeacherSwapped(50, "tokyo", 1, 50), WeightsAdopted(50, "tokyo", 1, 50, 2.0, 2.1))
+    )
+    assert "has copied the weights of tokyo" in shown and "averages" not in shown
 
 
 def test_a_neighbour_whose_checkpoint_has_expired_gives_no_weights_either() -> None:

@@ -51,7 +51,7 @@ class Validations:
         self._saved: Validation | None = None
         self._has_changed = False
         self._curve_step: float = 0
-        self._logged_step, self._best_loss = -1, math.inf
+        self._logged = -1, math.inf  # the last step with a logged figure, and the first of these
         self.last: Evaluated | None = None
         """The last validation in the log."""
         self.is_closed = False
@@ -67,9 +67,10 @@ class Validations:
             self._collaboration.note_held_out_loss(loss)
         if context.fit is not None:
             context.fit.note_logged_loss(loss, event.step)
-        if event.step != self._logged_step:  # further figures of a step may be of other data
-            self._collaboration.note_trend(has_stalled=loss is not None and loss > self._best_loss)
-            self._logged_step, self._best_loss = event.step, min(self._best_loss, event.val_loss)
+        if event.step != self._logged[0]:  # further figures of a step may be of other data
+            if loss is not None and loss > self._logged[1]:
+                self._collaboration.note_stall()
+            self._logged = event.step, event.val_loss
         self._record(event)
 
     def _record(self, event: Evaluated) -> None:

@@ -183,9 +183,9 @@ class WithTeachers(Collaboration):
         if loss is None or math.isfinite(loss):
             self.rounds.held_out_loss = loss
 
-    def note_trend(self, *, has_stalled: bool) -> None:
-        """A stall ends a default burn-in at the next round."""
-        self.rounds.has_stalled |= has_stalled and self._step < self._run_clock.burn_in_steps(self._step)
+    def note_stall(self) -> None:
+        """That ends a default burn-in at the next round."""
+        self.rounds.has_stalled |= self._step < self._run_clock.burn_in_steps(self._step)
 
     def sync(self, step: int) -> None:
         """See `Link`."""

@@ -85,8 +85,13 @@ def _others_in_words(progress: SiteState) -> list[str]:
         held = [name for name, of in teachers.items() if of.in_use]
         return [f"with the contributions of {_listed(held, 'members')}"] if held else []
     averaged = sorted(name for name, of in teachers.items() if of.has_given_weights and not of.expired)
-    verb = "averaged" if progress.has_finished else "averages"
-    return ([f"{verb} with {_listed(averaged, 'sites')}"] if averaged else []) + [
+    by_verb = {
+        "averaged with" if progress.has_finished else "averages with": [
+            name for name in averaged if teachers[name].num_averaged
+        ],
+        "has copied the weights of": [name for name in averaged if not teachers[name].num_averaged],
+    }
+    return [f"{verb} {_listed(names, 'sites')}" for verb, names in by_verb.items() if names] + [
         f"teacher {name} {_role(teachers[name])}"
         + (f" (its copy here is {counted(steps, 'step')} behind)" if steps else "")
         for name, steps in progress.staleness_steps.items()
