@@ -34,7 +34,7 @@ METADATA = "p2pcodistill.note"
 """Name of the bytes that describe a contribution to a global model. They are no part of the schema either."""
 MAX_METADATA_BYTES = 1 << 18
 DRAFT_ROUNDING = 2.0**-11
-"""The relative error of a weight in fp16, at most."""
+"""The relative error of a weight in fp16, at most, unless it is below 6e-5."""
 FROZEN = "p2pcodistill.frozen."
 """Begins the name of an empty tensor. The rest is the digest of the frozen weights, which do not travel."""
 PREDICTIONS = "shared_predictions_"

@@ -48,8 +48,8 @@ class Collaboration:
     def note_held_out_loss(self, loss: float | None) -> None:
         """The student has this `loss` on held-out data, which may not be finite. None: its figure may be a score."""
 
-    def note_trend(self, *, has_stalled: bool) -> None:
-        """The script has logged a validation loss. If that `has_stalled` above an earlier one, the script may stop soon."""
+    def note_stall(self) -> None:
+        """The script has logged a validation loss that is higher than the one before, so it may stop soon."""
 
     def plan_steps(self, num_steps: int) -> None:
         """The site now expects to make so many updates in all; 0 if it does not know."""

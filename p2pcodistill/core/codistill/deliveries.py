@@ -26,7 +26,7 @@ GRACE_S, GRACE_SHARE = 3.0, 0.01
 MIN_AVERAGED_BITS = 1
 """For each weight. Coarser frames would leave out most of what a site has learnt, and a mean with them would undo steps."""
 OVERDUE_S = 600.0
-"""An exchange that has not been completed within `wait_s`, or else within this time, may never be."""
+"""An exchange that has not been completed within this time, nor within `wait_s`, may never be."""
 _PACES_PER_INTERVAL = 4
 
 
@@ -104,7 +104,7 @@ class Deliveries:
         has_grace = self.used_grace_s < GRACE_S + GRACE_SHARE * (self._now_s() - self._began_s)
         is_quick = has_grace and max(self._busy_s, self._last_busy_s) < QUICK_S
         paces = self._exchange.links().paces if self._config.wait_s else {}
-        is_overdue = self._now_s() - self._exchanged_s >= (self._config.wait_s or OVERDUE_S)
+        is_overdue = self._now_s() - self._exchanged_s >= max(self._config.wait_s, OVERDUE_S)
         pending, self.is_quick, self._is_overdue, paces = self._ranks.broadcast_object(
             [pending, is_quick, is_overdue, {**paces}]
         )

@@ -155,8 +155,9 @@ class GlobalModel(Collaboration):
         """The others learn of it at the next exchange."""
         self._num_steps = num_steps or self._num_steps
 
-    def note_trend(self, *, has_stalled: bool) -> None:
-        self._has_stalled = has_stalled
+    def note_stall(self) -> None:
+        """See `Pace.has_stalled`."""
+        self._has_stalled = True
 
     @property
     def rate_factor(self) -> float:
@@ -343,7 +344,8 @@ class GlobalModel(Collaboration):
         pending: list[int] = []
         if coordinator is not None:
             coordinator.collect()
-            self._tell_length(coordinator.member, interval, is_final=is_final)
+            if interval.num_steps:
+                coordinator.member.plan(max(0, self._num_steps - self._first_step))
             wants_importance = coordinator.member.wants_importance and not (is_final or via_rpc)
             pending = [*coordinator.correction.excess & turns]
         if is_collective:
@@ -377,16 +379,6 @@ class GlobalModel(Collaboration):
             read(weights.read, excess)
             if coordinator is not None and not coordinator.member.has_diverged:
                 coordinator.correction.subtract_global_model(excess)
-
-    def _tell_length(self, member: Member, interval: Interval, *, is_final: bool) -> None:
-        """Only at an exchange: members that compared other lengths than they have published could wait for each other.
-
-        A member that stops because its loss has stalled is done, and has not left early."""
-        num_steps = max(0, self._num_steps - self._first_step)
-        if is_final and self._has_stalled and (num_made := member.own.metadata.step + interval.num_steps):
-            member.plan(min(num_steps, num_made))
-        elif interval.num_steps:
-            member.plan(num_steps)
 
     def _sync(self, *, waits: bool = False) -> None:
         """Apply pending outer steps on all ranks. This is skipped while the background thread works, unless it `waits`."""
@@ -472,6 +464,7 @@ class GlobalModel(Collaboration):
         if not self._has_begun:
             coordinator.correction.replace()
         member.stop_requested = self.stop_requested
+        member.pace.has_stalled = self._has_stalled
         orders = coordinator.decide(
             self._interval if self._has_begun else Interval(),
             may_correct=not self._has_published_last,

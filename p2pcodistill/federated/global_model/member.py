@@ -743,7 +743,10 @@ class Member:
         self.own = replace(self.own, metadata=replace(self.own.metadata, **changes))
 
     def plan(self, num_steps: int) -> None:
-        """Tell this length of the run from the next exchange on."""
+        """Call this just before an exchange, to tell this length of the run. Members that compared other lengths than they
+        have published could wait for each other. A privacy budget keeps its plan."""
+        if self.origin.num_spent:
+            return
         first_steps = self.origin.empty.metadata.num_steps
         work = replace(self.own.metadata.work, first_steps=first_steps if num_steps != first_steps else 0)
         self.tell(num_steps=num_steps, work=work)

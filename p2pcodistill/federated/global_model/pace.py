@@ -17,7 +17,7 @@ from p2pcodistill.federated.global_model.work import Interval, Work
 FAR_AHEAD_INTERVALS = 2
 """Members that are farther ahead than this do not train along with this site, so it has to keep what they have taught."""
 MIN_DONE_SHARE = 0.9
-"""A member that ends with less of the steps that it has planned has left early."""
+"""A member that ends with less of the steps that it has planned has left early, unless the site `has_stalled`."""
 Reason: TypeAlias = Literal["start", "present", "pace", "end"]
 QUIET_S = 3.0
 """Shorter waits are not reported: sites that keep pace wait for a moment at many exchanges."""
@@ -96,6 +96,9 @@ class Pace:
         """What the site has trained since its last exchange."""
         self.returned_s: dict[str, float] = {}
         """When each member came back from training apart, since that exchange."""
+        self.has_stalled = False
+        """Whether the site's validation loss has ever risen. The run may then be near its end, whatever was planned, so a
+        member that has finished counts as done. The others would otherwise take its share, and drift towards their data."""
         self._answered: set[str] = set()  # the members that have contributed since that exchange
         self._turn_steps = [0] * self._num_turns  # the site's step at the last exchange of each
 
@@ -232,7 +235,7 @@ class Pace:
         """Whether a member whose contribution counts has done its training, or is doing it."""
         member = self._member
         if (told := member.known.counted[name].metadata).is_final:
-            return told.done_share >= MIN_DONE_SHARE
+            return told.done_share >= MIN_DONE_SHARE or (self.has_stalled and told.step > 0)
         has_left = name not in self._answered and self.waiting.has_left(name, member.clock())
         is_back = name in self.returned_s or has_rejoined(member.roster.site, member.own.metadata, name, told)
         return name in member.trusted and is_back and not has_left

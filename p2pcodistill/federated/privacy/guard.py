@@ -14,9 +14,7 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.history import Roster
-from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.training.local_training import LocalTraining
-from p2pcodistill.federated.global_model.work import Interval
 from p2pcodistill.federated.privacy.config import NO_LOCAL_TENSORS, PrivacyPlan, without_private_paths
 
 
@@ -76,8 +74,11 @@ class GuardedGlobalModel(GlobalModel):
     def _num_spent(self) -> int:
         return self._num_charged()
 
-    def _tell_length(self, member: Member, interval: Interval, *, is_final: bool) -> None:
-        """The plan of the budget stands, and whether a loss has stalled is private."""
+    def plan_steps(self, num_steps: int) -> None:
+        """The plan of the budget stands."""
+
+    def note_stall(self) -> None:
+        """Nothing that is published may depend on a validation."""
 
     def _require_charged(self, num_steps: int) -> None:
         if num_steps > self._num_charged():

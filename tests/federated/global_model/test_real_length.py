@@ -65,27 +65,39 @@ def test_a_length_is_only_compared_once_it_is_published() -> None:
     assert (seen[19], seen[20], member_of(run, "b").others["a"].num_steps) == (NUM_STEPS, 90, 90)
 
 
-@pytest.mark.parametrize(
-    ("losses", "is_done"),
-    [((2.0, 1.0, 1.2, 1.1), True), ((2.0, 1.0, 1.2, 0.9), False), ((), False)],
-    ids=["stalled", "still learning", "nothing logged"],
-)
-def test_a_member_that_early_stopping_ends_has_not_left_early(
-    losses: tuple[float, ...], is_done: bool
-) -> None:
-    logged = dict(zip((5, 10, 15, 19), losses, strict=False))
+def logging(losses: tuple[float, ...]) -> Callable[[Student], None]:
+    logged = dict(zip((5, 10, 15), losses, strict=False))
 
     def before_step(student: Student) -> None:
         if loss := logged.get(student.codistiller.num_steps):
             student.codistiller.log(val_loss=loss)
 
-    going_on = Site(planned_steps=PLANNED_STEPS)
-    run = train(
-        names="ab",
-        sites={"a": Site(num_steps=20, planned_steps=PLANNED_STEPS, before_step=before_step), "b": going_on},
-        late_steps=2,
-    )
+    return before_step
+
+
+@pytest.mark.parametrize(
+    ("losses", "is_done"),
+    [((2.0, 1.0, 1.2), True), ((2.0, 1.0, 0.9), False), ((), False)],
+    ids=["stalled", "still learning", "nothing logged"],
+)
+def test_a_site_whose_loss_has_risen_takes_a_member_that_stops_early_for_done(
+    losses: tuple[float, ...], is_done: bool
+) -> None:
+    sites = {
+        "a": Site(num_steps=25, planned_steps=PLANNED_STEPS),
+        "b": Site(planned_steps=PLANNED_STEPS, before_step=logging(losses)),
+    }
+    run = train(names="ab", sites=sites, late_steps=2)
     assert member_of(run, "b").absent == ([] if is_done else ["a"]) and not run.differ()
+
+
+def test_members_that_stop_within_an_interval_end_with_the_model_of_a_right_plan() -> None:
+    weights = []
+    for planned_steps in (25, PLANNED_STEPS):
+        site = Site(num_steps=25, planned_steps=planned_steps, before_step=logging((2.0, 1.0, 1.2)))
+        run = train(names="abc", sites=dict.fromkeys("abc", site), interval_steps=50, late_steps=2)
+        weights.append(torch.nn.utils.parameters_to_vector(run.students["a"].model.parameters()))
+    assert (weights[0] - weights[1]).norm() < 0.01 * weights[0].norm()
 
 
 @pytest.mark.parametrize(

@@ -87,7 +87,7 @@ class MeanTrials:
         self.validation = MoveValidation(context)
         self._trial: _Proposal | None = None
         self._first_loss: float | None = None  # of the weights that the student came with
-        self._setback: tuple[str, int] | None = None  # the last adoption that was not for the better
+        self._setback: tuple[str, int] | None = None  # the last adoption, unless it was for the better
         self._early: dict[str, float] = {}  # the student's last exchange when these came early
         self._exchanges: dict[str, float | None] = {}  # that of each teacher's last checkpoint
         self._tried_steps = dict.fromkeys(self._bank.teachers, -1)
@@ -368,8 +368,8 @@ class MeanTrials:
             move.add_to(state)
             self.trained.note_move(state, move.theirs)
         if proposal.action in _ADOPTIONS:
-            if loss is not None and own_loss is not None and loss >= own_loss:
-                self._setback = name, step
+            is_worse = loss is not None and own_loss is not None and loss >= own_loss
+            self._setback = (name, step) if is_worse else None
             self._begin_anew(proposal, loss if chosen_by == "validation" else None)
             self._report(WeightsAdopted(step, name, *version, loss, own_loss))
         else:
