@@ -176,8 +176,8 @@ class Snapshot:
     not parameters. `tolerances` has the rms error that students' copies of a parameter may have, where that is limited.
     `copied` are the events that end copying from GPUs, which goes on in the background: see `wait`. `base_tag` travels in
     the tensor `START`, if that is added. `format_version` is one of frames that all its receivers are known to read.
-    If it `fits_links`, its frame is made as coarse as slow links need. If it `is_draft`, it has learnt next to nothing, so its
-    tolerances only say how exact later frames have to be: its keyframe may have `DRAFT_ROUNDING`.
+    If it `fits_links`, its frame is made as coarse as slow links need. If it `is_draft`, it has learnt next to nothing,
+    so its tolerances only say how exact later frames have to be: its keyframe may have `DRAFT_ROUNDING`.
     """
 
     step: int
