@@ -35,7 +35,7 @@ def obstacles(site: str, together: ArmResult, alone: ArmResult, outcome: str) ->
     num_ours, num_lone = (sum(arm.sites[name].num_steps for name in counted) for arm in (together, alone))
     despite = "better" if num_ours < num_lone else "worse"
     is_unlike = min(num_ours, num_lone) < MIN_STEPS_RATIO * max(num_ours, num_lone)
-    has_stopped_early = not together.has_global_model and all(map(_has_levelled_off, (ours, lone)))
+    has_stopped_early = all(map(_has_levelled_off, (ours, lone)))
     if is_unlike and not (has_stopped_early or outcome.endswith(despite)):
         yield (
             f"training took {num_ours} steps together, and {num_lone} alone: end it by steps or tokens, and not by "

@@ -28,6 +28,7 @@ from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TeacherSwapped, TeachersWeighed
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.federated.global_model.events import GlobalModelJoined
+from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.federated.own_model.events import StartFingerprinted
 from p2pcodistill.report.against_alone import against_alone, best_arm, verdict, verdict_lines
 from p2pcodistill.report.arms import ArmResult
@@ -385,6 +386,18 @@ def test_a_verdict_compares_like_with_like(together: Any, alone: Any, expected: 
     (line,) = verdict_lines([entry])
     assert entry["verdict"] == expected and named in line
     assert ("cannot tell" in line) == (expected == "unknown")
+
+
+@pytest.mark.parametrize(("losses", "expected"), [((3, 2, 2.5, 2), "worse"), ((4, 3, 2.5, 2), "unknown")])
+def test_a_global_model_gets_a_verdict_after_early_stopping(losses: tuple[float, ...], expected: str) -> None:
+    *trained, exited = events(*losses)
+    ended = GlobalModelFinished(400, "d", {"a": 400, "b": 90}, {"a": 1.0, "b": 1.0}, [], {}, {}, ["b"], [])
+    together = [*trained, GlobalModelJoined(["b"], 1.0, False), ended, Evaluated(400, 1.9, 0.0), exited]
+    logs = {"codistilled": together, "alone": events(3, 2, 1.5, 1, 1.2, 1)}
+    arms = [
+        ArmResult(kind, kind, 0, {"a": SiteHistory.of(map(to_record, log))}) for kind, log in logs.items()
+    ]
+    assert arms[0].has_global_model and against_alone(arms, "alone")[0]["verdict"] == expected
 
 
 def test_the_best_way_harms_the_fewest_sites() -> None:

@@ -47,7 +47,7 @@ class LengthWarnings:
         num_put_off = clock.num_put_off + clock.is_put_off
         is_links_fault = clock.num_exchanges < min(2 * num_put_off, self._config.fewest_exchanges)
         if self._may_warn and 0 < FAR_OFF * step < length and not clock.is_assumed(step):
-            why = ", as the links had no time for more" * is_links_fault
+            why = "; the links had no time for more exchanges" * is_links_fault
             self._warn(
                 f"training stopped early, after {step} of {length:.0f} planned steps and {exchanges}{why}. {self._advice}"
             )

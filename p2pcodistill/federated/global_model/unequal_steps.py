@@ -52,7 +52,8 @@ def wrong_length_warning(step: int, planned_steps: int) -> str | None:
         return None
     return (
         f"training has ended after {step} steps, although {planned_steps} were planned. Members keep pace by the planned "
-        "length, so the global model is usually better if num_steps= is near the real one"
+        "length, so the global model is usually better if num_steps= is near the real one. With early stopping, set "
+        "codistillation.exchange_interval_steps to about a thirtieth of the steps that you expect"
     )
 
 
