@@ -27,7 +27,6 @@ from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, No
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TeacherSwapped, TeachersWeighed
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.federated.global_model.events import GlobalModelJoined
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.federated.own_model.events import StartFingerprinted
 from p2pcodistill.report.against_alone import against_alone, best_arm, verdict, verdict_lines
