@@ -7,8 +7,9 @@ SUPPORTED := 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14
 PIP_ARGS ?=
 VENV := .venv
 BIN := $(VENV)/bin
-# Two stamps: for the package alone, which is all that the demo needs, and with all extras and tools.
+# Three stamps: for the package alone, with what the tests need, and with the linters and the site builder too.
 DEMO_READY := $(VENV)/.ready-for-demo
+TEST_READY := $(VENV)/.ready-for-tests
 READY := $(VENV)/.ready
 PINS := --constraint constraints.txt
 INSTALL = $(BIN)/python -m pip install --quiet --no-compile $(PINS) $(PIP_ARGS)
@@ -38,25 +39,25 @@ reproduce: $(READY) ## run the scenarios of all claims; takes five hours, resume
 	$(BIN)/python -m simulations.reproduce $(ARGS)
 	$(BIN)/python -m tools.claims
 
-test: $(READY) ## the quick tests, and real nodes in each way: about five minutes on two cores
+test: $(TEST_READY) ## the quick tests, and real nodes in each way: about five minutes on two cores
 	$(PYTEST) -n 2 -m "not slow and not soak" $(ARGS)
 
-test-all: $(READY) $(TITAN_READY) ## all tests but the drills of make soak: about 45 minutes on two cores
+test-all: $(TEST_READY) $(TITAN_READY) ## all tests but the drills of make soak: about 45 minutes on two cores
 	$(PYTEST) -n 3 $(ARGS) # 3 even on two cores: tests with real processes wait
 
 test-newest: ## all tests without constraints.txt, in a fresh .venv-newest; an older PYTHON may get older libraries
 	rm -rf $(NEWEST)
-	$(MAKE) $(NEWEST)/.ready VENV=$(NEWEST) PINS=
+	$(MAKE) $(NEWEST)/.ready-for-tests VENV=$(NEWEST) PINS=
 	@$(NEWEST)/bin/python -m pip freeze | grep -E '^(torch|transformers)[= ]'
 	$(MAKE) test-all VENV=$(NEWEST) PINS=
 
-quick: $(READY) ## make test without its real nodes
+quick: $(TEST_READY) ## make test without its real nodes
 	$(PYTEST) -n 2 -m "not slow and not smoke and not soak" $(ARGS)
 
-fuzz: $(READY) ## decode a million mutated frames (ARGS="--num 50000 --seed 7" for another number and seed)
+fuzz: $(TEST_READY) ## decode a million mutated frames (ARGS="--num 50000 --seed 7" for another number and seed)
 	$(BIN)/python tests/fuzz_frames.py $(ARGS)
 
-soak: $(READY) ## all fault scenarios, 2,000 random histories of a global model and 1,000 of averaging, 100 kill -9 in a ring of four, an hour of exchanges (ARGS="--kills 10 --minutes 5" for less)
+soak: $(TEST_READY) ## all fault scenarios, 2,000 random histories of a global model and 1,000 of averaging, 100 kill -9 in a ring of four, an hour of exchanges (ARGS="--kills 10 --minutes 5" for less)
 	$(BIN)/python -m pytest -m soak
 	PYTHONPATH=tests $(BIN)/python -m histories 70000 72000
 	PYTHONPATH=tests $(BIN)/python -m histories 1000 2000 --averaging
@@ -99,7 +100,7 @@ gpu-bundle: $(DEMO_READY) ## build/gpu-check.tar.gz: the same for a machine with
 	tar -c --exclude=__pycache__ p2pcodistill benchmarks | tar -x -C $(GPU_BUNDLE)
 	tar -czf $(GPU_BUNDLE).tar.gz -C build gpu-check
 
-test-gpu-bundle: $(READY) ## build that archive, and run its checks with tiny models in an environment that only has PyTorch
+test-gpu-bundle: $(TEST_READY) ## build that archive, and run its checks with tiny models in an environment that only has PyTorch
 	$(MAKE) gpu-bundle GPU_PYTHON=$$($(BIN)/python -c 'import sys; print(*sys.version_info[:2], sep=".")')
 	$(BIN)/python tests/try_gpu_bundle.py $(GPU_BUNDLE).tar.gz
 
@@ -110,7 +111,9 @@ help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/'
 
 $(READY): EXTRAS := [dev]
-$(READY) $(DEMO_READY): pyproject.toml constraints.txt
+$(READY): INCLUDED := $(TEST_READY)
+$(TEST_READY): EXTRAS := [test]
+$(READY) $(TEST_READY) $(DEMO_READY): pyproject.toml constraints.txt
 	@test -n "$(PYTHON)" && $(PYTHON) -c $(SUPPORTED) || \
 	  { echo "p2pcodistill needs Python 3.11 to 3.14: install one, or call make PYTHON=/path/to/python3.12" >&2; exit 2; }
 	@echo "Installing into $(VENV): this takes a few minutes, once."
@@ -123,9 +126,9 @@ $(READY) $(DEMO_READY): pyproject.toml constraints.txt
 	  { $(if $(WITH_UV),$(BIN)/uv pip install --quiet --python $(BIN)/python $(PINS) --editable '.$(EXTRAS)' ||) \
 	    PYTHONWARNINGS=ignore $(INSTALL) --editable '.$(EXTRAS)'; } && wait
 	@$(COMPILE) 'import p2pcodistill.training.trainer.main, torch._dynamo, matplotlib.figure'
-	@touch $@ $(DEMO_READY)
+	@touch $@ $(INCLUDED) $(DEMO_READY)
 
-$(TITAN_READY): tests/integration/titan-requirements.txt | $(READY)
+$(TITAN_READY): tests/integration/titan-requirements.txt | $(TEST_READY)
 	rm -rf $(TITAN)
 	$(BIN)/python -m pip install --quiet --no-compile --no-deps $(PIP_ARGS) --target $(TITAN) --requirement $<
 	@touch $@
