@@ -18,6 +18,7 @@ from p2pcodistill.assembly.joining import check_options, join
 from p2pcodistill.assembly.simulated import check_trial
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.assembly.updates import Updates, describe_site
+from p2pcodistill.core.codistill.divergence import may_checkpoint
 from p2pcodistill.core.codistill.setup_checks import sample_of
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.teachers.part import Published
@@ -30,7 +31,8 @@ from p2pcodistill.lightning.checkpoints import Checkpoints
 from p2pcodistill.lightning.ending import (
     end_training,
     idle_codistiller,
-    last_checkpoint,
+    on_trial,
+    save_last,
     save_results,
     validate,
 )
@@ -172,7 +174,8 @@ class Codistillation(Callback):  # type: ignore[misc]
             self._log(trainer, pl_module)
         if codistiller.stop_requested:
             end_training(trainer)
-            trainer.save_checkpoint(last_checkpoint(trainer))
+            if may_checkpoint(codistiller.context):
+                save_last(trainer)
 
     def _log(self, trainer: Trainer, pl_module: LightningModule) -> None:
         codistiller = pl_module.codistiller
@@ -229,7 +232,8 @@ class Codistillation(Callback):  # type: ignore[misc]
         assert self._updates is not None, "training has begun"
         # With a correction, the validation loss is for the classes of all sites, and would blame members for theirs.
         is_fair = can_validate and codistiller.logit_shift is None
-        self._updates.finish((lambda: validate(trainer)) if is_fair else None)
+        with on_trial(trainer, self):
+            self._updates.finish((lambda: validate(trainer)) if is_fair else None)
         self._can_validate = can_validate and not codistiller.stop_requested
         self._has_new_weights = (
             self._updates.lacks_final_loss() if can_validate else codistiller.ending.has_changed
@@ -250,11 +254,15 @@ class Codistillation(Callback):  # type: ignore[misc]
         if self._bracket is not None:
             self._bracket.restore(self._warn)
         if not pl_module.codistiller.stop_requested:
-            self._checkpoints.offer_final_weights(are_new=self._has_new_weights)
-            save_results(trainer, pl_module)
-            with self._checkpoints.kept_in_module(
-                lambda: self._log_validation(trainer, pl_module)
-            ) as is_other:
+            if trainer.checkpoint_callbacks and may_checkpoint(pl_module.codistiller.context):
+                self._checkpoints.offer_final_weights(are_new=self._has_new_weights)
+                save_results(trainer, pl_module)
+            with (
+                self._checkpoints.kept_in_module(
+                    lambda: self._log_validation(trainer, pl_module)
+                ) as is_other,
+                on_trial(trainer, self),
+            ):
                 self._updates.conclude(has_changed=is_other)
         if pl_module.codistiller.global_model is not None:
             self._global_samples = _samples_of(pl_module)

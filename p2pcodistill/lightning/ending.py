@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import inspect
 import itertools
 import math
@@ -10,8 +11,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.loggers.logger import DummyLogger, Logger
 from lightning.pytorch.utilities import CombinedLoader
 from torch import Tensor, nn
 
@@ -33,6 +35,7 @@ from p2pcodistill.federated.own_model.recommendation import forget_unless_for
 from p2pcodistill.lightning.validation import logged_figures
 
 OWN_MODEL_NAME = "own-model"
+_FIGURES = ("callback_metrics", "logged_metrics", "progress_bar_metrics")
 
 
 def end_training(trainer: Trainer) -> None:
@@ -49,9 +52,7 @@ def save_results(trainer: Trainer, pl_module: LightningModule) -> None:
     own_path, file = path.with_stem(OWN_MODEL_NAME), path.with_name(RECOMMENDATION_FILE)
     if (finished := codistiller.global_model) is not None:
         forget_unless_for(finished.digest, file, own_path)
-    if trainer.is_global_zero and path.is_symlink():  # to a checkpoint of the site's own weights
-        path.unlink()
-    trainer.save_checkpoint(path)
+    save_last(trainer)
     if finished is not None:
         describe_global_model(path.parent, finished)
     if not codistiller.own_model_share:
@@ -170,12 +171,52 @@ def idle_codistiller() -> Codistiller:
 def validate(trainer: Trainer) -> float:
     """The module's `val_loss` with the weights that it has now. Callbacks and loggers do not see them: they are on trial."""
     callbacks, loggers = trainer.callbacks, trainer.loggers
-    trainer.callbacks, trainer.loggers, trainer.validating = [], [], True
+    trainer.callbacks, trainer.loggers, trainer.validating = [], [*map(_MutedLogger, loggers)], True
     try:
         trainer.fit_loop.epoch_loop.val_loop.run()
     finally:
         trainer.callbacks, trainer.loggers, trainer.training = callbacks, loggers, True
     return float(logged_figures(trainer, "val").get("loss", math.nan))  # only that of rank 0 counts
+
+
+@contextlib.contextmanager
+def on_trial(trainer: Trainer, own: Callback) -> Iterator[None]:
+    """Whatever is evaluated within this context reaches neither the loggers nor the `own` callback, and leaves the
+    trainer's figures as they were. Other callbacks stay, since a script's test may take its figures from them."""
+    callbacks, loggers, state = trainer.callbacks, trainer.loggers, copy.copy(trainer.state)
+    figures = {name: dict(getattr(trainer, name)) for name in _FIGURES}
+    trainer.callbacks = [each for each in callbacks if each is not own]
+    trainer.loggers = [*map(_MutedLogger, loggers)]
+    try:
+        yield
+    finally:
+        trainer.callbacks, trainer.loggers, trainer.state = callbacks, loggers, state
+        for name, before in figures.items():
+            setattr(trainer._logger_connector, f"_{name}", before)
+
+
+class _MutedLogger(DummyLogger):  # type: ignore[misc]
+    """Takes the place of `logger` for modules that use `self.logger.experiment`, or ask for its folder."""
+
+    def __init__(self, logger: Logger) -> None:
+        super().__init__()
+        self._logger = logger
+
+    @property
+    def save_dir(self) -> Any:
+        return self._logger.save_dir
+
+    @property
+    def log_dir(self) -> Any:
+        return self._logger.log_dir
+
+
+def save_last(trainer: Trainer) -> None:
+    """On every rank: write the last checkpoint, and not into an earlier one that it is a link to."""
+    path = last_checkpoint(trainer)
+    if trainer.is_global_zero and path.is_symlink():
+        path.unlink()
+    trainer.save_checkpoint(path)
 
 
 def last_checkpoint(trainer: Trainer) -> Path:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.this_site import read_simulation
+from p2pcodistill.core.codistill.divergence import may_checkpoint
 from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.description import describe_global_model
@@ -28,6 +29,7 @@ from p2pcodistill.federated.own_model.own_training import (
 from p2pcodistill.federated.own_model.recommendation import forget, forget_unless_for
 from p2pcodistill.transformers.checkpoints import is_replaceable
 from p2pcodistill.transformers.logits import fit_to_copy
+from p2pcodistill.transformers.trials import on_trial
 
 OWN_MODEL_FOLDER, GLOBAL_MODEL_FOLDER, FINAL_MODEL_FOLDER = "own-model", "global-model", "final-model"
 
@@ -44,10 +46,10 @@ def end_training(trainer: Any) -> None:
     if trainer.args.load_best_model_at_end and not codistiller.has_global_model:
         codistiller.publish(has_changed=True)
     # Outside of training, some evaluations leave the model in half precision.
-    trainer.is_in_train = trainer.is_trying_weights = True
+    trainer.is_in_train = True
     try:
-        updates.finish(evaluate if can_evaluate else None)
-        trainer.is_trying_weights = False
+        with on_trial(trainer):
+            updates.finish(evaluate if can_evaluate else None)
         if codistiller.stop_requested:
             return
         if codistiller.has_global_model:
@@ -61,17 +63,17 @@ def end_training(trainer: Any) -> None:
                 read_simulation() is not None or (has_evaluated and updates.lacks_final_loss())
             ):
                 evaluate()
-        trainer.is_trying_weights = True  # what follows may evaluate other models
-        updates.conclude()
+        with on_trial(trainer):
+            updates.conclude()
     finally:
-        trainer.is_in_train = trainer.is_trying_weights = False
+        trainer.is_in_train = False
 
 
 def _save_final_weights(trainer: Any) -> None:
     """Put them into the checkpoint that has the weights from before the ending, which is the one that users load. If that
     cannot be, they get a folder of their own. A trainer that writes no checkpoints leaves saving to the script."""
     args, best, context = trainer.args, trainer.state.best_model_checkpoint, trainer.codistiller.context
-    if args.save_strategy == "no":
+    if args.save_strategy == "no" or not may_checkpoint(context):
         return
     last = Path(args.output_dir, f"checkpoint-{trainer.state.global_step}")
     checkpoint = Path(best) if args.load_best_model_at_end and best else last
@@ -90,9 +92,7 @@ def _save_final_weights(trainer: Any) -> None:
                 trainer.save_codistiller(last)  # a restart from there takes no second mean
     else:
         _save_as(trainer, folder := last.with_name(f"{'_' if args.push_to_hub else ''}{FINAL_MODEL_FOLDER}"))
-        context.judge.warn(
-            "checkpoint", f"no checkpoint has the final weights: load {folder}, or call trainer.save_model()"
-        )
+        context.judge.warn("checkpoint", f"no checkpoint has the final weights: load {folder}")
     context.ranks.barrier()  # the script may load it on any rank
 
 
@@ -103,6 +103,8 @@ def _end_at_home(trainer: Any, global_loss: float) -> None:
     folder, file = output / f"{hidden}{OWN_MODEL_FOLDER}", output / f"{hidden}{RECOMMENDATION_FILE}"
     digest = codistiller.global_model.digest if codistiller.global_model else ""
     global_folder = output / f"{hidden}{GLOBAL_MODEL_FOLDER}"
+    if not may_checkpoint(codistiller.context):
+        return
     if digest:
         forget_unless_for(digest, file, folder, global_folder)
     if not codistiller.own_model_share:

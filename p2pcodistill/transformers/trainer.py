@@ -27,6 +27,7 @@ from p2pcodistill.assembly.simulated import check_trial
 from p2pcodistill.assembly.updates import Updates, describe_site
 from p2pcodistill.assembly.validation_sample import ValidationSample, mean_loss
 from p2pcodistill.core.checkpoint.snapshot import unwrap
+from p2pcodistill.core.codistill.divergence import may_checkpoint
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.core.teachers.part import Published
@@ -49,6 +50,7 @@ from p2pcodistill.transformers.head import TrainerHead
 from p2pcodistill.transformers.label_shift import correction, count_classes, has_plain_loss, is_classifier
 from p2pcodistill.transformers.logits import depends_on, fit_to_copy, inner_model, observed
 from p2pcodistill.transformers.sigterm import protect_workers, replace_jit_checkpoint
+from p2pcodistill.transformers.trials import copied
 
 _logger = logging.getLogger("p2pcodistill")
 
@@ -484,7 +486,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         """For calls of `compute_loss` that must leave no trace: TRL's trainers note metrics in private dicts."""
         other = copy.copy(self)
         other.__dict__.update(
-            {name: _copied(value) for name, value in vars(self).items() if name.startswith("_")}
+            {name: copied(value) for name, value in vars(self).items() if name.startswith("_")}
         )
         return other
 
@@ -566,7 +568,8 @@ class _Steps(TrainerCallback):  # type: ignore[misc]
     def on_step_end(self, args: Any, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         self._trainer.end_update()
         if self._codistiller.stop_requested:
-            control.should_save = control.should_training_stop = True
+            control.should_save = control.should_save or may_checkpoint(self._codistiller.context)
+            control.should_training_stop = True
             control.should_evaluate = False  # there is little time
 
     def on_epoch_end(self, _: Any, __: Any, control: TrainerControl, **___: Any) -> None:
@@ -575,7 +578,7 @@ class _Steps(TrainerCallback):  # type: ignore[misc]
 
     def on_evaluate(self, *_: Any, metrics: Mapping[str, float], **__: Any) -> None:
         prefix = self._trainer.evaluation_prefix
-        if self._trainer.is_in_train and not self._trainer.is_trying_weights and f"{prefix}loss" in metrics:
+        if self._trainer.is_in_train and f"{prefix}loss" in metrics:
             named = {
                 key.removeprefix(prefix): value for key, value in metrics.items() if key.startswith(prefix)
             }
@@ -587,11 +590,3 @@ class _Steps(TrainerCallback):  # type: ignore[misc]
                 and "per_second" not in name
             }
             self._trainer.note_evaluation(named["loss"], others)
-
-
-def _copied(value: Any) -> Any:
-    """`value` in dicts and lists of its own."""
-    if isinstance(value, dict):
-        value = copy.copy(value)
-        value.update({key: _copied(part) for key, part in value.items()})
-    return list(value) if type(value) is list else value

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 import torch
 
+from p2pcodistill.core.codistill.divergence import has_diverged
 from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.teachers.copying import copy_into, on_host
 from p2pcodistill.core.teachers.part import ModelPart
@@ -132,7 +133,7 @@ def make_own_model(
             if not _train(codistiller, loop, progress, num_steps, report):
                 return None
             own.finish()
-            if _is_finite(codistiller):
+            if not has_diverged(codistiller.context):
                 loop.save()
                 return loop.measure()
             why = "its weights are not finite"
@@ -181,13 +182,6 @@ def _train(
 
 def _changed_part(codistiller: Codistiller) -> ModelPart:
     return codistiller.context.teachers.student.with_local()
-
-
-def _is_finite(codistiller: Codistiller) -> bool:
-    part = _changed_part(codistiller)
-    buffers = part.read().buffers
-    is_finite = all(bool(own.isfinite().all()) for name, own in part.state().items() if name not in buffers)
-    return bool(codistiller.context.ranks.min_max(is_finite)[0])
 
 
 @contextlib.contextmanager

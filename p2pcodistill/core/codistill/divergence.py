@@ -1,0 +1,32 @@
+"""Whether training has left weights that nobody can use."""
+
+from __future__ import annotations
+
+from torch.nn.modules.batchnorm import _NormBase
+
+from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.teachers.sharding import reshard
+
+
+def has_diverged(context: Context) -> bool:
+    """On every rank: whether a trained weight or a norm's statistic is not finite on any of them. Other tensors may be
+    infinite by design, as masks are."""
+    model = context.model
+    reshard(model)
+    tensors = [
+        *(weight for weight in model.parameters() if weight.requires_grad),
+        *(each for part in model.modules() if isinstance(part, _NormBase) for each in part.buffers()),
+    ]
+    is_finite = all(to_local(tensor.detach()).isfinite().all() for tensor in tensors)
+    return not context.ranks.min_max(int(is_finite))[0]
+
+
+def may_checkpoint(context: Context) -> bool:
+    """On every rank, before a trainer is made to save: a new checkpoint may replace the last sound one."""
+    if is_broken := has_diverged(context):
+        context.judge.warn(
+            "diverged checkpoint",
+            "the last weights are not finite, so no checkpoint is added for them: go on from an earlier one",
+        )
+    return not is_broken
