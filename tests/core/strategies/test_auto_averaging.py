@@ -192,7 +192,7 @@ def test_candidates_are_judged_with_statistics_of_their_own_and_leave_none() -> 
 
     def normed() -> nn.Module:
         torch.manual_seed(0)
-        return nn.Sequential(nn.Linear(24, 16), nn.BatchNorm1d(16, momentum=0.0), nn.Linear(16, 4))
+        return nn.Sequential(nn.Linear(24, 16), nn.BatchNorm1d(16, momentum=1e-9), nn.Linear(16, 4))
 
     def validate(model: Any) -> Tensor:
         are_fresh.append(torch.allclose(model[1].running_mean, model[0](site.inputs[:32]).mean(0), atol=1e-5))
@@ -205,7 +205,11 @@ def test_candidates_are_judged_with_statistics_of_their_own_and_leave_none() -> 
     norm = site.model[1]
     assert sum(are_fresh) >= 4 and norm.training
     assert max(num_rows) == 128, "the noise of one small batch can let a worse mean pass"
-    assert (norm.momentum, norm.num_batches_tracked, norm.running_mean.any()) == (0.0, 60, False)
+    assert (norm.momentum, norm.num_batches_tracked, norm.running_mean.abs().max() > 1e-5) == (
+        1e-9,
+        60,
+        False,
+    )
 
 
 def test_a_validation_that_raises_on_a_neighbours_weights_refuses_them() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
+from torch import Tensor
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.distributed.meeting import has_any_failed
@@ -31,26 +32,31 @@ class FreshStatistics:
             for each in context.model.modules()
             if isinstance(each, _NormBase) and each.track_running_stats
         ]
+        self._live: list[_NormBase] = []  # those that were not frozen in the last training batch
         self._batches: list[KeptBatch] = []
         self._next_step = 0.0
 
     def note_batch(self, batch: Batch, step: int) -> None:
         """Call this for every training batch."""
-        if step >= self._next_step and any(norm.training for norm in self._norms):
+        self._live = [norm for norm in self._norms if norm.training and norm.momentum != 0]
+        if step >= self._next_step and self._live:
             assert self._context.link is not None, "there are teachers"
             self._next_step = step + self._context.link.run_clock.interval_steps(step)
             num_rows = max(1, batch.logits.shape[0]) if batch.logits.ndim else 1
             kept = KeptBatch(batch.inputs, None, None, self._context.teachers.device)
             self._batches = [kept, *self._batches][: min(_MAX_BATCHES, -(-_MIN_ROWS // num_rows))]
 
+    def buffers(self) -> list[Tensor]:
+        """The statistics that can be `measured`, including those that never travel."""
+        return [each for norm in self._live for each in norm.buffers() if each.is_floating_point()]
+
     @contextlib.contextmanager
     def measured(self) -> Iterator[None]:
         """On every rank, without gradients: in this context, the statistics are those of the present weights."""
-        norms = [norm for norm in self._norms if norm.training]  # the others are frozen
-        saved = [(buffer, buffer.clone()) for norm in norms for buffer in norm.buffers()]
+        saved = [(buffer, buffer.clone()) for norm in self._live for buffer in norm.buffers()]
         try:
-            if norms:
-                self._measure(norms)
+            if self._live:
+                self._measure(self._live)
             yield
         finally:
             for buffer, own in saved:
@@ -77,7 +83,7 @@ class FreshStatistics:
             failure = error
         reshard(context.model)
         if has_any_failed(context.ranks, failure):
-            self._norms = []
+            self._norms, self._live = [], []
             context.judge.warn(
                 "statistics",
                 "forward= fails on the student, so means of weights are judged with the old statistics of batch norm, "

@@ -3,6 +3,7 @@
 One such mean often gains once more, since it averages out what each site has learnt by heart. With "auto", the last weights
 of each teacher are candidates, too, also if they have another start: a run may stop before the sites have agreed on one.
 So are the site's own from before a mean of the very last steps, which left no time to recover.
+Each candidate, the site's own weights included, is also tried with statistics of batch norm that are measured anew.
 
 Weights are changed in place, tensor by tensor, and what may have to be restored waits on the host.
 """
@@ -49,6 +50,7 @@ class FinalMean:
         self._has_reported = False
         self._names = trials.trained.last_names()
         self._statistics = running_statistics(self._student).intersection(self._names)
+        self._fresh = trials.validation.statistics
 
     def poll(self, evaluate: Callable[[], float]) -> bool | None:
         """Look for the teachers' last weights. Once all have come, or time is up, this reports the result and returns
@@ -65,7 +67,8 @@ class FinalMean:
         reasons = {name: self._why_not(name) for name in self._bank.teachers}
         names = [name for name, why in reasons.items() if not why]
         has_mean = any(map(self._trials.is_like, names))
-        has_changed = (bool(names) or self._trials.recent is not None) and self._choose(names, evaluate)
+        has_choice = bool(names or self._fresh.buffers()) or self._trials.recent is not None
+        has_changed = has_choice and self._choose(names, evaluate)
         if not has_mean:
             why = "; ".join(f"{name} {why or _OTHER_START}" for name, why in reasons.items())
             self._report(FinalMeanTried(self._num_steps, [], None, None, False, why))
@@ -114,23 +117,25 @@ class FinalMean:
         """Leave the best candidate in the student. Returns whether the student has changed."""
         step, recent = self._num_steps, self._trials.recent
         first = own = self._copy_to_host()
-        first_loss = own_loss = self._loss(evaluate)
+        first_loss = self._loss(evaluate)
+        own_loss, own_fresh = self._try_fresh(evaluate, first_loss)
         if recent is not None:
             self._put([MEAN], None)
-            if (loss := self._loss(evaluate)) < own_loss:
+            loss, fresh = self._try_fresh(evaluate, self._loss(evaluate))
+            if loss < own_loss:
                 why = f"their mean of step {recent.step} was undone at the end, "
                 why += f"which lowered the held-out loss by {own_loss - loss:.2g}"
                 self._report(WeightsKept(step, recent.teacher, *recent.version, why))
-                own, own_loss = self._copy_to_host(), loss
+                own, own_loss, own_fresh = self._copy_to_host(), loss, fresh
         # The teachers of each candidate, and whether the student is part of it.
         alike = [name for name in names if self._trials.is_like(name)]
         candidates = [(alike, True)] if alike else []
         candidates += [([name], False) for name in names if self._trials.is_auto]
         # The candidate's running statistics suit sites with like data, and the student's own suit unlike ones.
-        losses = {}
+        losses, statistics = {}, {}
         for index, (teachers, has_own) in enumerate(candidates):
             self._put(teachers, own if has_own else None)
-            losses[index, False] = self._loss(evaluate)
+            losses[index, False], statistics[index, False] = self._try_fresh(evaluate, self._loss(evaluate))
             if self._statistics:
                 self._set({name: own[name] for name in self._statistics})
                 losses[index, True] = self._loss(evaluate)
@@ -146,6 +151,7 @@ class FinalMean:
                 self._report(WeightsAdopted(step, teachers[0], *version, losses[best], own_loss))
             if teachers[0] not in alike:
                 self._link.start.adopt(self._bank.teachers[teachers[0]].start, self._student.read())
+        self._set_statistics(own_fresh if best is None else statistics.get(best, []))
         if alike and math.isnan(own_loss):
             why = "its validation gives no number (NaN) to choose by"
             self._report(FinalMeanTried(step, [], None, None, False, why, is_skipped=True))
@@ -161,6 +167,24 @@ class FinalMean:
                 Move({name: state[name] for name in first}, Origin(first), 1.0).amounts(state)
             )
         return True
+
+    def _try_fresh(self, evaluate: Evaluate, loss: float) -> tuple[float, list[Tensor]]:
+        """The student's loss with statistics that are measured anew, and these, if that is below its present `loss`.
+        Otherwise, that loss and none. The student stays as it is."""
+        with torch.no_grad(), self._fresh.measured():
+            fresh = [each.clone() for each in self._fresh.buffers()]
+        if not fresh:
+            return loss, []
+        present = [each.clone() for each in self._fresh.buffers()]
+        self._set_statistics(fresh)
+        fresh_loss = self._loss(evaluate)
+        self._set_statistics(present)
+        return (fresh_loss, fresh) if fresh_loss < loss else (loss, [])
+
+    @torch.no_grad()
+    def _set_statistics(self, values: Sequence[Tensor]) -> None:
+        for buffer, value in zip(self._fresh.buffers(), values, strict=False):
+            buffer.copy_(value)
 
     def _loss(self, evaluate: Evaluate) -> float:
         """As rank 0 sees it."""

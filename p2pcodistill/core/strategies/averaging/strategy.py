@@ -37,7 +37,10 @@ class Averaging(Strategy):
         self._has_updated = False
 
     def loss(self, batch: Batch, step: int) -> None:
-        if self._trials is not None and self._trials.is_auto:
+        # A sharded student on which `forward` fails ends the job, which must not first happen after the last step.
+        if self._trials is not None and (
+            self._trials.is_auto or not self._context.teachers.student.is_sharded
+        ):
             self._trials.validation.statistics.note_batch(batch, step)
 
     def after_update(self, step: int) -> None:
