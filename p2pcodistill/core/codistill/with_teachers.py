@@ -184,8 +184,9 @@ class WithTeachers(Collaboration):
             self.rounds.held_out_loss = loss
 
     def note_stall(self) -> None:
-        """That ends a default burn-in at the next round."""
-        self.rounds.has_stalled |= self._step < self._run_clock.burn_in_steps(self._step)
+        """At the next round, that ends a default burn-in, and the teachers' wait after it."""
+        clock, step = self._run_clock, self._step
+        self.rounds.has_stalled |= step < clock.burn_in_steps(step) or clock.teachers_wait(step)
 
     def sync(self, step: int) -> None:
         """See `Link`."""
@@ -365,6 +366,7 @@ class WithTeachers(Collaboration):
             "held_out_loss": self._gate.held_out_loss,
             "noted_held_out_loss": self.rounds.held_out_loss,  # of this rank alone, until the next round
             "burn_in_end": self._run_clock.burn_in_end,
+            "has_stalled": self._run_clock.has_stalled,
             "average": None if self._publisher is None else self._publisher.state_dict(),
             # Apart, because `torch.distributed.checkpoint` loads no tensor in the place of None.
             "start": {"samples": start.pop("samples")},
@@ -375,6 +377,7 @@ class WithTeachers(Collaboration):
         """Wait until the teachers that `state` lists are loaded again."""
         self._is_held, self._run_clock.is_put_off, self._run_clock.published = False, False, None
         self._run_clock.burn_in_end = state.get("burn_in_end")
+        self._run_clock.has_stalled = state.get("has_stalled", False)
         teachers = state.get("teachers", {}) if is_same_run else {}
         self._bank.load_state_dict(teachers)
         if state.get("teacher_batch_share", 1.0) != self._config.teacher_batch_share:

@@ -36,8 +36,8 @@ class CodistillationConfig(StrictModel):
     start from its weights and step."""
     burn_in_steps: NonNegativeInt = USUAL_BURN_IN_STEPS
     """Steps before distillation starts, as in the paper: early teachers know little, and models should stay diverse. The
-    default is at most a tenth of a run whose length is known, and ends once a logged `val_loss` rises. It is 0 with
-    `averaging_share = "auto"`."""
+    default ends once the validation loss rises, and checkpoints travel from a tenth of a run whose length is known. A
+    fixed `weight` or `averaging_share` applies from then on. It is 0 with `averaging_share = "auto"`."""
     ramp_steps: NonNegativeInt = 0
     """Steps after burn-in over which the distillation weight grows from 0; 0: full weight at once, as in the paper."""
     exchange_interval_steps: PositiveInt = 50
@@ -142,6 +142,12 @@ class CodistillationConfig(StrictModel):
         if not self._has_usual_burn_in:
             return self.burn_in_steps
         return min(burn_in_within(self.burn_in_steps, length), latest_step or self.burn_in_steps)
+
+    @property
+    def teachers_wait_steps(self) -> int:
+        """Up to this step, teachers with fitted weights are only used once the student's validation loss has risen: they
+        hold back a student that has not learnt its own rows yet."""
+        return self.burn_in_steps if self._has_usual_burn_in and not self.averaging_share else 0
 
     @property
     def fewest_exchanges(self) -> int:

@@ -120,9 +120,9 @@ class Distillation(Teaching):
         self._has_dry_run = not context.teachers.teachers
         self._inference = Inference(context, distils=context.config.fixed_weight > 0)
         self._same_batch = SameBatch(context)
-        if self._fits_weights and self._bank.teachers:
+        if self._fits_weights and self._bank.teachers and context.link is not None:
             self.fit = TeacherFit(
-                context.judge, context.config, context.schedule, context.limits, context.burn_in_steps
+                context.judge, context.config, context.schedule, context.limits, context.link.run_clock
             )
         self._unmeasured: list[str] = []
         self._burn_in_steps, self._told_burn_in = context.burn_in_steps, context.config.burn_in_steps
@@ -173,6 +173,8 @@ class Distillation(Teaching):
 
     def _fitted(self, eligible: Mapping[str, float]) -> Mapping[str, float]:
         """The fitted weights of those that do not rest; without a fit, the weights of all in the schedule."""
+        if self.fit is not None and self.fit.is_waiting:
+            return {}
         if self.fit is None or not self.fit.weights:
             return eligible
         return {name: weight for name in eligible if (weight := self.fit.weights.get(name))}

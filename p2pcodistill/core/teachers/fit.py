@@ -3,13 +3,14 @@
 A teacher that is as good as the student gets the paper's weight of 1, a better one more, and one that adds nothing 0. Such
 a teacher *rests*: it only runs when the weights are fitted again. `fit_schedule` says when that is, the `judge` gives the
 loss of a mixture, and `weighing` searches. A site without a validation measures (*probes*) some training batches instead.
+Early in a run, all teachers *wait*, whatever their weights, until the student's own validation loss has risen.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -25,6 +26,7 @@ from p2pcodistill.core.teachers.judge import TIME_SHARE, Judge, UnusableError
 from p2pcodistill.core.teachers.mixture import MixtureLoss
 from p2pcodistill.core.teachers.predictions import Predictions, mean_of_ranks
 from p2pcodistill.core.teachers.repeats import Repeats
+from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.teachers.weighing import (
     MAX_AVERAGING_WEIGHT,
@@ -50,19 +52,26 @@ class TeacherFit:
         config: CodistillationConfig,
         tables: Sequence[Collection[str]],
         limits: Limits,
-        burn_in_steps: Callable[[int], int],
+        clock: RunClock,
     ) -> None:
         self._judge, self._config, self._tables, self._limits = judge, config, tables, limits
         self._bank, self._gate, self._ranks = judge.bank, judge.gate, judge.ranks
-        self._burn_in_steps = burn_in_steps
+        self._clock = clock
         self.weights: dict[str, float] = {}
         """Of the teachers that have been measured; the same on every rank."""
+        self.is_waiting = clock.teachers_wait(0)
+        """Whether the `weights` are not used yet; the same on every rank."""
         self.repeats = Repeats(self._ranks)
         self._num_classes: int | None = None
         self._logged_loss: float | None = None
         self._probe_failure = ""
         # These are the same on every rank.
         self._schedule = FitSchedule()
+        self._last: tuple[str, float] = (
+            "",
+            math.inf,
+        )  # the source of the last fit, and the student's loss in it
+        self._told_waiting: set[str] = set()
         self._probe: tuple[int, dict[str, int], Predictions] | None = None  # since when, and of whom
         self._broken: set[str] = set()  # not finite, which the gate has to see and report
         self._has_repeated = self._is_from_validation = self._is_from_function = self._has_tried = False
@@ -95,6 +104,12 @@ class TeacherFit:
 
     def after_step(self, step: int) -> None:
         """On every rank, once teachers have been swapped: fit the weights, or begin to probe, if that is due."""
+        self._fit_if_due(step)
+        self.is_waiting = self._clock.teachers_wait(step)
+        if self._waiting() != self._told_waiting:
+            self._tell(step)
+
+    def _fit_if_due(self, step: int) -> None:
         if self._is_from_function and self._judge.has_score:
             self.weights, self._schedule, self._gate.accepted_losses = {}, FitSchedule(), {}
             self._is_from_validation = self._is_from_function = False
@@ -110,7 +125,7 @@ class TeacherFit:
         is_first, self._has_tried = not self._has_tried, True
         if is_first and judge.has_function:
             self._try_mixing()
-        if not teachers or step < self._burn_in_steps(step):
+        if not teachers or step < self._clock.burn_in_steps(step):
             return
         is_outdated = schedule.is_outdated(step, teachers) or (judge.can_mix and not self._is_from_validation)
         is_due = is_outdated or step >= schedule.due_step
@@ -255,6 +270,7 @@ class TeacherFit:
             max_weight = MAX_AVERAGING_WEIGHT
         groups = [[name for name in table if name in teachers] for table in self._tables]
         turn = step // self._config.exchange_interval_steps % len(groups)
+        own_loss = loss_of({}) if self.is_waiting else math.inf
         weights = weigh(
             loss_of,
             groups[turn:] + groups[:turn],
@@ -278,8 +294,19 @@ class TeacherFit:
         self._is_from_function = source == "own validation"
         if self.is_reliable:
             self._gate.outdated = frozenset()
+        if self.is_waiting and self._is_from_validation and source == self._last[0]:
+            self._clock.has_stalled |= own_loss > self._last[1]
+        self._last, self.is_waiting = (source, own_loss), self._clock.teachers_wait(step)
+        self._tell(step)
+
+    def _waiting(self) -> set[str]:
+        return {*self._bank.versions} if self.is_waiting else set()
+
+    def _tell(self, step: int) -> None:
+        self._told_waiting = self._waiting()
+        weights = self.weights | dict.fromkeys(sorted(self._told_waiting), 0.0)
         is_first_pass = self.repeats.would_notice and not self._has_repeated
-        self._judge.report(TeachersWeighed(step, dict(self.weights), source, is_first_pass))
+        self._judge.report(TeachersWeighed(step, weights, self._last[0], is_first_pass, self.is_waiting))
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data. Measurements that are under way are left out."""
@@ -288,6 +315,8 @@ class TeacherFit:
             "accepted_losses": list(self._gate.accepted_losses.items()),
             "class_counts": self._judge.classes.counts_C.tolist(),
             "is_from_validation": self._is_from_validation,
+            "is_waiting": self.is_waiting,
+            "last_fit": self._last,
             "has_repeated": self._has_repeated,
             "repeats": self.repeats.state_dict(),
             **self._schedule.state_dict(),
@@ -300,6 +329,8 @@ class TeacherFit:
         self._is_from_validation, self._has_repeated = state["is_from_validation"], state["has_repeated"]
         self._judge.classes.counts_C = torch.tensor(state["class_counts"], dtype=torch.int64, device="cpu")
         self._judge.has_been_served |= self._is_from_validation
+        self.is_waiting = state.get("is_waiting", False)
+        self._last = state.get("last_fit", self._last)
         self.repeats.load_state_dict(state["repeats"])
         self._schedule.load_state_dict(state)
         self._probe = None

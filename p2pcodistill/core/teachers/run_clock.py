@@ -56,6 +56,8 @@ class RunClock:
         """Those of this launch."""
         self.burn_in_end: int | None = None
         """See `note_round`."""
+        self.has_stalled = False
+        """Whether the site's validation loss has risen, from one logged figure to the next or from one fit to the next."""
         self._shortest: dict[str, float] = {}  # outlasts a teacher's connection
         self._first = 0.0  # the progress at the first exchange
         self._stretched = 0.0  # the last interval, if its exchange was put off
@@ -76,8 +78,13 @@ class RunClock:
         """Call this after each round of agreement. A default burn-in ends with the next update if the validation loss
         `has_stalled`, since the run may stop soon. It also ends once the site is level with a teacher that waits for it."""
         is_level = any(told.progress <= self.progress(step) for told in self.told.values())
-        if (has_stalled or is_level) and step < self.burn_in_steps(step):
+        self.has_stalled |= has_stalled
+        if (self.has_stalled or is_level) and step < self.burn_in_steps(step):
             self.burn_in_end = step + 1
+
+    def teachers_wait(self, step: int) -> bool:
+        """Whether the labels still seem to help, so that teachers are only measured."""
+        return not self.has_stalled and step < self._config.teachers_wait_steps
 
     def progress(self, step: int) -> float:
         """The fraction of the run that is done after `step` updates."""

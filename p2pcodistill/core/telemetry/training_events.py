@@ -200,6 +200,8 @@ class TeachersWeighed(Event):
     batches: str
     is_first_pass: bool = False
     """Whether the training batches have seemed new to the student so far."""
+    is_waiting: bool = False
+    """Whether the weights are only 0 because the student's validation loss has not risen yet."""
 
 
 @dataclass(frozen=True, slots=True)

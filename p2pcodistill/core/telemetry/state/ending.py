@@ -23,6 +23,7 @@ _MIN_TAUGHT_RATIO = 0.1
 """A gated teacher that has taught in a smaller share of the steps was kept out for good."""
 _MIN_LONE_SHARE = 0.25
 """A site that was cut off for a smaller share of its steps has lost little."""
+_MOST_STEPS = 0.8
 _MIN_MEAN_WEIGHT = 0.05
 """Of all teachers together. One with less than its part of this has been of no help."""
 
@@ -43,11 +44,13 @@ def tell_endings(site: str, state: CoreState) -> list[str]:
 def tell_teaching(site: str, state: CoreState) -> list[str]:
     """Who has taught a site that fits its teachers' weights, in a sentence for each, or that nobody could."""
     learning = state.learning
-    told = []
+    told, waited = [], []
     for name, teacher in learning.teachers.items():
         if _has_written(state, name):
             told.append(f"{site} has learnt from text that the model of {named(name)} wrote")
-        if _has_rested(state, name) and teacher.doubt:
+        if _has_rested(state, name) and _has_waited(state, name, _MOST_STEPS):
+            waited.append(named(name))
+        elif _has_rested(state, name) and teacher.doubt:
             told.append(
                 f"{site} has hardly used the predictions of {named(name)}, and cannot tell whether they would have helped: "
                 f"{teacher.doubt}. Give it a validation that is quick enough to repeat (in a script, validate= of join), "
@@ -73,7 +76,13 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
                 )
             )
     names = state.teachers
-    if names and all(
+    if waited:
+        told.append(
+            f"{site} has made little or no use of the predictions of {', '.join(waited)}: early in a run, teachers wait "
+            "until the site's validation loss rises. Train for longer, add --average at all sites, or set "
+            "codistillation.burn_in_steps"
+        )
+    elif names and all(
         _has_rested(state, name)
         and not (
             learning.teachers[name].doubt or _has_given_weights(state, name) or _has_written(state, name)
@@ -169,8 +178,17 @@ def _has_rested(state: CoreState, name: str) -> bool:
     return (
         bool(teacher.weights)
         and not teacher.is_ruined
-        and teacher.mean_weight(state.learning.step) < _MIN_MEAN_WEIGHT / max(1, len(state.teachers))
+        and (
+            teacher.mean_weight(state.learning.step) < _MIN_MEAN_WEIGHT / max(1, len(state.teachers))
+            or _has_waited(state, name, 1.0)
+        )
     )
+
+
+def _has_waited(state: CoreState, name: str, share: float) -> bool:
+    """Whether the teacher has waited for this `share` of the site's steps."""
+    teacher = state.learning.teachers[name]
+    return teacher.is_waiting or teacher.wait_end >= share * state.learning.step
 
 
 def ending_of(state: CoreState) -> Ending:
@@ -198,7 +216,7 @@ def tell_idle_teachers(site: str, state: CoreState) -> list[str]:
     for name in state.teachers:
         teacher = learning.teachers.get(name, TeacherState())
         is_told = state.has_finished and (_unlearnt(state, name) or _has_rested(state, name))
-        if is_told or _has_given_weights(state, name):
+        if is_told or teacher.is_waiting or _has_given_weights(state, name):
             continue
         num_taught, num_usable = learning.num_taught_steps(teacher), learning.num_usable_steps(teacher)
         if teacher.resting and num_taught < _MIN_TAUGHT_RATIO * num_usable:

@@ -67,6 +67,10 @@ class TeacherState:
     """Whether it is because its predictions are not finite."""
     is_unmeasured: bool = False
     """Whether it is kept out until its first weight has been fitted."""
+    is_waiting: bool = False
+    """Whether it is kept out until the student's validation loss has risen."""
+    wait_end: int = -1
+    """The step at which that has ended."""
     has_written: bool = False
     """Whether the student has distilled on text that it wrote."""
     expired: str | None = None
@@ -144,6 +148,8 @@ class TeacherState:
         """Why it does not teach although it is in use; None if it does, or is not in use."""
         if why := self.gated or self.expired:
             return why
+        if self.is_waiting:
+            return "it waits until the validation loss rises"
         if self.is_unmeasured:
             return "its weight has not been fitted yet"
         return "its fitted weight is 0" if self.weight == 0 else None
@@ -253,9 +259,12 @@ class TeacherTracker:
                     self.of(name).fitted_on = event.batches
                     self.of(name).fitted_version = self.of(name).in_use
                     self._note(self.of(name), event.step)
-                if not event.weights:
-                    for teacher in self.teachers.values():
+                for name, teacher in self.teachers.items():
+                    if not event.weights:
                         teacher.weights.clear()
+                    if teacher.is_waiting != (event.is_waiting and name in event.weights):
+                        teacher.is_waiting, teacher.wait_end = not teacher.is_waiting, event.step
+                        self._note(teacher, event.step)
             case TeachersUnmeasured():
                 for name, teacher in self.teachers.items():
                     if teacher.is_unmeasured != (name in event.teachers):
