@@ -8,7 +8,12 @@ from typing import Any
 
 from benchmarks.summary import Run, by_case_and_seed
 
-_ARMS = {"reseeded": "alone, with another seed", "tuned": "best simple server"}
+_ARMS = {
+    "reseeded": "alone, with another seed",
+    "tuned": "best simple server",
+    "codistilled": "`--wait`",
+    "averaged": "`--average --wait`",
+}
 _HEADING = ["jobs", "arm", "sites", "better", "worse", "worse after choosing", "mean change", "worst change"]
 
 
@@ -23,12 +28,11 @@ def table(runs: Sequence[Run]) -> list[list[str]]:
     for family, arms in families.items():
         groups: dict[tuple[str, ...], list[int]] = {}
         for seed in sorted({seed for seeds in arms.values() for seed in seeds}):
-            groups.setdefault(tuple(arm for arm in arms if seed in arms[arm]), []).append(seed)
+            groups.setdefault(tuple(arm for arm in _ARMS if seed in arms.get(arm, ())), []).append(seed)
         for number, (measured, seeds) in enumerate(groups.items()):
             for place, arm in enumerate(measured):
                 jobs = "" if place else f"{len(seeds)} {'further ' * (number > 0)}`{family}`"
-                words = _ARMS.get(arm, f"full means up to {arm.removeprefix('until')} %")
-                rows.append([jobs, words, *_figures([arms[arm][seed] for seed in seeds])])
+                rows.append([jobs, _ARMS[arm], *_figures([arms[arm][seed] for seed in seeds])])
     return rows
 
 
@@ -41,10 +45,14 @@ def _figures(lines: Sequence[Mapping[str, Any]]) -> list[str]:
     ]
     harmed = [prefers_alone for rise, error, prefers_alone in sites if not rise <= 2 * error]
     counts = (
-        len(sites),
         sum(rise < -2 * error for rise, error, _ in sites),
         len(harmed),
         harmed.count(False),
     )
     rises = [100 * rise for rise, _, _ in sites]
-    return [*map(str, counts), f"{fmean(rises):+z.1f}", f"{max(rises):+z.1f}"]
+    return [
+        str(len(sites)),
+        *(f"{each} ({each / len(sites):.0%})" for each in counts),
+        f"{fmean(rises):+z.1f}",
+        f"{max(rises):+z.1f}",
+    ]

@@ -1,12 +1,13 @@
-"""`random_jobs`: how often a site ends worse with `--average --wait` than alone, in ordinary jobs that seeds draw.
+"""`random_jobs`: how often a site ends worse with `--wait` than alone, in ordinary jobs that seeds draw.
 
-    python -m benchmarks random_jobs FOLDER FAMILY FIRST_SEED END_SEED [--until 40 55 70]
+    python -m benchmarks random_jobs FOLDER FAMILY FIRST_SEED END_SEED
 
 FOLDER holds the data of the benchmarks `natural_sites` and `photos`, under names that begin with `free-spoken-digit`,
 `PRSA_Data`, `sent` and `cifar`. `random_draw.py` describes the families. Our sites run in virtual time.
 
 Each arm is compared with the same lone run. `reseeded` trains alone once more, which shows what chance does, and `tuned` is
-the best simple server of `natural_sites`. The same command at the same commit resumes.
+the best simple server of `natural_sites`. `codistilled` is the default way, and `averaged` has `--average`.
+The same command at the same commit resumes.
 """
 
 from __future__ import annotations
@@ -30,8 +31,6 @@ from benchmarks.learning.natural_arms import TUNING_FACTORS, average
 from benchmarks.learning.natural_jobs import travelling
 from benchmarks.learning.random_draw import FAMILIES, SCHEDULES, Hand, Job, deal, draw, locate
 from benchmarks.learning.random_site import Site, train_alone
-from benchmarks.learning.rule_variants import with_each_end
-from p2pcodistill.core.strategies.averaging import rule
 
 _OTHER_SEED = 1_000_000
 
@@ -66,16 +65,16 @@ def baselines(job: Job, hands: Sequence[Hand], seed: int) -> dict[str, Any]:
     } | {"tuned": _results(_tuned(job, hands, seed))}
 
 
-def averaged(job: Job, hands: Sequence[Hand], seed: int, percentages: Sequence[int]) -> dict[str, Any]:
-    """The same for the arms `untilP`, in which sites take full means for P % of their runs."""
+def together(job: Job, hands: Sequence[Hand], seed: int) -> dict[str, Any]:
+    """The same in our ways."""
 
     def make(index: int, join: Any) -> Site:
         return Site(job, hands[index], seed, index, join)
 
-    def train() -> dict[str, Any]:
-        return _results(train_together(make, len(hands), TABLES["averaged"], seed, job.topology)[0])
-
-    return {f"until{each}": found for each, found in with_each_end(percentages, train).items()}
+    return {
+        way: _results(train_together(make, len(hands), TABLES[way], seed, job.topology)[0])
+        for way in ("codistilled", "averaged")
+    }
 
 
 def against(found: Mapping[str, Any], alone: Mapping[str, Any]) -> dict[str, Any]:
@@ -99,29 +98,22 @@ def main(arguments: list[str]) -> None:
     parser.add_argument("family", choices=FAMILIES)
     parser.add_argument("first_seed", type=int)
     parser.add_argument("end_seed", type=int, help="the first that is left out")
-    parser.add_argument(
-        "--until",
-        nargs="+",
-        type=int,
-        default=[round(100 * rule.FULL_MEANS_UNTIL)],
-        help="the percentages of a run to try in place of the rule's",
-    )
     options = parser.parse_args(arguments)
-    if not 0 <= options.first_seed < options.end_seed or not all(0 <= each <= 100 for each in options.until):
-        parser.error("give rising seeds, such as 0 30, and percentages from 0 to 100")
+    if not 0 <= options.first_seed < options.end_seed:
+        parser.error("give rising seeds, such as 0 30")
     jobs = {seed: draw(options.family, seed) for seed in range(options.first_seed, options.end_seed)}
     for job in jobs.values():
         locate(options.folder, job.data)
     torch.set_num_threads(1)
     kept, hands_of = KeptRuns("random_jobs", str(options.folder.resolve())), functools.lru_cache(1)(deal)
 
-    def run(arms: Callable[..., dict[str, Any]], seed: int, *more: Any) -> dict[str, Any]:
-        return arms(jobs[seed], hands_of(jobs[seed], options.folder, seed), seed, *more)
+    def run(arms: Callable[..., dict[str, Any]], seed: int) -> dict[str, Any]:
+        return arms(jobs[seed], hands_of(jobs[seed], options.folder, seed), seed)
 
     for seed, job in jobs.items():
         name = f"{options.family} seed {seed}"
         found = kept.result(name, run, baselines, seed)
-        found |= kept.result(f"{name} until {options.until}", run, averaged, seed, options.until)
+        found |= kept.result(f"{name} together", run, together, seed)
         alone = found.pop("alone")
         for arm, result in found.items():
             case, each = f"{options.family}-{arm} seed {seed}", against(result, alone)

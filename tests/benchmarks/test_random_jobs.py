@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import math
 import runpy
-import subprocess
-import sys
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
@@ -38,21 +35,13 @@ def test_drawn_jobs_can_be_dealt_and_trained() -> None:
         assert site.update() and math.isfinite(site.held_out_loss())
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets PyTorch outlive a fork")
-def test_each_arm_learns_and_a_forked_variant_equals_a_run_of_its_own() -> None:
-    """In a process of its own, since earlier tests leave threads."""
-    code = f"""
-import json, pathlib, torch
-from benchmarks.learning.random_jobs import Job, averaged, baselines, deal
-torch.set_num_threads(1)
-job = {replace(TINY, dropout=0.1, has_equal_steps=True)!r}
-given = job, deal(job, pathlib.Path(), 0), 0
-print(json.dumps([baselines(*given) | averaged(*given, [10, 100]), averaged(*given, [100])]))
-"""
-    found, single = json.loads(subprocess.check_output([sys.executable, "-c", code], cwd=ROOT))
+def test_each_arm_learns() -> None:
+    job = replace(TINY, dropout=0.1, has_equal_steps=True)
+    given = job, deal(job, Path(), 0), 0
+    found = random_jobs.baselines(*given) | random_jobs.together(*given)
     assert all(fmean(each["errors"][0]) < 0.6 for each in found.values())
-    assert len({tuple(each["losses"]) for each in found.values()}) == 5
-    assert found["until100"] == single["until100"]
+    assert len({tuple(each["losses"]) for each in found.values()}) == 4
+    assert found["codistilled"] == found["alone"]  # its teachers are still waiting
 
 
 def test_missing_data_are_named_before_any_run(tmp_path: Path) -> None:
@@ -68,10 +57,10 @@ def test_the_table_counts_clear_changes_and_only_compares_the_same_jobs() -> Non
         }
 
     line = random_jobs.against(run(10, 22, 30, 50, losses=[1, 1, 1, 3]), run(20, 20, 20, 20, losses=[2] * 4))
-    cases = ("until40 seed 0", "until70 seed 0", "until70 seed 1")
+    cases = ("codistilled seed 0", "averaged seed 0", "averaged seed 1")
     rows = page.table([Run("", "", "", {f"random_jobs short-{case}": line for case in cases})])[1:]
     assert [row[0] for row in rows] == ["1 `short`", "", "1 further `short`"]
-    assert rows[1][1:] == ["full means up to 70 %", "4", "1", "2", "1", "+8.0", "+30.0"]
+    assert rows[1][1:] == ["`--average --wait`", "4", "1 (25%)", "2 (50%)", "1 (25%)", "+8.0", "+30.0"]
 
 
 def test_a_small_site_gains_by_training_all_architectures() -> None:
