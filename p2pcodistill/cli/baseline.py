@@ -12,12 +12,12 @@ from pathlib import Path
 from p2pcodistill.assembly import this_site
 from p2pcodistill.assembly.config import CodistillationConfig, NodeConfig, Place, identity_file_of
 from p2pcodistill.assembly.mirror.folders import files_of_script, own_folder, project_paths, saved_by
-from p2pcodistill.assembly.mirror.guard.sitecustomize import MODEL_SUFFIXES
+from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MODEL_SUFFIXES
 from p2pcodistill.assembly.mirror.originals import Originals, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.script_events import ScriptCompared
-from p2pcodistill.cli.mirror import environment, hidden_folder, run_guarded
+from p2pcodistill.cli.mirror import environment, hidden_folder, originals_of, run_guarded
 from p2pcodistill.core.node import Node
 from p2pcodistill.core.node.workers.supervise import StopSwitch
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths, is_locked, lock_folder
@@ -126,7 +126,14 @@ class ScriptBaseline:
             originals.require_safe()
             originals.lease()
             with (
-                own_folder(self._folder, originals.started_in, self._hidden, originals.roots, files) as own,
+                own_folder(
+                    self._folder,
+                    originals.started_in,
+                    self._hidden,
+                    originals.roots,
+                    files,
+                    shared=originals.shared,
+                ) as own,
                 contextlib.chdir(own),
                 environment(self._variables(history, originals, files)),
             ):
@@ -155,7 +162,7 @@ class ScriptBaseline:
             shutil.rmtree(self._folder)
 
     def _originals(self) -> Originals:
-        return Originals(self._plan.script, self._config.group.script_arguments, Path.cwd())
+        return originals_of(self._config, self._base_folder)
 
     def _name_models(self, verdict: str) -> Iterator[str]:
         """Where the two models are, and which of them to use."""

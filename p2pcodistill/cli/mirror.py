@@ -8,12 +8,24 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
-from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.config import NodeConfig, run_folder_of
 from p2pcodistill.assembly.mirror.originals import Originals
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.node.process import Node, Outcome
 
 _LEASES_INTERVAL_S = 0.2
+
+
+def originals_of(config: NodeConfig, base_folder: Path) -> Originals:
+    """The files of the site with this `config`. Raises ConfigError."""
+    group = config.group
+    return Originals(
+        group.script and base_folder / group.script,
+        group.script_arguments,
+        Path.cwd(),
+        shared=[base_folder / folder.expanduser() for folder in group.shared_folders],
+        study_folder=run_folder_of(config, base_folder).parent if config.part_of_study else None,
+    )
 
 
 def hidden_folder(config: NodeConfig, run_folder: Path) -> Path:

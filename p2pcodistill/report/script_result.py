@@ -7,7 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 from p2pcodistill.assembly.mirror.guard import p2pcodistill_programs as programs
-from p2pcodistill.assembly.mirror.guard.sitecustomize import INHERITED_FILE
+from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.reads import INHERITED_FILE
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.training_events import WorkerWarned

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from p2pcodistill.assembly.mirror.guard.sitecustomize import MAX_COPIED_BYTES, MODEL_SUFFIXES
+from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MAX_COPIED_BYTES, MODEL_SUFFIXES
 from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import START_FOLDER, StartFiles, Way
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths
@@ -31,11 +31,14 @@ def own_folder(
     run_root: Path,
     named: Collection[Path],
     start: StartFiles | None = None,
+    *,
+    shared: Collection[Path] = (),
 ) -> Iterator[Path]:
     """The working folder of a site, which stands for `started_in`. Afterwards, it only has what the script wrote.
 
     Neighbours of `started_in` belong to the project if they hold a path that the script has `named`. With `start`, the
-    project is as an earlier run found it. A run that enters its mirror again finds what it has written."""
+    project is as an earlier run found it. A run that enters its mirror again finds what it has written. The
+    `shared` folders are links."""
     mirror = _Mirror(site_folder)
     own = mirrored(site_folder, started_in)
     own.mkdir(parents=True, exist_ok=True)
@@ -44,7 +47,10 @@ def own_folder(
     try:
         paths = project_paths(started_in, run_root, named)
         for path, way, source in start.restored(paths) if start else ((*each, each[0]) for each in paths):
-            mirror.add(path, source, way)
+            is_shared = way == "folder" and any(map(path.resolve().is_relative_to, shared))
+            mirror.add(path, source, "link" if is_shared else way)
+        for folder in shared:  # `start` hides those that the run has made
+            mirror.add(folder, folder, "link")
         yield own
     finally:
         mirror.remove_unchanged()

@@ -26,6 +26,9 @@ from pathlib import Path
 import psutil
 
 from p2pcodistill.assembly.mirror.guard import sitecustomize as guard
+from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MODEL_SUFFIXES
+from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.journal import Journal
+from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.writes import refusal
 from p2pcodistill.core.runfolder import CONFIG_FILE, SCENARIO_FILE, STUDY_FILE
 from p2pcodistill.errors import ConfigError, GroupError
 
@@ -46,49 +49,78 @@ _HARMLESS = re.compile(r"\..*|__pycache__|site-packages|.*\.(log|out|err|py)")
 
 class Originals:
     """The files in the working folder `started_in`, beside the `script`, and at the paths that its text and
-    `arguments` name. Call `release` once all scripts have ended."""
+    `arguments` name. Call `release` once all scripts have ended.
 
-    def __init__(self, script: Path | None, arguments: Sequence[str], started_in: Path) -> None:
+    Missing `shared` folders are made. The journal of what runs write only lasts in a `study_folder`. Raises ConfigError."""
+
+    def __init__(
+        self,
+        script: Path | None,
+        arguments: Sequence[str],
+        started_in: Path,
+        *,
+        shared: Iterable[Path] = (),
+        study_folder: Path | None = None,
+    ) -> None:
         self._script = script if script is not None and script.is_file() else None
         code = [self._script.read_text(encoding="utf-8", errors="replace")] if self._script else []
         self._text = "\n".join([*arguments, *code])
         self.started_in = started_in.resolve()
+        self.shared = [_shared_folder(folder, self.started_in) for folder in shared]
         self.roots = _roots(self._script, self._text, self.started_in)
         self._since_s = time.time()
         self._leases: dict[Path, int] = {}
         self._temporary = tempfile.mkdtemp(prefix="p2p")  # short, as the paths of sockets have to be
         self._remove_temporary = weakref.finalize(self, shutil.rmtree, self._temporary, ignore_errors=True)
+        self.journal = Journal(study_folder or Path(self._temporary))
 
     def environment(
         self, site_folder: Path, python_path: str | None, launches: Sequence[Sequence[float]] = ()
     ) -> dict[str, str]:
-        """The variables that put the guard into the processes of a site. `launches` is as for `guard.Guard`."""
-        told = {"mirror": mirrored(site_folder, Path("/")), "roots": self.roots, "since_s": self._since_s}
+        """The variables that put the guard into the processes of a site. `launches` is as for the guard's `Run`."""
+        told = {
+            "mirror": mirrored(site_folder, Path("/")),
+            "roots": self.roots,
+            "shared": self.shared,
+            "journal": self.journal.folder,
+            "since_s": self._since_s,
+            "launches": launches,
+            "temporary": self._temporary,
+        }
         return {
-            guard.GUARD_VARIABLE: json.dumps(
-                {**told, "launches": launches, "temporary": self._temporary}, default=str
-            ),
+            guard.GUARD_VARIABLE: json.dumps(told, default=str),
             "PYTHONPATH": os.pathsep.join(filter(None, [str(Path(guard.__file__).parent), python_path])),
             "PWD": str(mirrored(site_folder, self.started_in)),
         }
 
-    def require_safe(self) -> None:
-        """Raise ConfigError now if text or arguments show that the guard would stop the script later."""
+    def require_safe(self, run_folder: Path | None = None) -> None:
+        """Raise ConfigError now if text or arguments show that the guard would stop the script later. A run that
+        goes on in its `run_folder` may replace its own files."""
         text = re.sub(r"(?m)(^|\s+)#.*", "", self._text)
         for path in (Path(named).expanduser() for named in _OUTPUT_PATH.findall(text)):
-            if path.name.endswith(guard.MODEL_SUFFIXES) and os.path.isfile(path):  # noqa: PTH113
-                raise ConfigError(guard.refusal(path))
+            if self._is_open_to(run_folder, path):
+                continue
+            if path.name.endswith(MODEL_SUFFIXES) and os.path.isfile(path):  # noqa: PTH113
+                raise ConfigError(refusal(path))
 
-    def lease(self) -> None:
+    def _is_open_to(self, run_folder: Path | None, path: Path) -> bool:
+        if any(map(path.resolve().is_relative_to, self.shared)):
+            return True
+        writer = self.journal.writers().get(str(path.resolve()))
+        return run_folder is not None and writer == self.journal.name_of(run_folder)
+
+    def lease(self, run_folder: Path | None = None) -> None:
         """Lease the models, and then the project's largest files, as far as the file system allows."""
         ranked = [
             (is_model, status.st_size, path)
             for path, status in _files(self.roots)
-            if (is_model := path.name.endswith(guard.MODEL_SUFFIXES))
+            if (is_model := path.name.endswith(MODEL_SUFFIXES))
             or (status.st_size > MAX_COPIED_FILE_BYTES and path.is_relative_to(self.started_in))
         ]
         if sys.platform == "linux":
-            for *_, path in sorted(set(ranked), reverse=True)[:_MAX_LEASES]:
+            paths = (path for *_, path in sorted(set(ranked), reverse=True))
+            guarded = (path for path in paths if not self._is_open_to(run_folder, path))
+            for path in itertools.islice(guarded, _MAX_LEASES):
                 try:
                     self._leases[path] = descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
                     _take_lease(descriptor)
@@ -102,7 +134,7 @@ class Originals:
         for path, descriptor in self._leases.items():
             if fcntl.fcntl(descriptor, fcntl.F_GETLEASE) == fcntl.F_UNLCK:
                 if any(map(self._is_of_script, _waiting_for(descriptor))):
-                    raise GroupError(guard.refusal(path))
+                    raise GroupError(refusal(path))
                 with suppress(OSError):  # it has been given up already
                     fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
                 with suppress(OSError):  # the file is still open for writing
@@ -125,12 +157,27 @@ class Originals:
 
     def models(self) -> set[Path]:
         """The files that look like saved models."""
-        return {path for path, _ in _files(self.roots) if path.name.endswith(guard.MODEL_SUFFIXES)}
+        return {path for path, _ in _files(self.roots) if path.name.endswith(MODEL_SUFFIXES)}
 
     def written(self) -> list[str]:
-        """The files that all runs see, and that were written since this object was made."""
+        """The files that all runs see unasked, and that were written since this object was made."""
         files = _files(_roots(self._script, self._text, self.started_in))
-        return sorted({str(path) for path, status in files if status.st_mtime > self._since_s})
+        written = {path for path, status in files if status.st_mtime > self._since_s}
+        return sorted(str(path) for path in written if not self._is_open_to(None, path))
+
+
+def _shared_folder(named: Path, started_in: Path) -> Path:
+    if started_in.is_relative_to(folder := named.resolve()):
+        raise ConfigError(
+            f"group.shared_folders has {folder}, which holds the whole project: name only the cache"
+        )
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(
+            f"{folder} cannot be a folder ({error.strerror}): correct group.shared_folders"
+        ) from None
+    return folder
 
 
 def _take_lease(descriptor: int) -> None:

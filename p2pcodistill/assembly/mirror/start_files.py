@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal, TypeAlias
 
-from p2pcodistill.assembly.mirror.guard.sitecustomize import MAX_COPIED_BYTES, birth_s, has_changed
+from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MAX_COPIED_BYTES, birth_s, has_changed
 from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, mirrored
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.runfolder import RunPaths

@@ -306,6 +306,10 @@ def _seen_from(folder: Path, own: dict[str, Any], config: NodeConfig) -> dict[st
     own = own | {"task": moved(own.get("task", {}), config.task.located_in(Path()).model_dump(mode="json"))}
     if (script := config.group.script) is not None:
         own["group"] = own["group"] | {"script": moved(str(script), str(script.absolute()))}
+    if shared := [path.expanduser() for path in config.group.shared_folders]:
+        own["group"] = own["group"] | {
+            "shared_folders": [moved(str(one), str(one.absolute())) for one in shared]
+        }
     return own
 
 

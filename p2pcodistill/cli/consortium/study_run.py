@@ -11,10 +11,11 @@ from pathlib import Path
 from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.assembly.config.study import PartOfStudy
 from p2pcodistill.assembly.mirror.folders import own_folder
-from p2pcodistill.assembly.mirror.guard.sitecustomize import INHERITED_FILE, MODEL_SUFFIXES
+from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MODEL_SUFFIXES
+from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.reads import INHERITED_FILE
 from p2pcodistill.assembly.mirror.originals import Originals, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles
-from p2pcodistill.cli.mirror import environment, hidden_folder
+from p2pcodistill.cli.mirror import environment, hidden_folder, originals_of
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.study.documents import Entry, run_name
 from p2pcodistill.core.runfolder import RunPaths
@@ -46,8 +47,8 @@ def mirrored_config(config: NodeConfig, base_folder: Path) -> NodeConfig:
 @contextlib.contextmanager
 def in_mirror(config: NodeConfig, base_folder: Path) -> Iterator[Originals]:
     """Workers that are launched within this context find the site's files, and what this run has written before."""
-    folder, group = run_folder_of(config, base_folder), config.group
-    originals = Originals(group.script and base_folder / group.script, group.script_arguments, Path.cwd())
+    folder = run_folder_of(config, base_folder)
+    originals = originals_of(config, base_folder)
     earlier = [run for run in entries(folder.parent) if run.name[:-3] == folder.name[:-3] and run < folder]
     launches = [
         (begun_s, min(ended_s, RunPaths(run).events.stat().st_mtime))  # a killed node has logged no end
@@ -56,10 +57,16 @@ def in_mirror(config: NodeConfig, base_folder: Path) -> Iterator[Originals]:
     ]
     launches.append((math.inf, math.inf))  # whatever has changed since these is the user's doing
     try:
-        originals.require_safe()
-        originals.lease()
+        originals.require_safe(folder)
+        originals.lease(folder)
         with (
-            own_folder(folder, originals.started_in, hidden_folder(config, folder), originals.roots) as own,
+            own_folder(
+                folder,
+                originals.started_in,
+                hidden_folder(config, folder),
+                originals.roots,
+                shared=originals.shared,
+            ) as own,
             contextlib.chdir(own),
             environment(originals.environment(folder, os.environ.get("PYTHONPATH"), launches)),
         ):

@@ -54,6 +54,9 @@ class GroupConfig(StrictModel):
     """In place of `script`: a module that is started as by `python -m`, such as `lab.train`."""
     script_arguments: tuple[str, ...] = ()
     """Arguments for your script or module. They may change between two starts, as for a flag that resumes."""
+    shared_folders: tuple[Path, ...] = ()
+    """Folders in which all runs of a study, a baseline or a simulation may read each other's files, such as a cache of
+    prepared data. Missing ones are made. Keep splits and checkpoints out of them."""
     max_restarts: NonNegativeInt = 3
     """How often crashed workers are restarted before the node gives up. An hour without a crash resets the count."""
     restart_delay_s: PositiveFloat = 1.0

@@ -65,7 +65,13 @@ class ScriptJob:
         """Make the folder in which this node and its script start."""
         originals = self._originals
         return self._folders.enter_context(
-            own_folder(place.run_folder, originals.started_in, self._run_root, originals.roots)
+            own_folder(
+                place.run_folder,
+                originals.started_in,
+                self._run_root,
+                originals.roots,
+                shared=originals.shared,
+            )
         )
 
     def environment(self, site: str, others: Mapping[str, str]) -> dict[str, str]:
@@ -132,7 +138,8 @@ def originals_of(scenario: ScenarioConfig, started_in: Path) -> Originals:
     arguments = [*scenario.group.script_arguments]
     arguments += [argument for site in scenario.sites for argument in site.script_arguments]
     arguments += [argument for arm in scenario.arms for argument in arm.script_arguments]
-    return Originals(scenario.group.script, arguments, started_in)
+    shared = [started_in / folder.expanduser() for folder in scenario.group.shared_folders]
+    return Originals(scenario.group.script, arguments, started_in, shared=shared)
 
 
 def script_failure(job: Job, place: NodeFiles, exited: GroupExited) -> str:

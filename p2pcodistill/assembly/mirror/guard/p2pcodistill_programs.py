@@ -55,44 +55,48 @@ def landlock_version() -> int:
 
 
 def confine(
-    guarded: Callable[[], Collection[Path]], caches: Callable[[], Collection[Path]], own: Path, temporary: str
+    guarded: Callable[[], Collection[Path]],
+    is_model: Callable[[Path], bool],
+    caches: Callable[[], Collection[Path]],
+    own: Path,
+    temporary: str,
 ) -> None:
     """From now on, the user's programs can only read what is `guarded`, except for `caches` and the folder `own`.
 
+    The same holds for each file in their arguments that `is_model`.
     They get the folder `temporary` if they could make no files in the usual one."""
 
-    def restrict() -> None:
+    def restrict(paths: Collection[Path]) -> None:
         (own / CONFINED_FILE).touch()
-        _restrict_thread(guarded(), [own, Path(temporary), *caches()])
+        _restrict_thread(paths, [own, Path(temporary), *caches()])
         _this_thread.is_confined = True
 
-    def needs_temporary(environment: Mapping[str, str]) -> bool:
+    def needs_temporary(environment: Mapping[str, str], paths: Collection[Path]) -> bool:
         usual = Path(environment.get("TMPDIR") or "/tmp").resolve()
-        return any(path.is_relative_to(usual) or usual.is_relative_to(path) for path in guarded())
+        return any(path.is_relative_to(usual) or usual.is_relative_to(path) for path in paths)
 
     def confined(start: Callable[..., Any], command_index: int) -> Callable[..., Any]:
         @functools.wraps(start)
         def start_confined(*arguments: Any, **options: Any) -> Any:
             if hasattr(_this_thread, "is_confined") or not _is_called_by_user():
                 return start(*arguments, **options)
+            command = next(iter(arguments[command_index:]), options.get("args", options.get("command", "")))
+            paths = {*guarded(), *filter(is_model, _named_paths(command, options.get("cwd")))}
             if not landlock_version():
-                command = next(
-                    iter(arguments[command_index:]), options.get("args", options.get("command", ""))
-                )
-                _admit_unconfined(command, options.get("cwd"), guarded(), own)
+                _admit_unconfined(command, options.get("cwd"), paths, own)
                 return start(*arguments, **options)
-            if needs_temporary(os.environ):
+            if needs_temporary(os.environ, paths):
                 os.putenv("TMPDIR", temporary)  # the script's own os.environ stays as it is
-            if options.get("env") is not None and needs_temporary(options["env"]):
+            if options.get("env") is not None and needs_temporary(options["env"], paths):
                 options["env"] = {**options["env"], "TMPDIR": temporary}
-            return _start_in_thread(functools.partial(start, *arguments, **options), restrict)
+            return _start_in_thread(functools.partial(start, *arguments, **options), lambda: restrict(paths))
 
         return start_confined
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
         if event == "os.exec" and not hasattr(_this_thread, "is_confined") and _is_called_by_user():
             if landlock_version():
-                restrict()
+                restrict(guarded())
             else:
                 _admit_unconfined(arguments[1], None, guarded(), own)
 
@@ -137,17 +141,23 @@ def _start_in_thread(start: functools.partial[Any], restrict: Callable[[], None]
 
 def _admit_unconfined(command: Any, cwd: Any, guarded: Collection[Path], own: Path) -> None:
     """Raise PermissionError if an argument of `command` leads to something `guarded`."""
+    for path in _named_paths(command, cwd):
+        if not path.is_relative_to(own.resolve()) and any(map(path.is_relative_to, guarded)):
+            raise PermissionError(
+                f"the script hands {path} to a program, which only Linux with Landlock can keep from changing it: "
+                f"let Python do that work, or set {TRUST_VARIABLE}=yes if the programs change none of your files"
+            )
+    (own / UNCONFINED_FILE).touch()
+
+
+def _named_paths(command: Any, cwd: Any) -> Iterator[Path]:
+    if not isinstance(command, str | bytes | os.PathLike | list | tuple):
+        return  # an iterator would be used up
     folder = Path(os.fsdecode(cwd or "."))
     for word in _arguments(command, folder):
         pattern = os.path.expanduser(os.path.expandvars(word))  # noqa: PTH111
         for name in glob.iglob(pattern, root_dir=folder):  # noqa: PTH207
-            path = (folder / name).resolve()
-            if not path.is_relative_to(own.resolve()) and any(map(path.is_relative_to, guarded)):
-                raise PermissionError(
-                    f"the script hands {path} to a program, which only Linux with Landlock can keep from changing it: "
-                    f"let Python do that work, or set {TRUST_VARIABLE}=yes if the programs change none of your files"
-                )
-    (own / UNCONFINED_FILE).touch()
+            yield Path(os.path.realpath(folder / name))
 
 
 def _arguments(command: Any, folder: Path) -> Iterator[str]:

@@ -1,0 +1,44 @@
+"""Who opens a file: the script, a library on its behalf, or a library for itself."""
+
+from __future__ import annotations
+
+import re
+import sys
+import traceback
+
+_CACHING = re.compile(
+    r"(torch\.(hub|_inductor|_dynamo|utils\.cpp_extension)|triton|numba|torchvision\.datasets\.utils|sklearn\.datasets"
+    r"|huggingface_hub\.(file_download|_snapshot_download)|datasets\.(load|builder)|joblib\.memory|filelock"
+    r"|wandb|mlflow|coverage)\b"
+)
+_SAVING = re.compile(r"(numpy|scipy|pandas|pyarrow|joblib|dill|torch|safetensors)\b")
+
+
+def libraries() -> list[str]:
+    """The installed modules through which the user's code has come here, the innermost first."""
+    found = []
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        module = str(frame.f_globals.get("__name__"))
+        package = module.partition(".")[0]
+        if package in sys.stdlib_module_names or package in (__package__, "sitecustomize"):
+            continue
+        if package != "p2pcodistill" and "-packages/" not in frame.f_code.co_filename:
+            break
+        found.append(module)
+    return found
+
+
+def is_caching() -> bool:
+    """Whether a library is at work that is known to keep a cache, a lock or a log of its own."""
+    return any(map(_CACHING.match, libraries()))
+
+
+def is_script() -> bool:
+    """Whether the user's code has chosen the file, be it for a function such as `numpy.save`."""
+    return all(map(_SAVING.match, libraries()[-1:]))
+
+
+def is_logging() -> bool:
+    """Whether a handler of `logging` is at work."""
+    modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe()))
+    return "logging" in modules

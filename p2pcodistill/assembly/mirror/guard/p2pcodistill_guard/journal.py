@@ -1,0 +1,44 @@
+"""Which run has made which file outside its own folder. All runs append to one file, a line of JSON for each path."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from pathlib import Path
+
+JOURNAL_FILE = "written.jsonl"
+LIBRARY = ""
+"""In place of a run: a library has made the file for itself."""
+
+
+class Journal:
+    """The journal in `folder`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder.resolve()
+        self.file = self.folder / JOURNAL_FILE
+        self._writers: dict[str, str] = {}
+        self._num_read_bytes = 0
+
+    def name_of(self, run_folder: Path) -> str:
+        """What the journal calls a run."""
+        return os.path.relpath(run_folder.resolve(), self.folder)
+
+    def writers(self) -> dict[str, str]:
+        """By resolved path: the run that has made it last."""
+        start = self._num_read_bytes
+        with contextlib.suppress(FileNotFoundError), self.file.open("rb") as file:
+            file.seek(start)
+            lines = file.read().rpartition(b"\n")[0]
+            for line in filter(None, lines.splitlines()):
+                with contextlib.suppress(ValueError, TypeError):  # a power failure has cut it
+                    self._writers.update(json.loads(line))
+            self._num_read_bytes = start + len(lines)
+        return self._writers
+
+    def note(self, path: Path, writer: str) -> None:
+        """The run of the name `writer` is about to make `path`."""
+        if self.writers().get(str(path)) != writer:
+            with self.file.open("ab", buffering=0) as file:
+                file.write(f"\n{json.dumps({str(path): writer})}\n".encode())
