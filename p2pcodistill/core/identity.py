@@ -208,13 +208,14 @@ class Identity:
                 content = file.read(MAX_IDENTITY_FILE_BYTES)
         except FileNotFoundError:
             raise IdentityError(
-                f"no identity file {path}: create it with 'p2pcodistill keygen {path.stem} --out {shlex.quote(str(path))}'"
+                f"no identity file {path}: create it with "
+                f"`p2pcodistill keygen {shlex.quote(path.stem)} --out {shlex.quote(str(path))}`"
             ) from None
         except OSError as error:
             raise IdentityError(f"cannot read the identity file {path}: {error.strerror}") from None
         if mode & 0o077:
             raise IdentityError(
-                f"others can read the identity file {path} (mode {mode:04o}): run 'chmod 600 {path}', "
+                f"others can read the identity file {path} (mode {mode:04o}): run `chmod 600 {shlex.quote(str(path))}`, "
                 "and create a new identity if somebody may have copied it"
             )
         text = decode(content, path, error=IdentityError)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import shlex
 from pathlib import Path
 from typing import Any
 
@@ -65,7 +66,7 @@ class FinishedJobs:
         if was != digest:
             raise RunFolderError(
                 f"{folder / SCENARIO_FILE} has changed since the simulation started: restore it, or start a new run with "
-                f"p2pcodistill simulate {folder / SCENARIO_FILE}"
+                f"p2pcodistill simulate {shlex.quote(str(folder / SCENARIO_FILE))}"
             )
 
     def _digest(self) -> str:

@@ -283,7 +283,8 @@ def _require_pinned(
     pinned = old.listed.members if old is not None and old.listed.digest == before.pinned else ()
     if {member.entry for member in run_file.listed.members} <= {member.entry for member in pinned}:
         return
-    why = f"{options.run_file} has other members than are pinned: `p2pcodistill members {path} --unpin` allows it"
+    unpin = f"p2pcodistill members {shlex.quote(str(path))} --unpin"
+    why = f"{options.run_file} has other members than are pinned: `{unpin}` allows it"
     gone = old.listed.without(run_file.listed) if old is not None and old.run == run_file.run else []
     if gone and not options.dry_run:
         revocations.keep(before.run_file)

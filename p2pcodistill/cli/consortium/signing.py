@@ -144,7 +144,7 @@ class Signing:
             require_own_part(config, run_file)
             if config.consortium and config.consortium.pinned not in (None, run_file.listed.digest):
                 raise ConfigError(
-                    f"the members are pinned: `p2pcodistill members {self.path} --unpin` allows changes"
+                    f"the members are pinned: `p2pcodistill members {shlex.quote(str(self.path))} --unpin` allows changes"
                 )
         run_file.write(self.run_path)
         self.revocations.with_those_of(listed).keep(self.run_path)
@@ -158,8 +158,8 @@ class Signing:
         what, path = f"list {self.run_file.statement.serial}", self.path
         if self.config is None:
             tell(
-                f"No member has {what} yet. Take {path} to one of them, and there: p2pcodistill accept {path.name} --name "
-                "NAME. Its node passes the list on."
+                f"No member has {what} yet. Take {path} to one of them, and there: p2pcodistill accept "
+                f"{shlex.quote(path.name)} --name NAME. Its node passes the list on."
             )
             return
         config, membership = MembershipState.of_file(path)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hmac
 import json
 import os
+import shlex
 import stat
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -100,7 +101,7 @@ class JobKey:
             raise IdentityError(f"{path} is not a job key: {_HOW}")
         if mode & 0o077:
             raise IdentityError(
-                f"others can read the job key {path} (mode {mode:04o}): run 'chmod 600 {path}'"
+                f"others can read the job key {path} (mode {mode:04o}): run `chmod 600 {shlex.quote(str(path))}`"
             )
         return cls(names[0], names[1], z85.encode(keys[0]), z85.encode(keys[1]))
 
