@@ -5,6 +5,9 @@
 PYTHON ?= $(shell for p in python3 python3.14 python3.13 python3.12 python3.11; do $$p -c $(SUPPORTED) 2>/dev/null && { echo $$p; break; }; done)
 SUPPORTED := 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))'
 PIP_ARGS ?=
+# Settings for other projects must not reach into this environment.
+unexport PYTHONPATH PYTHONOPTIMIZE PYTHONSAFEPATH PYTHONWARNINGS PYTEST_ADDOPTS PYTEST_PLUGINS PYTEST_DISABLE_PLUGIN_AUTOLOAD
+export PIP_USER := 0
 VENV := .venv
 BIN := $(VENV)/bin
 # Three stamps: for the package alone, with what the tests need, and with the linters and the site builder too.
@@ -114,10 +117,10 @@ $(READY): EXTRAS := [dev]
 $(READY): INCLUDED := $(TEST_READY)
 $(TEST_READY): EXTRAS := [test]
 $(READY) $(TEST_READY) $(DEMO_READY): pyproject.toml constraints.txt
-	@test -n "$(PYTHON)" && $(PYTHON) -c $(SUPPORTED) || \
+	@test -n "$(PYTHON)" && "$(PYTHON)" -c $(SUPPORTED) || \
 	  { echo "p2pcodistill needs Python 3.11 to 3.14: install one, or call make PYTHON=/path/to/python3.12" >&2; exit 2; }
 	@echo "Installing into $(VENV): this takes a few minutes, once."
-	$(PYTHON) -m venv $(VENV)
+	"$(PYTHON)" -m venv $(VENV)
 	@# The pip that comes with Python takes three times as long to choose among the files of an index.
 	$(INSTALL) pip $(if $(WITH_UV),uv)
 	$(INSTALL) torch
@@ -134,7 +137,7 @@ $(TITAN_READY): tests/integration/titan-requirements.txt | $(TEST_READY)
 	@touch $@
 
 $(PEERS_READY): constraints.txt Makefile
-	$(PYTHON) -m venv $(PEERS)
+	"$(PYTHON)" -m venv $(PEERS)
 	$(PEERS)/bin/pip install --quiet $(PIP_ARGS) 'hivemind==1.1.12' 'numpy<2.3' "$$(grep '^torch==' constraints.txt)"
 	$(PEERS)/bin/pip install --quiet --target $(PEERS)/flower 'flwr==1.42.0'
 	@# torchft runs with the PyTorch of .venv, and with the version of opentelemetry that it names.

@@ -1,4 +1,4 @@
-"""Settings for all tests. Several processes share two cores, so torch gets one thread, and Hypothesis has no deadlines."""
+"""Settings for all tests. None of them depends on the user or the machine."""
 
 import atexit
 import gc
@@ -10,21 +10,15 @@ from typing import TYPE_CHECKING
 
 import pytest
 import zmq
-from helpers import forking, patience, slowness
+from children.processor import hide_bfloat16
+from helpers import forking, isolation, patience, slowness
 from hypothesis import HealthCheck, settings
 
 if TYPE_CHECKING:
     from core.codistill.scripted import ScriptedExchange
 
-os.environ["OMP_NUM_THREADS"] = "1"
-os.environ["CUDA_VISIBLE_DEVICES"] = (
-    ""  # what they expect is exact, and some groups have more ranks than a machine has GPUs
-)
-# Otherwise, each of the many processes of a test run would compile the same files again.
-os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-sys.dont_write_bytecode = False
-_CHILDREN = str(Path(__file__).with_name("children"))
-os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [_CHILDREN, os.environ.get("PYTHONPATH")]))
+_ISOLATION = None if "PYTEST_XDIST_WORKER" in os.environ else isolation.Isolation()
+hide_bfloat16()
 
 # A busy machine must not fail a test.
 settings.register_profile("p2pcodistill", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -51,13 +45,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """On Python 3.14, Hypothesis takes its own generator for garbage, as the collector overlooks frozen objects."""
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
-    if hasattr(
-        config, "workerinput"
-    ):  # a worker of xdist, which reports to the first process and uses its servers
+    if _ISOLATION is None:  # a worker of xdist, which reports to the first process and uses its servers
         return
+    config.pluginmanager.register(_ISOLATION)
     forking.start_servers(config)
     if config.getoption("--record-slow"):
         config.pluginmanager.register(slowness.Recorder())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -31,7 +32,8 @@ def test_no_image_runs_as_root(target):
 def test_the_sites_of_the_compose_file_get_each_others_keys_and_mean_the_same_run(tmp_path, monkeypatch):
     """Their script runs as it is, with the real `keygen`; `node` only notes its arguments."""
     (command := tmp_path / "p2pcodistill").write_text(
-        f'#!/bin/sh\n[ "$1" = node ] || exec {sys.executable} -m p2pcodistill "$@"\nprintf "%s\\n" "$@" > arguments\n'
+        f'#!/bin/sh\n[ "$1" = node ] || exec {shlex.quote(sys.executable)} -m p2pcodistill "$@"\n'
+        'printf "%s\\n" "$@" > arguments\n'
     )
     command.chmod(0o700)
     services = yaml.safe_load((ROOT / "nodes/compose/compose.yaml").read_text())["services"]

@@ -1,6 +1,7 @@
 """The site files that users copy: they are valid and agree about the run, and all neighbours can connect."""
 
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -67,11 +68,13 @@ def test_of_the_four_sites_one_is_behind_nat_and_can_be_helped_where_a_neighbour
         assert relay in topology.neighbours_of(neighbour), "so that it is connected with both"
 
 
-FAKE_NODE = """#!{python}
+FAKE_NODE = """#!/bin/sh
+exec {python} -c '
 import signal, sys
 signal.signal(signal.SIGTERM, lambda *_: sys.exit({status}))
 print(*sys.argv[1:], flush=True)
 signal.pause()
+' "$@"
 """
 
 
@@ -89,7 +92,7 @@ signal.pause()
 def test_a_slurm_job_is_queued_again_when_its_time_is_up_or_it_failed(
     tmp_path, signal_number, status, is_queued_again
 ):
-    commands = {"p2pcodistill": FAKE_NODE.format(python=sys.executable, status=status)}
+    commands = {"p2pcodistill": FAKE_NODE.format(python=shlex.quote(sys.executable), status=status)}
     commands["scontrol"] = "#!/bin/sh\necho scontrol $*\n"
     for name, text in commands.items():
         (tmp_path / name).write_text(text)

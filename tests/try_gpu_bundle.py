@@ -34,7 +34,13 @@ def main(archive: str) -> int:
         done = subprocess.run(
             [folder / "empty/bin/python", "-m", "benchmarks.gpu_check", "--tiny"],
             cwd=folder / "gpu-check",
-            env={"PATH": os.defpath, "HOME": name, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"},
+            env={
+                "PATH": os.defpath,
+                "HOME": name,
+                "OMP_NUM_THREADS": "1",
+                "GLOO_SOCKET_IFNAME": "lo",
+                "CUDA_VISIBLE_DEVICES": "",
+            },
             stdout=subprocess.PIPE,
             text=True,
             check=False,

@@ -1,10 +1,11 @@
 """Python runs this first in all processes that tests start. With TESTS_FORK_SERVER, a script or the reference loop runs as a
-fork; see `fork_server.py`. But for `pacing.py`, nothing is changed: these processes run the libraries that users run."""
+fork; see `fork_server.py`. But for `pacing.py` and `processor.py`, they run the libraries that users run."""
 
 import os
 import sys
 
 from pacing import REFERENCE_LOOP, pace
+from processor import hide_bfloat16
 
 _arguments = sys.orig_argv[2:] if sys.orig_argv[1:2] == ["-u"] else sys.orig_argv[1:]
 _may_fork = "TESTS_FORK_SERVER" in os.environ and os.environ.get("OMP_NUM_THREADS") == "1"  # as in the server
@@ -12,4 +13,5 @@ if _may_fork and (_arguments == REFERENCE_LOOP or "".join(_arguments[:1]).endswi
     from fork_server import hand_over
 
     hand_over(_arguments)
+hide_bfloat16()
 pace(_arguments)

@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -188,6 +189,6 @@ def test_the_help_offers_the_codecs_that_there_are():
 
 
 def test_a_reader_may_stop_reading(tmp_path):
-    command = f"{sys.executable} -m p2pcodistill topology ring:8 | true; echo ${{PIPESTATUS[0]}}"
+    command = f"{shlex.quote(sys.executable)} -m p2pcodistill topology ring:8 | true; echo ${{PIPESTATUS[0]}}"
     result = subprocess.run(["bash", "-c", command], capture_output=True, text=True, cwd=tmp_path)
     assert result.stdout.strip() in ("0", "141") and result.stderr == ""

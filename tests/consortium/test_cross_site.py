@@ -1,6 +1,7 @@
 """`--cross-site` and a member that only tests, in a run with a lead."""
 
 import json
+import shlex
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ from consortium.conftest import TEXT_RUN
 from p2pcodistill.consortium.members import NEWER
 from p2pcodistill.consortium.run_file import RunFile
 
-SCRIPT = f"--script {Path(__file__).parents[2] / 'examples' / 'speakers.py'}"
+SCRIPT = shlex.join(["--script", str(Path(__file__).parents[2] / "examples" / "speakers.py")])
 pytestmark = pytest.mark.usefixtures("nobody_answers")
 
 

@@ -3,6 +3,7 @@
 import io
 import itertools
 import json
+import shlex
 import sys
 from pathlib import Path
 
@@ -219,7 +220,7 @@ def test_what_version_0_4_0_has_stored_opens(desks: Desks) -> None:
     from safetensors.torch import load_file
 
     digest = RunFile.read(STORED / "trial.run.toml").listed.start.checkpoint
-    (listed,) = json.loads(desks.do("berlin", f"checkpoints {STORED} --json").out)
+    (listed,) = json.loads(desks.do("berlin", f"checkpoints {shlex.quote(str(STORED))} --json").out)
     assert (listed["digest"], listed["val_loss"], [*listed["members"]]) == (digest, 2.0, ["a", "b", "c"])
-    desks.do("berlin", f"checkpoints {STORED} --export {digest[:4]} --out exported")
+    desks.do("berlin", f"checkpoints {shlex.quote(str(STORED))} --export {digest[:4]} --out exported")
     assert load_file(desks.folder("berlin") / "exported/model.safetensors")["0.weight"].shape == (64, 16)

@@ -8,7 +8,7 @@ import socket
 
 # Below what the kernel picks from. Tests that run at the same time have a share each, and begin anywhere in it: a port of
 # a moment ago may still have connections that are being closed.
-_NUM_PORTS = 2000
+_NUM_PORTS = 20_000 // max(10, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
 _FIRST_PORT = 12_000 + _NUM_PORTS * int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 _OFFSET = random.randrange(_NUM_PORTS)
 _PORTS = itertools.cycle(_FIRST_PORT + (_OFFSET + index) % _NUM_PORTS for index in range(_NUM_PORTS))

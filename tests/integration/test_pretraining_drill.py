@@ -9,6 +9,7 @@ import contextlib
 import json
 import os
 import random
+import shlex
 import signal
 import statistics
 import time
@@ -56,7 +57,8 @@ class Drill(Nodes):
     def _own(self, name: str) -> str:
         (self._desks.folder(name) / "step_s").write_text(str(STEP_S[name]))
         mbit = self._lima_mbit if name == "lima" else 1
-        return f"--script {SCRIPT} --address 127.0.0.1:{self._ports[name]} --set max_upload_mbit={mbit} --set linger_s=10"
+        script = shlex.quote(str(SCRIPT))
+        return f"--script {script} --address 127.0.0.1:{self._ports[name]} --set max_upload_mbit={mbit} --set linger_s=10"
 
     def admit(self, name: str) -> None:
         self._desks.admit(self._desks.accept(name, self._own(name)))

@@ -6,10 +6,10 @@ and run folder. `stored-member/` has the same for two members of a global model,
 
 import json
 import signal
-import tarfile
 from pathlib import Path
 
 import pytest
+from helpers.archives import unpack
 from integration.conftest import free_ports
 
 from p2pcodistill.cli.commands import main
@@ -22,8 +22,7 @@ STORED = sorted((Path(__file__).parent / "stored").glob("*.tar.xz"))
 @pytest.mark.parametrize("path", STORED, ids=lambda path: path.name.partition(".")[0])
 async def test_a_site_of_an_earlier_version_resumes_with_its_teacher(sites, path):
     (site,) = sites.make("berlin")
-    with tarfile.open(path) as archive:
-        archive.extractall(sites.folder, filter="data")
+    unpack(path, sites.folder)
     (sites.folder / "runs" / "stored-berlin").rename(site.run_folder)
     own, peer = (f"tcp://127.0.0.1:{port}" for port in free_ports(2))
     site.set(listen=own)
@@ -42,8 +41,7 @@ async def test_a_site_of_an_earlier_version_resumes_with_its_teacher(sites, path
 
 async def test_members_of_an_earlier_version_finish_their_global_model_and_go_back(sites):
     made = sites.make("berlin", "tokyo")
-    with tarfile.open(Path(__file__).parent / "stored-member" / "3f65695.tar.xz") as archive:
-        archive.extractall(sites.folder, filter="data")
+    unpack(Path(__file__).parent / "stored-member" / "3f65695.tar.xz", sites.folder)
     for site, peer in (made, made[::-1]):
         (sites.folder / "runs" / f"stored-{site.name}").rename(site.run_folder)
         site.set(listen=f"tcp://127.0.0.1:{site.port}")

@@ -32,7 +32,6 @@ from p2pcodistill.simulation.board import MemoryBoard
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:.*LeafSpec",
-    "ignore:.*does not have many workers",
     "ignore:.*last checkpoint available",
     "ignore:.*exists and is not empty",
     "ignore:.*resuming from a checkpoint",

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import tarfile
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 import pytest
 import torch
+from helpers.archives import unpack
 from helpers.wording import Naming
 from transformers.utils import logging as library
 
@@ -20,8 +20,7 @@ STORED = Path(__file__).parents[1] / "training/tasks/text_classification/stored/
 
 
 def test_a_classifier_of_texts_predicts_on_a_frame_as_on_its_file(tmp_path: Path) -> None:
-    with tarfile.open(STORED) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(STORED, tmp_path)
     notes = pd.read_csv(tmp_path / "notes.csv")
     arguments = [str(tmp_path / name) for name in ("model", "notes.csv")]
     assert main(["predict", *arguments, "--out", str(tmp_path / "out.csv")]) == 0

@@ -8,11 +8,11 @@ of a codistiller whose script logs ten times the figure of `validate`.
 import io
 import json
 import re
-import tarfile
 from pathlib import Path
 from typing import Any
 
 import pytest
+from helpers.archives import unpack
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.events import from_record
@@ -34,8 +34,7 @@ from p2pcodistill.report.site_run import read_site_run, report_site
 
 @pytest.fixture
 def runs(tmp_path: Path) -> Path:
-    with tarfile.open(Path(__file__).with_name("stored-runs-0.8.0.tar.xz")) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(Path(__file__).with_name("stored-runs-0.8.0.tar.xz"), tmp_path)
     return tmp_path
 
 

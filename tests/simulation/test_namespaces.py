@@ -101,6 +101,7 @@ def send(network: SiteNetwork, sender: str, receiver: str, num_bytes: int) -> tu
             return address, time.monotonic() - begun_s
 
 
+@pytest.mark.root
 @needs_namespaces
 def test_each_site_has_an_address_and_reaches_those_it_has_a_link_with(network: SiteNetwork) -> None:
     assert len(set(network.addresses.values())) == 3
@@ -112,6 +113,7 @@ def test_each_site_has_an_address_and_reaches_those_it_has_a_link_with(network: 
         outside.bind(host(network, "tokyo"))
 
 
+@pytest.mark.root
 @needs_namespaces
 def test_the_kernel_limits_the_direction_that_has_a_bandwidth(network: SiteNetwork) -> None:
     num_bytes = 1_000_000
@@ -131,6 +133,7 @@ def test_the_kernel_limits_the_direction_that_has_a_bandwidth(network: SiteNetwo
     assert network.carried["tokyo", "lima"] < 10_000
 
 
+@pytest.mark.root
 @needs_namespaces
 def test_a_command_runs_in_the_namespace_of_its_site_as_the_process_that_was_started(
     network: SiteNetwork,
@@ -143,6 +146,7 @@ def test_a_command_runs_in_the_namespace_of_its_site_as_the_process_that_was_sta
     assert told == f"{process.pid} ['lo', 'to-1']\n"
 
 
+@pytest.mark.root
 @needs_namespaces
 def test_what_a_killed_simulation_left_behind_is_removed_and_nothing_else(network: SiteNetwork) -> None:
     program = (
@@ -192,6 +196,7 @@ def test_one_namespace_that_cannot_be_removed_leaves_no_other_behind(
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.root
 @needs_namespaces
 def test_what_could_be_made_is_removed_when_the_rest_could_not(untouched: None) -> None:
     network = SiteNetwork(["berlin", "tokyo"])
@@ -255,6 +260,7 @@ def write_row(folder: Path) -> Path:
     return file
 
 
+@pytest.mark.root
 @needs_namespaces
 def test_a_site_that_fails_leaves_no_namespace(tmp_path: Path, untouched: None) -> None:
     program = "import os, sys; sys.exit(f'netns {os.readlink(\"/proc/self/ns/net\")}')"
@@ -269,6 +275,7 @@ def test_a_site_that_fails_leaves_no_namespace(tmp_path: Path, untouched: None) 
     assert str(Path("/proc/self/ns/net").readlink()) not in str(error.value), "it ran elsewhere"
 
 
+@pytest.mark.root
 @needs_namespaces
 def test_a_scenario_runs_in_namespaces_and_leaves_none(tmp_path: Path, untouched: None) -> None:
     file = write_row(tmp_path)

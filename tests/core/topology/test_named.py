@@ -1,5 +1,6 @@
 """Named graphs and lists of them: their edges at every exchange, and the errors for names that do not fit."""
 
+import os
 import subprocess
 import sys
 
@@ -84,7 +85,11 @@ from p2pcodistill.core.topology.build import build_topology
 print(build_topology({spec!r}, {members!r}).digest.hex())
 """
     there = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, env={"PYTHONHASHSEED": "5"}, check=True
+        [sys.executable, "-c", code],
+        capture_output=True,
+        text=True,
+        env=os.environ | {"PYTHONHASHSEED": "5"},
+        check=True,
     )
     assert there.stdout.strip() == here.digest.hex()
 

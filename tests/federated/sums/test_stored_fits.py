@@ -4,13 +4,13 @@ folders: of 0.3.0 after a fit; of 0.2.0 after one, and after a kill in Newton's 
 
 from __future__ import annotations
 
-import tarfile
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 import pytest
 import statsmodels.formula.api as smf
+from helpers.archives import unpack
 from helpers.lockstep import columns_of
 from helpers.lone_sites import spec_of
 from helpers.wording import Naming
@@ -49,8 +49,7 @@ def load_sums(sites: Sites) -> None:
 
 
 def test_an_update_does_not_sum_a_few_people_differently_than_the_stored_fit(tmp_path: Path) -> None:
-    with tarfile.open(Path(__file__).with_name("stored-fit-0.4.0.tar.xz")) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(Path(__file__).with_name("stored-fit-0.4.0.tar.xz"), tmp_path)
     frame = pd.read_csv(tmp_path / "patients.csv")
     failures = dict[str, Exception]()
     task = LOGISTIC | {"features": ["age", "arm", "nights"]}
@@ -84,8 +83,7 @@ def test_stored_codings_are_read_and_damaged_ones_are_refused(tmp_path: Path) ->
 
 @pytest.mark.parametrize("state", ["half-way", "finished", "0.3.0"])
 def test_a_stored_fit_opens_and_its_members_fit_anew_under_the_thresholds(state: str, tmp_path: Path) -> None:
-    with tarfile.open(Path(__file__).with_name("stored-fits.tar.xz")) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(Path(__file__).with_name("stored-fits.tar.xz"), tmp_path)
     folder, frame = tmp_path / state, pd.read_csv(tmp_path / "patients.csv")
     if state == "0.3.0":
         assert read_other_sites(folder / "lima/training", digest_in(folder / "lima/model"))
@@ -107,8 +105,7 @@ def test_a_stored_fit_opens_and_its_members_fit_anew_under_the_thresholds(state:
 
 
 def test_an_update_does_not_fit_anew_without_a_retired_member(tmp_path: Path) -> None:
-    with tarfile.open(Path(__file__).with_name("stored-fits.tar.xz")) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(Path(__file__).with_name("stored-fits.tar.xz"), tmp_path)
     failures = dict[str, Exception]()
     sites = Sites(
         tmp_path / "0.3.0", pd.read_csv(tmp_path / "patients.csv"), LOGISTIC, on_failure=failures.__setitem__

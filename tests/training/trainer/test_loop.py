@@ -562,11 +562,15 @@ def test_main_reports_what_the_user_has_to_fix_in_one_line(
 
 
 def test_main_lets_the_node_retry_after_errors_that_may_pass(
-    spec: GroupSpec, launch: Launch, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path,
+    spec: GroupSpec,
+    launch: Launch,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.setattr(train_module, "die_with_parent", lambda: None)
     monkeypatch.setattr(exchange_module, "CONNECT_TIMEOUT_S", 0.1)
-    launch(spec.model_copy(update={"link_address": "ipc:///nowhere"}))
+    launch(spec.model_copy(update={"link_address": f"ipc://{tmp_path}/nowhere"}))
     assert main() == 2
     assert "the node did not answer" in capsys.readouterr().err
     assert not spec.error_path.exists()

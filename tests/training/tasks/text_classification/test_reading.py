@@ -2,7 +2,6 @@
 
 import functools
 import json
-import tarfile
 from pathlib import Path
 
 import pandas as pd
@@ -10,6 +9,7 @@ import pytest
 import torch
 import transformers
 from helpers import tiny_models
+from helpers.archives import unpack
 from helpers.tiny_models import CPU, save_encoder, save_sentence_encoder, spec_of, write_rows
 from peft import AutoPeftModelForFeatureExtraction, AutoPeftModelForSequenceClassification
 from safetensors.torch import load_file
@@ -134,8 +134,7 @@ def test_other_poolings_do_not_depend_on_padding(tmp_path, declared, pooling):
 
 
 def test_a_stored_folder_with_an_encoder_and_a_head_predicts_as_it_did(tmp_path):
-    with tarfile.open(Path(__file__).with_name("stored") / "pooled.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(Path(__file__).with_name("stored") / "pooled.tar.xz", tmp_path)
     expected = pd.read_csv(tmp_path / "expected.csv")
     predicted_NK = p2pcodistill.load_model(tmp_path / "model").predict_proba(expected[["text"]])
     assert predicted_NK[:, 1] == pytest.approx(expected["probability_y"].to_numpy(), abs=1e-4)

@@ -3,10 +3,10 @@
 import json
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
+from helpers.archives import unpack
 from helpers.patience import GENEROUS_S
 
 from p2pcodistill.cli import main
@@ -16,8 +16,7 @@ from p2pcodistill.core.telemetry.log import EventTail
 
 @pytest.fixture
 def stored(tmp_path: Path) -> Path:
-    with tarfile.open(Path(__file__).with_name("stored") / "69f0b65.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(Path(__file__).with_name("stored") / "69f0b65.tar.xz", tmp_path)
     return tmp_path
 
 
