@@ -1,11 +1,12 @@
 """Peer-to-peer codistillation and federated learning for PyTorch and Hugging Face.
 
 Sites train together without a server, and without pooling their data. They end with one global model, or learn from each
-other's predictions (codistillation). A training loop takes three more lines:
+other's predictions (codistillation) and weights (averaging). A training loop takes four more lines:
 
     codistiller = p2pcodistill.join(model)
     loss = criterion(logits, targets) + codistiller.loss(logits, inputs)
     codistiller.step()
+    codistiller.finish()
 
 Importing the package is cheap: each name is only imported when it is first used.
 
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from p2pcodistill.federated.codistiller import Codistiller as Codistiller
     from p2pcodistill.federated.own_model.own_model import OwnModel as OwnModel
     from p2pcodistill.federated.privacy.training import PrivateTraining as PrivateTraining
+    from p2pcodistill.federated.results.loading import load_weights as load_weights
     from p2pcodistill.notebook.comparison import compare as compare
     from p2pcodistill.notebook.model import load_model as load_model
     from p2pcodistill.notebook.site import run_site as run_site
@@ -55,6 +57,7 @@ _HOMES = {
     "join": "p2pcodistill.assembly.joining",
     "load_model": "p2pcodistill.notebook.model",
     "load_table_model": "p2pcodistill.training.tasks.table.saved",
+    "load_weights": "p2pcodistill.federated.results.loading",
     "run_site": "p2pcodistill.notebook.site",
     "site": "p2pcodistill.assembly.this_site",
 }
@@ -74,6 +77,7 @@ __all__ = [
     "join",
     "load_model",
     "load_table_model",
+    "load_weights",
     "run_site",
     "site",
 ]

@@ -80,7 +80,15 @@ WITH_TABLES = (config.NodeConfig, scenario.ScenarioConfig, search_config.SearchC
 FUNCTIONS = {
     **{
         name: p2pcodistill._HOMES[name]
-        for name in ("join", "Codistiller", "Shared", "PrivateTraining", "evaluate_teachers", "Strategy")
+        for name in (
+            "join",
+            "load_weights",
+            "Codistiller",
+            "Shared",
+            "PrivateTraining",
+            "evaluate_teachers",
+            "Strategy",
+        )
     },
     **{name: p2pcodistill._HOMES[name] for name in ("site", "compare", "run_site", "load_model")},
     "transformers.codistil": "p2pcodistill.transformers.trainer",

@@ -7,10 +7,18 @@ from p2pcodistill.federated.cross_site import events as cross_site_events
 from p2pcodistill.federated.global_model import events as global_model_events
 from p2pcodistill.federated.own_model import events as baseline_events
 from p2pcodistill.federated.privacy import events as privacy_events
+from p2pcodistill.federated.results import events as result_events
 from p2pcodistill.federated.sums import events as sum_events
 
 EVENTS = EventTypes(
-    of_training=[training_events, global_model_events, privacy_events, baseline_events, cross_site_events],
+    of_training=[
+        training_events,
+        global_model_events,
+        privacy_events,
+        baseline_events,
+        cross_site_events,
+        result_events,
+    ],
     others=[node_events, sum_events, simulation_events, script_events],
 )
 from_record = EVENTS.from_record

@@ -240,6 +240,7 @@ class _Features(core.Extension):
             privacy = spec.privacy if isinstance(spec, GroupSpec) else None
             unlike = [*options["teacher_models"].values()] if self.test else []
             testing = Testing(spec.site, self.test, spec.cross_site, unlike)
+            options["result"] = spec.result
             if spec.only_tests:
                 exchange.trains = False
                 options["teacher_models"] = {}  # it has no teachers

@@ -326,6 +326,7 @@ class SitePlan(CorePlan[NodeConfig]):
                 withdrawals=self.roster.withdrawn,
             ),
             sums=config.sums,
+            result=config.result_in(self.run_folder),
             checkpoint_folder=RunPaths(self.run_folder).checkpoints.resolve(),
             asks_for_own_model=config.global_model is not None
             and "own_model_share" in config.global_model.model_fields_set,

@@ -44,12 +44,13 @@ class SimulatedCodistiller(Codistiller):
     On one machine, a short script could otherwise finish while its neighbours still import their libraries.
     """
 
+    _is_compared = True
+
     def __init__(self, simulation: Simulation, *arguments: Any, **options: Any) -> None:
         while simulation.start_file is not None and not simulation.start_file.exists():
             time.sleep(POLL_S)
         self._is_at_real_site = simulation.start_file is None
         super().__init__(*arguments, **options)
-        self.ending.is_compared = True
         self._joined_weights = self._fingerprint_weights()
         self._first_weights: str | None = None
         self._final_weights: tuple[torch.dtype, str | None] | None = None
@@ -111,9 +112,9 @@ class SimulatedCodistiller(Codistiller):
             )
         )
 
-    def finish(self, evaluate: Evaluate = unmeasured) -> None:
+    def finish(self, evaluate: Evaluate = unmeasured, *, has_trainer: bool = False) -> None:
         """See `Codistiller`."""
-        super().finish(evaluate)
+        super().finish(evaluate, has_trainer=has_trainer)
         if self.has_global_model:
             self._final_weights = self._dtype, self._fingerprint_weights()
 
@@ -145,9 +146,7 @@ class SimulatedCodistiller(Codistiller):
 
 def _tell_late_restoring(validations: Validations) -> None:
     """The log is closed by now, so `simulate` finds this line in the script's output."""
-    judged = validations.last
-    found = judged and validations.of_kept_model(judged.step)
-    if judged and found and abs(found.val_loss - judged.val_loss) > 0:  # which NaN is not
+    if validations.has_other_model():
         logging.getLogger("p2pcodistill").warning("%s %s", RESTORED_LATE, LATE_CODES[RESTORED_LATE])
 
 

@@ -29,7 +29,6 @@ class Updates:
     def __init__(self, codistiller: Codistiller, step: int, num_steps: int | None) -> None:
         self._codistiller, self._step = codistiller, step
         codistiller.plan_steps(num_steps if num_steps and num_steps > 0 else None)
-        codistiller.ending.has_trainer = True
         codistiller.wait()
         published = codistiller.skip_published_steps() if codistiller.has_global_model else 0
         if codistiller.has_budget:
@@ -58,7 +57,7 @@ class Updates:
         """In place of `Codistiller.finish`. `evaluate` is None without validation data."""
         if self._is_repeating:
             self._drop_progress()
-        self._codistiller.finish(*(() if evaluate is None else (evaluate,)))
+        self._codistiller.finish(*(() if evaluate is None else (evaluate,)), has_trainer=True)
 
     def lacks_final_loss(self) -> bool:
         """After `finish`, on every rank: whether the trainer should validate its model, and log that."""
@@ -69,7 +68,7 @@ class Updates:
 
     def conclude(self, *, has_changed: bool = False) -> None:
         """The trainer has saved the kept model, which is in the module; see `Ending.conclude`."""
-        self._codistiller.ending.conclude(has_changed=has_changed)
+        self._codistiller.ending.conclude(self._codistiller.num_steps, has_changed=has_changed)
         self._codistiller.wait()
 
     def _drop_progress(self) -> None:

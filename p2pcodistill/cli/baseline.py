@@ -6,13 +6,12 @@ import contextlib
 import os
 import shutil
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 from p2pcodistill.assembly import this_site
 from p2pcodistill.assembly.config import CodistillationConfig, NodeConfig, Place, identity_file_of
-from p2pcodistill.assembly.mirror.folders import files_of_script, own_folder, project_paths, saved_by
-from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MODEL_SUFFIXES
+from p2pcodistill.assembly.mirror.folders import own_folder, project_paths
 from p2pcodistill.assembly.mirror.originals import Originals, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles
 from p2pcodistill.assembly.plan import SitePlan
@@ -27,6 +26,7 @@ from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.errors import GroupError, RunFolderError, UserError, escaped
 from p2pcodistill.federated.own_model.events import BaselineAdvanced
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.model_files import recommendation_lines
 from p2pcodistill.report.script_result import OLD_FILES, pass_on_late_warning, require_result
 from p2pcodistill.report.site_baseline import (
     baseline_events,
@@ -36,8 +36,6 @@ from p2pcodistill.report.site_baseline import (
 )
 from p2pcodistill.report.terminal.view import make_view
 from p2pcodistill.services.features import FEATURES
-
-_MAX_NAMED = 3
 
 
 class ScriptBaseline:
@@ -83,7 +81,8 @@ class ScriptBaseline:
                     return status
         history = SiteHistory.read(self._run.events)
         if (entry := compare_with_baseline(self._run.path, history)) is not None:
-            print(*map(escaped, [*baseline_lines(entry), *self._name_models(entry["verdict"])]), sep="\n")
+            named = recommendation_lines(self._run.path, history.state, entry["verdict"])
+            print(*map(escaped, baseline_lines(entry)), *named, sep="\n")
         return 0
 
     async def train_beside_node(self, report: Callable[[Event], None], stop: StopSwitch) -> None:
@@ -164,32 +163,6 @@ class ScriptBaseline:
     def _originals(self) -> Originals:
         return originals_of(self._config, self._base_folder)
 
-    def _name_models(self, verdict: str) -> Iterator[str]:
-        """Where the two models are, and which of them to use."""
-        launches = StartFiles(self._run.path).launches
-        written = {*self._originals().models(), *files_of_script(self._run.path)}
-        ours = _in_words(
-            path
-            for path in written
-            if path.name.endswith(MODEL_SUFFIXES)
-            and any(begin <= path.stat().st_mtime <= end for begin, end in launches)
-            and self._folder not in path.parents
-        )
-        lone = _in_words(files_of_script(self._folder)) or (
-            (folder := saved_by(self._folder)) and os.path.relpath(folder)
-        )
-        if verdict.endswith(("worse", "diverged")):
-            yield "Use the lone model, which validated better" + (
-                f": {lone}"
-                if lone
-                else ". The script has saved none: let it save its model, and run it without a node."
-            )
-            return
-        if verdict.endswith("better"):
-            yield "Use the run's model, which validated better" + (f": {ours}" if ours else ".")
-        if lone:
-            yield f"The lone model is in {lone}"
-
     def _variables(self, history: SiteHistory, originals: Originals, files: StartFiles) -> dict[str, str]:
         """The script keeps its `site()`. Of a budget that the members have shared, it gets what it has spent."""
         place, spent = Place.of(self._config), history.state.budget.spent
@@ -238,12 +211,3 @@ class ScriptBaseline:
 
             outcome = await run_guarded(node, originals, tell_step)
         return 0 if outcome.reason == "finished" else outcome.exit_status
-
-
-def _in_words(files: Iterable[Path]) -> str:
-    """The models among these `files`, the newest first."""
-    models = sorted(
-        (path for path in files if path.name.endswith(MODEL_SUFFIXES)), key=os.path.getmtime, reverse=True
-    )
-    more = f", and {len(models) - _MAX_NAMED} earlier" if len(models) > _MAX_NAMED else ""
-    return ", ".join(map(os.path.relpath, models[:_MAX_NAMED])) + more

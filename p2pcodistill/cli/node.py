@@ -183,6 +183,7 @@ def _node(options: argparse.Namespace) -> int:
             tell_teaching,
         )
         from p2pcodistill.report.convergence import convergence_in_words
+        from p2pcodistill.report.model_files import kept_lines
         from p2pcodistill.report.terminal.view import make_view
         from p2pcodistill.services.features import FEATURES
         from p2pcodistill.training.tasks.data_summary import overview_of
@@ -271,6 +272,8 @@ def _node(options: argparse.Namespace) -> int:
                 from p2pcodistill.report.federation import result_lines
 
                 print(*result_lines(node.run_folder, node.state), sep="\n")
+            for told in () if config.uses_task else kept_lines(node.run_folder, node.state):
+                print(told)
             for told in tell_endings(config.name, node.state):
                 print(f"p2pcodistill: {told}", file=sys.stderr)
             if (judged := node.state.convergence) is not None:

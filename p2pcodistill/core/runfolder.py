@@ -14,7 +14,8 @@
   checkpoints/       checkpoints of the global model
   training/          training checkpoints, from which restarted workers resume
     set-aside/       what training had left whenever it began again; only the user deletes this
-  model.safetensors  the final model
+  kept-model.safetensors  the result, for `p2pcodistill.load_weights`
+  model.safetensors  the final model of a built-in task
   model/             the final model instead, if a pretrained one was fine-tuned: a folder for `from_pretrained`
   global-model.json  which contributions went into a global model; inside of model/ if there is that folder
   own-model          beside a global model, in the same form: its student, which is made for this site
@@ -49,6 +50,8 @@ SCENARIO_FILE = "scenario.toml"
 """In place of CONFIG_FILE, in the folder of a simulation."""
 STUDY_FILE = "study.json"
 """Likewise, in the folder of a study."""
+KEPT_MODEL_FILE = "kept-model.safetensors"
+CONSENSUS_FILE = "consensus.safetensors"
 OWN_MODEL_FILE = "own-model.safetensors"
 OWN_PROGRESS_FOLDER = "own-model"
 """Among the training checkpoints: how far the own model has come."""
@@ -56,7 +59,7 @@ GLOBAL_MODEL_FILE = "global-model.json"
 RECOMMENDATION_FILE = "recommendation.json"
 PREDICTIONS_FILE = "predictions.safetensors"
 _TRAINING = "training"
-_SAVED_MODELS = ("model", "model.safetensors", GLOBAL_MODEL_FILE, "own-model*")
+_SAVED_MODELS = ("model", "model.safetensors", KEPT_MODEL_FILE, GLOBAL_MODEL_FILE, "own-model*")
 _OF_A_LONGER_RUN = ("members", "stage", "task.data", "task.held_out", "training.num_steps")
 _FORMER_DEFAULTS = {"task.max_tokens": 256}
 """Of keys that are now left open by default. A run that has begun with such a value keeps it without the key."""

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.codistill.codistiller import CoreCodistiller
 from p2pcodistill.core.codistill.collaboration import Collaboration
+from p2pcodistill.core.codistill.ending import Conclusion
 from p2pcodistill.core.codistill.exchange import Exchange
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.selection import Predictions
@@ -27,11 +28,13 @@ from p2pcodistill.core.teachers.outputs import OutputKind
 from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.cross_site.evaluation import CrossSite, evaluate_kept
+from p2pcodistill.federated.cross_site.conclusion import WriteAndTest
 from p2pcodistill.federated.cross_site.events import ModelTested
-from p2pcodistill.federated.cross_site.testing import Tester, Testing
+from p2pcodistill.federated.cross_site.testing import Testing
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
+from p2pcodistill.federated.results.events import ResultSpec
+from p2pcodistill.federated.results.kept import KeptModel
 from p2pcodistill.federated.sums.summing import Sums, SumSetup
 
 
@@ -73,6 +76,7 @@ class Codistiller(CoreCodistiller):
         own_model_share: That key of `[global_model]`.
         sums: What masked sums need; None without the table `[sums]`.
         testing: What is done with the kept model; None without `test` and `cross_site`.
+        result: Where the kept model is written; None for nowhere.
     """
 
     def __init__(
@@ -105,7 +109,10 @@ class Codistiller(CoreCodistiller):
         own_model_share: float = 0.0,
         sums: SumSetup | None = None,
         testing: Testing | None = None,
+        result: ResultSpec | None = None,
     ) -> None:
+        self._testing, self._result_spec = testing, result
+        self._global = collaboration if isinstance(collaboration, GlobalModel) else None
         super().__init__(
             model,
             config,
@@ -132,7 +139,6 @@ class Codistiller(CoreCodistiller):
             progress=progress,
             optimizer=optimizer,
         )
-        self._global = collaboration if isinstance(collaboration, GlobalModel) else None
         self._has_global_weights = False
         self.sums = Sums(sums, self._ranks, self._stop_vote if self.is_connected else None, self._sleep)
         """Masked sums across members, in the form that does not block; see `sum`."""
@@ -140,30 +146,23 @@ class Codistiller(CoreCodistiller):
         """That key of `[global_model]`; 0 without the table."""
         self.own_logit_shift: Tensor | None = None
         """A part of `logit_shift` that the other members are not told of."""
-        self._tester = Tester(None if testing is None else testing.test, self.context)
-        self._cross_site = None
-        if testing is not None:
-            testing.check(self._ranks, has_shared=shared is not None)
-            if testing.spec is not None:
-                self._cross_site = CrossSite(
-                    testing.site, testing.spec, self.context, self._tester, testing.unlike
-                )
-                self.ending.only_concludes = self._cross_site.only_tests
-                if self._global is None:  # whose node holds all that the model is made of
-                    self.ending.recall = self._cross_site.recall
-            turns = self._evaluate_kept(testing.site)
-            self.ending.afterwards.append(lambda: bool(next(turns, True)))
 
-    def _evaluate_kept(self, site: str) -> Iterator[None]:
-        yield from evaluate_kept(
-            site,
+    def _make_conclusion(self) -> Conclusion:
+        testing = self._testing or Testing("", None)
+        testing.check(self._ranks, has_shared=not self._exchanges_weights)
+        self.kept = KeptModel(self.context, self._result_spec, has_consensus=testing.spec is not None)
+        averaging = next((each for each in self._strategies if isinstance(each, Averaging)), None)
+        made = WriteAndTest(
             self.context,
-            self._tester,
-            self._cross_site,
-            step=self.num_steps,
-            averaging=next((each for each in self._strategies if isinstance(each, Averaging)), None),
-            global_digest=None if self.global_model is None else self.global_model.digest,
+            self._run,
+            self.kept,
+            testing,
+            averaging,
+            self._global,
+            is_connected=self.is_connected,
         )
+        self._tester, self._cross_site = made.tester, made.cross_site
+        return made
 
     @property
     def tested(self) -> list[ModelTested]:
@@ -288,7 +287,8 @@ class Codistiller(CoreCodistiller):
         return total.tensor
 
     def _further_entries(self) -> dict[str, Any]:
-        return {"masked_sums": self.sums.state_dict()}
+        return {"masked_sums": self.sums.state_dict(), "start_checksums": self.kept.changes.start}
 
     def _load_further_entries(self, state: Mapping[str, Any]) -> None:
         self.sums.load_state_dict(state.get("masked_sums", {}))
+        self.kept.changes.start = state.get("start_checksums") or self.kept.changes.start

@@ -18,9 +18,9 @@ from p2pcodistill.assembly.joining import check_options, join
 from p2pcodistill.assembly.simulated import check_trial
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.assembly.updates import Updates, describe_site
-from p2pcodistill.core.codistill.divergence import may_checkpoint
 from p2pcodistill.core.codistill.setup_checks import sample_of
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.strategies.divergence import may_checkpoint
 from p2pcodistill.core.teachers.part import Published
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, GroupError

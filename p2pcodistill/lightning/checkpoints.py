@@ -1,9 +1,10 @@
 """Lightning's users go on with a checkpoint, and not with the module. So the final weights are offered to each
-`ModelCheckpoint`, and the site's result is the one that `ckpt_path="best"` loads."""
+`ModelCheckpoint`, and the site keeps the one that `ckpt_path="best"` loads, if it can read that."""
 
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import Tensor
 
 from p2pcodistill.core.codistill.validations import Validation
+from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
 from p2pcodistill.core.teachers.copying import copy_into, on_host
 from p2pcodistill.federated.codistiller import Codistiller
 
@@ -31,6 +33,7 @@ class Checkpoints:
         )
         self._best: tuple[str, float] | None = None
         self._of_best: Validation | None = None
+        self._best_step: int | None = None
 
     def note_saving(self) -> None:
         """A checkpoint is being written: remember its validation if it is the best."""
@@ -39,6 +42,7 @@ class Checkpoints:
             return  # after a restart, the best score is not the current one
         if self._best != (best := (saver.best_model_path, float(score))):
             self._best, self._of_best = best, self._codistiller.validations.newest
+            self._best_step = self._trainer.global_step
 
     def offer_final_weights(self, *, are_new: bool) -> None:
         """Let each callback treat them as those of the last epoch. They `are_new` if no callback has seen them."""
@@ -51,10 +55,21 @@ class Checkpoints:
                 "epoch": torch.tensor(max(0, trainer.current_epoch - 1))
             }
             can_rank = saver.monitor is None or (saver.monitor in figures and not self._may_be_edited)
-            if trainer.strategy.broadcast(can_rank and bool(saver.best_model_path)):
+            if trainer.strategy.broadcast(can_rank and self._ties(saver, figures)):
+                saver._save_checkpoint(trainer, saver.best_model_path)
+                self._of_best = self._codistiller.validations.newest
+            elif trainer.strategy.broadcast(can_rank and bool(saver.best_model_path)):
                 saver._save_topk_checkpoint(trainer, figures)
             if not is_global:  # which is saved there in any case
                 saver._save_last_checkpoint(trainer, figures)
+
+    def _ties(self, saver: ModelCheckpoint, figures: dict[str, Tensor]) -> bool:
+        """Whether the best checkpoint has the weights that the ending has just replaced, and their score is the same."""
+        is_of_end = saver is self._savers[0] and self._best_step == self._trainer.global_step
+        return is_of_end and self._best == (
+            saver.best_model_path,
+            float(figures.get(saver.monitor, math.nan)),
+        )
 
     @contextlib.contextmanager
     def kept_in_module(self, validate: Callable[[], object]) -> Iterator[bool]:
@@ -70,13 +85,20 @@ class Checkpoints:
             return
         path = self._trainer.strategy.broadcast(saver.best_model_path or saver.last_model_path)
         state = self._trainer.lightning_module.state_dict()
-        other = None if codistiller.context.teachers.student.is_sharded else _other_tensors(path, state)
+        is_final = (
+            self._best_step == self._trainer.global_step
+            and self._is_last_the_best
+            and not self._may_be_edited
+        )
+        is_readable = not (is_final or codistiller.context.teachers.student.is_sharded)
+        other = _other_tensors(path, state, self._best_step) if is_readable else None
         lowest, _ = codistiller.context.ranks.min_max(-1 if other is None else int(bool(other)))
         if other is None or lowest < 1:
             if lowest < 0 and saver.monitor and saver.best_model_path and not self._is_last_the_best:
-                validations.keep_saved(self._of_best)
-                self._tell(
-                    path, ". It cannot be read back here, so neighbours and test= get the last weights"
+                codistiller.context.judge.warn(
+                    "checkpoint",
+                    f"{Path(path).name}, the best checkpoint of ModelCheckpoint, cannot be read back here, so all "
+                    f"figures are of the last weights, which {KEPT_MODEL_FILE} in the run folder gets",
                 )
             yield False
             return
@@ -87,7 +109,6 @@ class Checkpoints:
             validations.note_change()
             if not validations.is_current(codistiller.num_steps):
                 validate()
-            validations.keep_saved(validations.find())
             if codistiller.ending.is_compared or codistiller.ending.has_changed:
                 self._tell(path)
             yield True
@@ -100,18 +121,22 @@ class Checkpoints:
         best, last = self._of_best, self._codistiller.validations.newest
         return (best and best.event) == (last and last.event)
 
-    def _tell(self, path: str, more: str = "") -> None:
+    def _tell(self, path: str) -> None:
         self._codistiller.context.judge.warn(
             "checkpoint",
-            f"the final loss and any verdict are about {Path(path).name}, the best checkpoint that ModelCheckpoint "
-            f"keeps, and not about the last weights, which the module has{more}",
+            f"{KEPT_MODEL_FILE} and all figures are of {Path(path).name}, the best checkpoint that ModelCheckpoint "
+            "keeps, and not of the last weights, which the module has",
         )
 
 
-def _other_tensors(path: str, state: dict[str, Tensor]) -> dict[str, Tensor] | None:
-    """Those of the checkpoint that differ from `state`. None if it is elsewhere, or holds objects that need pickle."""
+def _other_tensors(path: str, state: dict[str, Tensor], step: int | None) -> dict[str, Tensor] | None:
+    """Those of the checkpoint that differ from `state`. None if it is elsewhere, holds objects that need pickle, or is
+    not of this `step` yet, since another thread writes it."""
     try:
-        saved = torch.load(path, map_location="cpu", weights_only=True, mmap=True)["state_dict"]
+        checkpoint = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
+        saved = checkpoint["state_dict"]
+        if step not in (None, checkpoint["global_step"]):
+            return None
     except Exception:  # a plugin may have written any format
         return None
     return {

@@ -15,7 +15,7 @@ from p2pcodistill.consortium.cards.overview import Overview
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, CONFIG_FILE, EVENTS_FILE, RunPaths
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.telemetry.state.site import printable
-from p2pcodistill.errors import RunFolderError, escaped
+from p2pcodistill.errors import RunFolderError
 from p2pcodistill.report.terminal.status import SiteStatus
 
 
@@ -74,8 +74,6 @@ def result_lines(folder: Path, state: SiteState) -> Iterator[str]:
     if (table := overview.model_table) is not None:
         yield from (*table.lines(), "")
     yield from overview.table_notes
-    if state.consensus is not None:
-        yield escaped(f"The consensus model is in {state.consensus.path}")
 
 
 def show_federation(folder: Path, *, as_json: bool, stream: TextIO) -> int:

@@ -18,7 +18,6 @@ from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 
 _DONE_FILE = "steps-of-the-run"
-_USE_LONE = f"What the lone script has saved is below {BASELINE_FOLDER}/ in the run folder."
 _UNCHECKED = (
     "The run was made without --baseline, so this only holds if script, seed and data are as they were."
 )
@@ -71,6 +70,5 @@ def baseline_lines(entry: dict[str, Any]) -> list[str]:
         *([f"On the test data, which no choice has used: {', '.join(tests)}."] if tests else []),
         *([f"At the end: {', '.join(figures)}."] if figures else []),
         *verdict_lines([entry], "node"),
-        *([_USE_LONE] if entry["verdict"].endswith(("worse", "diverged")) else []),
         *([] if entry["is_start_checked"] else [_UNCHECKED]),
     ]

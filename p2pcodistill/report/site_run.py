@@ -24,6 +24,7 @@ from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.federation import overview_lines, read_overview
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.model_files import kept_lines, recommendation_lines
 from p2pcodistill.report.model_tables import write_tables
 from p2pcodistill.report.notes import step_in_words
 from p2pcodistill.report.outgoing import OUTGOING_FILE, Outgoing
@@ -153,8 +154,10 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     overview = replace(read_overview(run.folder, history.state), examples=run.examples)
     regression = RegressionResults.read(run.folder, history.state) if history.state.is_exact else None
     outgoing = Outgoing.read(run.folder / EVENTS_FILE, run.examples)
+    advice = []
     if (gain := compare_with_baseline(run.folder, history)) is not None:
-        summary["baseline"] = gain
+        advice = [*recommendation_lines(run.folder, history.state, gain["verdict"])]
+        summary["baseline"] = gain | {"advice": advice[:1]}
     lone = [lone_arm(run.folder, history.state.site)] if gain and not gain["why"] else []
     write_summary(summary | {"federation": overview.as_json()}, out)
     write_report(
@@ -193,6 +196,8 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
             *convergence_of_arms(run.results, is_simulated=False),
             *warnings,
             *(baseline_lines(gain) if gain else ()),
+            *kept_lines(run.folder, history.state),
+            *advice,
             *write_tables({overview.run: models} if models else {}, "run", out),
         ],
         out,

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, TextIO
 from rich.console import RenderableType
 from rich.text import Text
 
-from p2pcodistill.assembly.mirror.folders import saved_by
 from p2pcodistill.core.files.atomic import write_whole
+from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.topology.build import build_topology
@@ -162,8 +162,8 @@ def _report_training(
     )
     if scenario.has_script:
         jobs = sorted(make_jobs(scenario), key=lambda job: job.arm.name != summary.get("best_way"))
-        saved = (saved_by(place.run_folder) for job in jobs for place in node_files(job, folder))
-        if path := next(filter(None, saved), None):
+        folders = [place.run_folder for job in jobs for place in node_files(job, folder)]
+        if path := next(filter(Path.exists, [*(each / KEPT_MODEL_FILE for each in folders), *folders]), None):
             print(escaped(f"saved:   {path} (each arm and site has its own folder)"), file=stream)
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.this_site import read_simulation
-from p2pcodistill.core.codistill.divergence import may_checkpoint
 from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
+from p2pcodistill.core.strategies.divergence import may_checkpoint
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.description import describe_global_model
 from p2pcodistill.federated.global_model.events import GlobalModelFinished

@@ -27,8 +27,8 @@ from p2pcodistill.assembly.simulated import check_trial
 from p2pcodistill.assembly.updates import Updates, describe_site
 from p2pcodistill.assembly.validation_sample import ValidationSample, mean_loss
 from p2pcodistill.core.checkpoint.snapshot import unwrap
-from p2pcodistill.core.codistill.divergence import may_checkpoint
 from p2pcodistill.core.distributed import preemption
+from p2pcodistill.core.strategies.divergence import may_checkpoint
 from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.core.teachers.part import Published
 from p2pcodistill.errors import ConfigError, GroupError

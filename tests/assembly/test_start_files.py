@@ -10,13 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.mirror.folders import own_folder, project_paths, saved_by
+from p2pcodistill.assembly.mirror.folders import own_folder, project_paths
 from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, Originals
 from p2pcodistill.assembly.mirror.start_files import StartFiles
-from p2pcodistill.cli.baseline import ScriptBaseline
-from p2pcodistill.core.identity import Identity
-from p2pcodistill.federated.cross_site.folder import CrossSiteFolder
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.script_result import pass_on_late_warning
 
@@ -143,34 +139,6 @@ def spoilers_of(code):
     (folder / "group.log").touch()
     pass_on_late_warning(folder)
     return SiteHistory.read(folder / "events.jsonl").spoilers
-
-
-@pytest.mark.parametrize(
-    ("verdict", "advised"),
-    [
-        ("better", ["out/ours.pt"]),
-        ("probably worse", ["runs/first/baseline/lone.pt"]),
-        ("diverged", ["runs/first/baseline/lone.pt"]),
-        ("unknown", []),
-    ],
-)
-def test_the_files_of_the_better_model_are_named(verdict, advised):
-    write({"train.py": "", "pretrained.pt": ""})
-    Identity.generate().save(Path("a.key"))
-    with launch():
-        write({"out/ours.pt": ""})
-    write({RUN / "baseline/lone.pt": "", "of-a-later-run.pt": ""})
-    config = NodeConfig(name="a", run_folder=RUN, group={"script": Path("train.py")})
-    lines = ScriptBaseline(config, Path())._name_models(verdict)
-    assert [line.partition(": ")[2] for line in lines if line.startswith("Use")] == advised
-
-
-def test_the_models_of_cross_site_are_not_named_as_the_scripts(tmp_path: Path) -> None:
-    shared = CrossSiteFolder(tmp_path)
-    shared.members.mkdir(parents=True)
-    for path in (tmp_path / "own.pt", shared.members / "lima.safetensors", shared.consensus):
-        path.touch()
-    assert saved_by(tmp_path) == tmp_path / "own.pt"
 
 
 def test_the_files_that_0_8_0_kept_are_restored() -> None:

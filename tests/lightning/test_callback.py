@@ -301,7 +301,7 @@ def test_a_verdict_is_about_the_best_checkpoint_if_that_is_kept(
 ) -> None:
     class Overfitting(Classifier):
         def on_train_start(self) -> None:
-            self.codistiller.ending.is_compared = True
+            self.codistiller.ending._is_compared = True
 
         def validation_step(self, inputs: Tensor) -> None:
             self.log("val_loss", 2.0 + abs(self.current_epoch - 1))

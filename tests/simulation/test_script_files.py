@@ -126,20 +126,6 @@ def test_a_script_that_reaches_an_original_is_stopped(project: Path, code: str) 
     assert "site().folder" in run(project, code)[0].splitlines()[-1]
 
 
-@pytest.mark.parametrize(
-    ("names", "shown"),
-    [
-        ([], None),
-        (["model.pt", "log.txt"], "work/project/model.pt"),
-        (["out/net.pt", "out/optimizer.pt"], "work/project/out"),
-        (["net.pkl"], "work"),
-    ],
-)
-def test_what_a_run_has_saved_is_found(project: Path, names: list[str], shown: str | None) -> None:
-    run(project, f"for name in {names}: Path(name).write_text('new')")
-    assert folders.saved_by(site := project / "runs/site") == (shown and site / shown)
-
-
 def test_new_files_that_all_runs_share_are_named(project: Path) -> None:
     code = f"for step in 5, 5: open(f'{project.parent}/scratch{{step}}.pt', 'w'); open('photos/index', 'w')"
     assert run(project, code) == ("", [], ["index", "scratch5.pt"])

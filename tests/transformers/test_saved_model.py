@@ -99,7 +99,7 @@ class Sites:
             model, CodistillationConfig(**keys), exchange=exchange, teachers=[{self.other: 1.0}], **options
         )
         joined.hears_stop()  # a board only hands out what this rank has seen in its inbox
-        joined.ending.afterwards.append(lambda: not self.afterwards.append(loss_of(model.state_dict())))
+        joined.ending._conclusion.write = lambda *_, **__: self.afterwards.append(loss_of(model.state_dict()))
         return joined
 
     def own_loop(self, *, stops_early: bool, rows: list[Weights] = FEW) -> Weights:

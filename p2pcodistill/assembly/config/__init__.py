@@ -44,6 +44,7 @@ from p2pcodistill.federated.cross_site import standing
 from p2pcodistill.federated.cross_site.folder import CrossSiteSpec
 from p2pcodistill.federated.global_model.config import MAX_MEMBERS, GlobalModelConfig
 from p2pcodistill.federated.privacy.config import NO_LOCAL_TENSORS, PrivacyConfig, PrivacySpec
+from p2pcodistill.federated.results.events import ResultSpec
 from p2pcodistill.federated.sums.config import SumsConfig
 
 
@@ -146,6 +147,14 @@ class NodeConfig(CoreConfig):
                 "cross_site (--cross-site) is for scripts: set group.script, or leave it out, and score the models of "
                 "a built-in task with `p2pcodistill evaluate`"
             )
+
+    def result_in(self, run_folder: Path) -> ResultSpec | None:
+        """What the ranks have to know to write the kept model there; None if they are not to."""
+        if not self.group.saves_model:
+            return None
+        return ResultSpec(
+            run_folder=run_folder.resolve(), run=self.run, site=self.name, is_alone=not self.peers
+        )
 
     @property
     def has_cross_site(self) -> bool:
@@ -265,6 +274,7 @@ class ExchangeSpec(CoreSpec):
     asks_for_own_model: bool = False
     """Whether the site's file sets `global_model.own_model_share` itself."""
     cross_site: CrossSiteSpec | None = None
+    result: ResultSpec | None = None
 
     @property
     def only_tests(self) -> bool:

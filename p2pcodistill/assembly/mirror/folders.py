@@ -13,11 +13,9 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MAX_COPIED_BYTES, MODEL_SUFFIXES
+from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MAX_COPIED_BYTES
 from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, entries, mirrored
-from p2pcodistill.assembly.mirror.start_files import START_FOLDER, StartFiles, Way
-from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths
-from p2pcodistill.federated.cross_site.folder import CrossSiteFolder
+from p2pcodistill.assembly.mirror.start_files import StartFiles, Way
 
 _WORK_FOLDER = "work"
 _MAX_MIRRORED_FILES = 2000
@@ -79,37 +77,6 @@ def _paths_of(entry: Path) -> list[tuple[Path, Way]]:
                 for path in (entry, *sorted(below))
             ]
     return [(entry, "link")]
-
-
-def files_of_script(site_folder: Path) -> list[Path]:
-    """The files in a run folder and its mirror, without the checkpoints that the node keeps there."""
-    node, shared = RunPaths(site_folder), CrossSiteFolder(site_folder)
-    others = (
-        node.store,
-        node.outbox,
-        node.training,
-        shared.path,
-        shared.consensus,
-        mirrored(site_folder, Path("/")),
-    )
-    return [
-        path
-        for entry in entries(site_folder)
-        if entry not in others and entry.name not in (START_FOLDER, BASELINE_FOLDER)
-        for path in (entry, *entry.rglob("*"))
-        if path.is_file() and not path.is_symlink() and path.suffix != ".pyc"
-    ]
-
-
-def saved_by(site_folder: Path) -> Path | None:
-    """The model that a site's script has saved last, or the folder of several such files.
-
-    Without one, this is its working folder, if it has left anything there."""
-    work, files = site_folder / _WORK_FOLDER, files_of_script(site_folder)
-    if models := [path for path in files if path.name.endswith(MODEL_SUFFIXES)]:
-        last = max(models, key=lambda path: path.stat().st_mtime)
-        return last if sum(path.parent == last.parent for path in models) == 1 else last.parent
-    return work if any(path.is_relative_to(work) for path in files) else None
 
 
 class _Mirror:

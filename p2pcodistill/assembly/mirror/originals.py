@@ -155,10 +155,6 @@ class Originals:
         while self._leases:
             os.close(self._leases.popitem()[1])
 
-    def models(self) -> set[Path]:
-        """The files that look like saved models."""
-        return {path for path, _ in _files(self.roots) if path.name.endswith(MODEL_SUFFIXES)}
-
     def written(self) -> list[str]:
         """The files that all runs see unasked, and that were written since this object was made."""
         files = _files(_roots(self._script, self._text, self.started_in))

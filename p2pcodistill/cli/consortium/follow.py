@@ -14,7 +14,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.mirror.folders import saved_by
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.cli.baseline import ScriptBaseline
 from p2pcodistill.cli.consortium.study_run import (
@@ -41,6 +40,7 @@ from p2pcodistill.core.telemetry.node_events import Refused
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.ending import ending_of, tell_averaging, tell_endings, tell_teaching
 from p2pcodistill.errors import AddressError, ConfigError, CrashLoopError, UserError, escaped, may_pass
+from p2pcodistill.report.model_files import kept_lines
 from p2pcodistill.report.terminal.plain import time_stamp
 from p2pcodistill.report.terminal.view import make_view
 from p2pcodistill.services.features import FEATURES
@@ -194,8 +194,8 @@ class Following:
         require_no_inheritance(folder)
         for told in (*tell_teaching(name, state), *tell_averaging(name, state), *tell_endings(name, state)):
             _print(told)
-        if (saved := saved_by(folder)) is not None:
-            self._say(f"has saved {os.path.relpath(saved)}")
+        for told in kept_lines(folder, state):
+            _print(told)
         if ending_of(state).is_fault:
             return "isolated"
         if self._config.trains_baseline and self._follower.board.state(number) not in OVER:

@@ -30,7 +30,7 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.codistill.calling import needs_targets
 from p2pcodistill.core.codistill.collaboration import Collaboration
-from p2pcodistill.core.codistill.ending import Ending
+from p2pcodistill.core.codistill.ending import Conclusion, Ending
 from p2pcodistill.core.codistill.exchange import Exchange
 from p2pcodistill.core.codistill.late_weights import LateWeights
 from p2pcodistill.core.codistill.progress import Progress
@@ -76,6 +76,8 @@ class CoreCodistiller:
 
     That class also describes the arguments.
     """
+
+    _is_compared = False
 
     def __init__(
         self,
@@ -223,9 +225,14 @@ class CoreCodistiller:
             strategies,
             self.validations,
             self._publish,
+            self._make_conclusion(),
             is_connected=self.is_connected,
+            is_compared=self._is_compared,
         )
         """For trainers: what `finish` goes through."""
+
+    def _make_conclusion(self) -> Conclusion:
+        return Conclusion()
 
     def __deepcopy__(self, memo: Any) -> Self:
         """A module may hold its codistiller and be copied: a copy is not trained, and an exchange cannot be copied."""
@@ -614,9 +621,9 @@ class CoreCodistiller:
             self._count_from(self._collaboration.published_steps)
         return self._num_steps
 
-    def finish(self, evaluate: Evaluate = unmeasured) -> None:
+    def finish(self, evaluate: Evaluate = unmeasured, *, has_trainer: bool = False) -> None:
         """After the last update, on every rank, whatever the site's file says: publish the last weights, and leave the
-        site's final model in the model. Save it afterwards.
+        site's final model in the model. Under a node, it is also written to the run folder, for `load_weights`.
 
         A member of a global model waits for the others, and calls `eval` of a schedule-free optimizer. A site that averages
         does `try_final_mean` and publishes the result, or says why it cannot. Nothing waits if training was stopped early.
@@ -629,11 +636,12 @@ class CoreCodistiller:
             evaluate: Returns the validation loss of the model as it is then, in place of `validate`. With it, members
                 that make the global model much worse at this site are named. A score, for which higher is better, decides
                 nothing.
+            has_trainer: Only for the package's own integrations, which save their checkpoints before the result is written.
         """
         self._check_call("finish")
         if not self._collaboration.has_start:  # there has been no update
             self.poll()
-        self.ending.begin(evaluate, self._num_steps)
+        self.ending.begin(evaluate, self._num_steps, has_trainer=has_trainer)
         self.wait()
         self._finished_in = os.getpid()
 
@@ -836,10 +844,9 @@ class CoreCodistiller:
             "exchange_s": self.exchange_s,
             **self._collaboration.state_dict(sharded=sharded),
             **self._further_entries(),
+            **self.ending.state_dict(),
             **{each.name: state for each in self._strategies if (state := each.state_dict()) is not None},
         }
-        if self.ending.ended_step is not None:
-            entries["ended_step"] = self.ending.ended_step
         return pack(entries, self._ranks.rank, [each.name for each in self._own_strategies])
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -861,7 +868,7 @@ class CoreCodistiller:
         self._count_from(state["num_steps"])
         self._tell_of_state()
         is_same_run = state.get("run", self._run) == self._run
-        self.ending.ended_step = state.get("ended_step") if is_same_run else None
+        self.ending.load_state_dict(state if is_same_run else {})
         self._load_further_entries(state if is_same_run else {})
         for strategy in self._strategies:
             if (saved := state.get(strategy.name)) is not None and (
@@ -895,6 +902,11 @@ class CoreCodistiller:
         self._stop_watching()
         if sys.exception() is None and not self.stop_requested:
             self.validations.settle(self._num_steps)
+            if not self.validations.is_closed and self.validations.has_other_model():
+                self._warn(
+                    "the script has loaded other weights after finish(), but the kept model's file and all figures are of "
+                    "those that finish() left: restore your best weights before that call"
+                )
         self.validations.is_closed = True
         self._collaboration.close()
         if self._exchange is not None:

@@ -6,7 +6,7 @@ number of completed updates.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from p2pcodistill.core.codistill.selection import Predictions, teacher_strategies
@@ -123,6 +123,9 @@ class Collaboration:
 
     def before_finish(self) -> None:
         """`Codistiller.finish` is about to publish."""
+
+    def give_up(self, members: Collection[str]) -> None:
+        """On rank 0: these members, and no others, have ended without publishing their last weights."""
 
     def after_finish(self) -> None:
         """`Codistiller.finish` has run the endings."""

@@ -1,14 +1,16 @@
-"""What happens after a script's last update, in one sequence that all ranks go through together:
+"""What happens after the last update of any loop, in one sequence that all ranks go through together:
 
-choose the evaluator, publish, wait for the others, combine, record the loss, (a trainer saves), publish what is kept
+choose   publish, wait for the others, combine, record the loss, (a trainer saves), publish what is kept
+write    the kept model goes into a file, which all later figures are about
+test     and tell the node the figures
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.validations import Validations
@@ -35,6 +37,29 @@ def choose_evaluator(
     return None, f"there is no validation to choose by: {advice}"
 
 
+class Conclusion:
+    """What is done with the kept model, which is then in the module. The core does nothing with it."""
+
+    only_tests = False
+    """Whether the site has trained nothing, so that there is nothing to choose or publish."""
+
+    def recall(self, step: int) -> bool:
+        """Load the weights that an interrupted ending has chosen after this step, and return whether there are any."""
+        return False
+
+    def diverged(self) -> list[str]:
+        """On rank 0: the members that are known to have ended without last weights."""
+        return []
+
+    def write(self, step: int, *, has_changed: bool) -> bool:
+        """Returns whether there is a file now. If the ending `has_changed` the weights, earlier files differ."""
+        return False
+
+    def test(self, step: int) -> Iterator[None]:
+        """Yields on all ranks whenever it waits for other sites."""
+        yield from ()
+
+
 class Ending:
     """Decides which model the student of `context` ends with. `publish(has_changed)` hands it to the neighbours."""
 
@@ -45,8 +70,10 @@ class Ending:
         strategies: Sequence[Strategy],
         validations: Validations,
         publish: Callable[[bool], None],
+        conclusion: Conclusion,
         *,
         is_connected: bool,
+        is_compared: bool,
     ) -> None:
         self._context, self._judge, self._collaboration = context, context.judge, collaboration
         self._validations, self._publish, self._is_connected = validations, publish, is_connected
@@ -54,22 +81,30 @@ class Ending:
         self._combiners = [*collaboration.endings, *(each.finish for each in strategies if each.has_ending)]
         self._averages = any(each.has_ending and each.tries_weights for each in strategies)
         self._running: Iterator[None] | None = None
-        self._is_unpublished = False
-        self.is_compared = False
+        self._conclusion, self._is_compared = conclusion, is_compared
+        self._is_unpublished = self._has_trainer = self._has_changed = False
+        self._ended_step: int | None = (
+            None  # a restart from the weights that were chosen then does not choose again
+        )
+        self._concluded_step: int | None = None
+
+    def state_dict(self) -> dict[str, Any]:
+        """Entries for the codistiller's state."""
+        return {} if self._ended_step is None else {"ended_step": self._ended_step}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from the codistiller's `state`."""
+        self._ended_step = state.get("ended_step")
+
+    @property
+    def is_compared(self) -> bool:
         """Whether a verdict will rest on the last validation."""
-        self.has_trainer = False
-        """Whether a trainer logs and saves the final model, and only then calls `conclude`."""
-        self.has_changed = False
+        return self._is_compared
+
+    @property
+    def has_changed(self) -> bool:
         """Whether the ending has given the model other weights."""
-        self.ended_step: int | None = None
-        """The step after which the final weights were chosen. A restart from them does not choose again."""
-        self.only_concludes = False
-        """Whether the site has trained nothing, so that there is nothing to choose or publish."""
-        self.recall: Callable[[int], bool] = lambda _step: False
-        """Loads the weights that an interrupted ending has chosen after this step, and returns whether there are any."""
-        self.afterwards: list[Callable[[], bool]] = []
-        """What is done with the kept model, which is then in the module, unless training was stopped. Each is called
-        on every rank until it returns True on all."""
+        return self._has_changed
 
     @property
     def is_running(self) -> bool:
@@ -89,26 +124,33 @@ class Ending:
             self._context.fit is not None or self._is_auto or self.is_compared or self._validations.has_curve
         )
 
-    def begin(self, evaluate: Evaluate, step: int) -> None:
+    def begin(self, evaluate: Evaluate, step: int, *, has_trainer: bool, has_script: bool = True) -> None:
         """End after `step` updates; see `Codistiller.finish`. `poll` does the work."""
-        self._running = self._conclusion() if self.only_concludes else self._sequence(evaluate, step)
+        self._has_trainer = has_trainer
+        self._running = (
+            self._conclude(step)
+            if self._conclusion.only_tests
+            else self._sequence(evaluate, step, has_script)
+        )
 
-    def conclude(self, *, has_changed: bool = False) -> None:
+    def conclude(self, step: int, *, has_changed: bool = False) -> None:
         """A trainer has saved the kept model, and `has_changed` the module if that was another. `poll` does the rest."""
+        self._has_trainer = True
         self._is_unpublished |= has_changed
-        self._running = self._conclusion()
+        self._running = self._conclude(step)
 
     def poll(self) -> None:
         """Go on until the ending has to wait for other sites."""
         if self._running is not None and next(self._running, True):
             self._running = None
 
-    def _sequence(self, given: Evaluate, step: int) -> Iterator[None]:
+    def _sequence(self, given: Evaluate, step: int, has_script: bool) -> Iterator[None]:
         collaboration = self._collaboration
-        if is_recalled := bool(self.afterwards) and not collaboration.stop_requested and self.recall(step):
-            self.ended_step, self.has_changed = step, True
+        may_recall = self._concluded_step is None and not collaboration.stop_requested
+        if is_recalled := may_recall and self._conclusion.recall(step):
+            self._ended_step, self._has_changed = step, True
             self._validations.note_change()
-        if self.ended_step == step and not collaboration.endings:
+        if self._ended_step == step and not collaboration.endings:
             self._combiners.clear()
         evaluate, logged = given, None
         if is_judged := self._is_connected and not collaboration.stop_requested:
@@ -119,27 +161,39 @@ class Ending:
         has_changed: bool | None = False
         if collaboration.endings or evaluate is not unmeasured:
             while (has_changed := self.combine(evaluate, step)) is None:
+                collaboration.give_up(self._conclusion.diverged())
                 yield
-            collaboration.after_finish()
+            if has_script:
+                collaboration.after_finish()
         if collaboration.stop_requested:
             return
         if not collaboration.endings and (has_changed or (self._averages and evaluate is not unmeasured)):
-            self.ended_step, self._is_unpublished = step, bool(has_changed)
+            self._ended_step, self._is_unpublished = step, bool(has_changed)
         if is_judged and (has_changed or logged is None):
             self._record(given if has_changed or is_recalled else unmeasured, logged, step)
-        if not self.has_trainer:
-            yield from self._conclusion()
+        if not self._has_trainer:
+            yield from self._conclude(step)
 
-    def _conclusion(self) -> Iterator[None]:
-        if self._is_unpublished and not self._collaboration.stop_requested:
+    def _conclude(self, step: int) -> Iterator[None]:
+        collaboration = self._collaboration
+        if collaboration.stop_requested:
+            return
+        if self._is_unpublished:
             self._is_unpublished = False
             self._publish(True)
-        while self.afterwards and not self._collaboration.stop_requested:
-            if self.afterwards[0]():
-                del self.afterwards[0]
-            else:
-                self._collaboration.stop_vote.poll()
-                yield
+        if self._concluded_step == step:
+            return
+        self._concluded_step = step
+        if (
+            self._conclusion.write(step, has_changed=self._has_changed and not self._has_trainer)
+            or self._has_trainer
+        ):
+            self._validations.fix_result(step, is_scripts=not self._has_trainer)
+        for _ in self._conclusion.test(step):
+            collaboration.stop_vote.poll()
+            yield
+            if self._collaboration.stop_requested:
+                return
 
     def _choose_evaluator(self, given: Evaluate, step: int) -> Evaluate:
         judge = self._judge
@@ -177,7 +231,7 @@ class Ending:
                 self._collaboration.stop_vote.poll()
                 return None
             del self._combiners[0]
-            self.has_changed |= has_changed
+            self._has_changed |= has_changed
         if self.has_changed:
             self._validations.note_change()
         return self.has_changed
@@ -218,7 +272,7 @@ class Ending:
         self._validations.add(
             Evaluated(step, figure, 0.0, {}, num_rows, is_logged=False, validate_loss=figure)
         )
-        if is_other_kind and not (self.has_trainer or self._collaboration.endings):
+        if is_other_kind and not (self._has_trainer or self._collaboration.endings):
             self._judge.warn(
                 "logged before finish",
                 "finish() has changed the weights since the script logged its val_loss, so the final loss is that of "
@@ -230,7 +284,7 @@ class Ending:
         A failure only costs the figure. In a sharded model, it would end the job, so no new function is tried there."""
         judge, is_given = self._judge, evaluate is not unmeasured
         may_try = not (judge.bank.student.is_sharded and (self._collaboration.endings or not is_given))
-        if may_try and (is_given or judge.is_scripts) and not self.has_trainer:
+        if may_try and (is_given or judge.is_scripts) and not self._has_trainer:
             with judge.asking("report"):
                 figure = judge.try_evaluate(evaluate) if is_given else judge.try_function()
             if figure is not None and not math.isnan(figure):

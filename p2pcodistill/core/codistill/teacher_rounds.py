@@ -70,6 +70,8 @@ class TeacherRounds:
         """The student's last held-out loss, as far as this rank knows."""
         self.has_stalled = False
         """Whether that loss has risen since the last round, as far as this rank knows."""
+        self.given_up: frozenset[str] = frozenset()
+        """They count as finished, although their nodes have not said so yet."""
         self.held: frozenset[str] = frozenset()
         """The teachers whose newer checkpoints are left aside."""
         self.is_impatient = True
@@ -101,7 +103,7 @@ class TeacherRounds:
         newest = inbox.newest
         return frozenset(
             name
-            for name in inbox.finished
+            for name in (*inbox.finished, *self.given_up)
             if name not in newest or self._candidates.has_settled(name, newest[name])
         )
 

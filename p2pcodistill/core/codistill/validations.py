@@ -48,7 +48,8 @@ class Validations:
         self._context, self._judge, self._collaboration = context, context.judge, collaboration
         self._report, self._sampler, self._pid = report, Sampler(context.model), os.getpid()
         self._entries: deque[Validation] = deque(maxlen=_MAX_VALIDATIONS)
-        self._saved: Validation | None = None
+        self._result: tuple[int, Sample] | None = None  # the step and the weights of the kept model's file
+        self._is_scripts = True
         self._has_changed = False
         self._curve_step: float = 0
         self._logged = -1, math.inf  # the last step with a logged figure, and the first of these
@@ -118,15 +119,25 @@ class Validations:
         """The last entry."""
         return self._entries[-1] if self._entries else None
 
-    def find(self) -> Validation | None:
-        """The last entry of the weights as they are now."""
-        sample = on_host(self._sampler.take())
+    def _find(self, sample: Sample) -> Validation | None:
         return next((each for each in reversed(self._entries) if are_alike(each.weights, sample)), None)
 
-    def keep_saved(self, validation: Validation | None) -> None:
-        """The kept model is a file, whatever the module holds later. Its `validation` is None if that is unknown."""
-        if self.last is not None:
-            self._saved = validation or Validation(replace(self.last, is_outdated=True), {})
+    def fix_result(self, step: int, *, is_scripts: bool) -> None:
+        """The present weights are the result, whatever the module holds later. Unless the choice `is_scripts`, the module
+        may get its last weights back."""
+        self._result, self._is_scripts = (step, on_host(self._sampler.take())), is_scripts
+
+    def has_other_model(self) -> bool:
+        """Whether the script has put other validated weights into the module than those of the `last` validation."""
+        if (
+            not self._is_scripts
+            or self._collaboration.endings
+            or self._pid != os.getpid()
+            or self.last is None
+        ):
+            return False
+        found = self._find(on_host(self._sampler.take()))
+        return found is not None and abs(found.event.val_loss - self.last.val_loss) > 0  # which NaN is not
 
     def is_current(self, step: int) -> bool:
         """On every rank: whether the weights after `step` updates have been validated. This also `settle`s the log."""
@@ -138,10 +149,13 @@ class Validations:
         A global model is the result, whatever the script does to its copy. A forked process has no say."""
         if self.last is None or self._collaboration.endings or self._pid != os.getpid():
             return self.last
-        if (found := self._saved or self.find()) is not None:
+        sample = (
+            self._result[1] if self._result and self._result[0] == step else on_host(self._sampler.take())
+        )
+        if (found := self._find(sample)) is not None:
             return replace(found.event, step=self.last.step if found is self.newest else step)
         # Updates since the last validation explain other weights, too.
-        is_replaced = self.last.step == step and bool(self._sampler.take())
+        is_replaced = self.last.step == step and bool(sample)
         return replace(self.last, is_outdated=self._has_changed or is_replaced)
 
     def settle(self, step: int) -> Evaluated | None:

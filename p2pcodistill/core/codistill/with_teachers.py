@@ -339,6 +339,10 @@ class WithTeachers(Collaboration):
         self._publisher.publish_at_end(step, is_last=is_last)
         return time.perf_counter() - start_s
 
+    def give_up(self, members: Collection[str]) -> None:
+        """See `Collaboration`."""
+        self.rounds.given_up = frozenset(members)
+
     def close(self) -> None:
         """Report the teachers that this site has left far behind. Their length is known once they have finished."""
         at_end, self._at_end = self._at_end, None

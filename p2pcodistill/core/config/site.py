@@ -57,6 +57,9 @@ class GroupConfig(StrictModel):
     shared_folders: tuple[Path, ...] = ()
     """Folders in which all runs of a study, a baseline or a simulation may read each other's files, such as a cache of
     prepared data. Missing ones are made. Keep splits and checkpoints out of them."""
+    saves_model: bool = True
+    """Write the kept model to `kept-model.safetensors` in the run folder, for `p2pcodistill.load_weights`. This also holds
+    for a job, and for the lone model of a baseline."""
     max_restarts: NonNegativeInt = 3
     """How often crashed workers are restarted before the node gives up. An hour without a crash resets the count."""
     restart_delay_s: PositiveFloat = 1.0

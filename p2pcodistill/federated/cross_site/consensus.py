@@ -7,6 +7,7 @@ in one way. So all get the same bits.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from itertools import chain
 from pathlib import Path
 
 import torch
@@ -14,13 +15,15 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import is_same_start
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.federated.cross_site.weights import Header, WeightsFile, digest_of, save
+from p2pcodistill.federated.results.weights import Header, WeightsFile, digest_of, is_finite, save
 
 
 def plain_mean(tensors: Iterable[Tensor]) -> Tensor:
     """The mean of at least one tensor, in the type of the first. It holds one of them at a time."""
     rest = iter(tensors)
     first = next(rest)
+    if first.is_complex():
+        return torch.view_as_complex(plain_mean(map(torch.view_as_real, chain([first], rest))))
     total, count = first.to(torch.float64, copy=True), 1
     for tensor in rest:
         total += tensor.double()
@@ -49,7 +52,14 @@ def save_consensus(files: Mapping[str, WeightsFile], path: Path) -> WeightsFile:
     trained = {name for file in files.values() for name in file.header.averaged}.intersection(first.names)
     mean = {name: plain_mean(files[member].tensor(name) for member in members) for name in sorted(trained)}
     for name, tensor in mean.items():  # a member only vouches for what it has trained itself
-        if not tensor.float().isfinite().all():
+        if not is_finite(tensor):
             raise MalformedError(f"the mean of {name!r} is not finite")
-    save(mean, Header(digest=digest_of(mean.items()), members=members), path)
+    headers = {name: files[name].header for name in members}
+    steps = {name: header.steps[name] for name, header in headers.items() if name in header.steps}
+    run = max(header.run for header in headers.values())
+    save(
+        mean,
+        Header(digest=digest_of(mean.items()), kind="consensus", run=run, steps=steps, members=members),
+        path,
+    )
     return WeightsFile(path)

@@ -1,8 +1,8 @@
-"""What the ranks do with the model that the site has kept, once nothing is left to choose:
+"""The ranks' side of `cross_site`:
 
-    save and offer it, test it, wait for the members' weights, save the consensus, test each of these models
+    offer the kept model, wait for the members' weights, save the consensus, test each of these models
 
-Without `cross_site`, it is only tested. Other weights are loaded into the script's own module, one model after the other.
+Other weights are loaded into the script's own module, one model after the other.
 Only rank 0 touches files.
 """
 
@@ -10,17 +10,17 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from torch import Tensor
 
-from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.copying import copy_into
 from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.core.telemetry.training_events import EvaluatingStarted, WorkerWarned
-from p2pcodistill.errors import MalformedError, RefusedError, SchemaMismatchError
-from p2pcodistill.federated.cross_site import events, weights
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.core.words import some_of
+from p2pcodistill.errors import MalformedError, NonFiniteError, RefusedError, SchemaMismatchError
+from p2pcodistill.federated.cross_site import events
 from p2pcodistill.federated.cross_site.consensus import save_consensus, with_common_start
 from p2pcodistill.federated.cross_site.folder import (
     Arrivals,
@@ -31,9 +31,11 @@ from p2pcodistill.federated.cross_site.folder import (
     write_note,
 )
 from p2pcodistill.federated.cross_site.testing import Tester
-from p2pcodistill.federated.cross_site.weights import Header, WeightsFile
 from p2pcodistill.federated.global_model.checkpoints.store import digest_of_file
+from p2pcodistill.federated.results import weights
+from p2pcodistill.federated.results.weights import Header, WeightsFile
 
+DIVERGED = "its weights are not finite, as its training has diverged"
 _NOT_ARRIVED = (
     "its weights have not come: it lacks --cross-site, has stopped, or is only linked through such members"
 )
@@ -58,6 +60,7 @@ class CrossSite:
         self.only_tests = site not in spec.members
         offer = None if self._ranks.rank else read_note(self._folder.offer, KeptFile)
         self._offered_step = None if offer is None else offer.step
+        self._has_diverged: dict[str, bool] = {}  # by the hash of a member's file
 
     def _warn(self, why: str) -> None:
         self._context.report(WorkerWarned(why))
@@ -109,11 +112,16 @@ class CrossSite:
         of_whole, (sent, header) = _described(whole, tensors, header), _described(self._part, tensors, header)
         if self._ranks.rank:
             return
-        if not all(sent[name].float().isfinite().all() for name in header.averaged if name in sent):
-            self._warn("this site's weights are not all finite, so they are left out of the consensus model")
-            header = header.model_copy(update={"averaged": ()})
+        if header.has_diverged or not all(
+            weights.is_finite(sent[name]) for name in header.averaged if name in sent
+        ):
+            self._warn(
+                "this site's weights are not all finite, so they are not sent, and not in the consensus model"
+            )
+            sent, header = {}, Header(digest=header.digest, has_diverged=True)
         try:
-            weights.save(*of_whole, folder.kept)
+            if not header.has_diverged:
+                weights.save(*of_whole, folder.kept)
             weights.save(sent, header, staged := folder.path / "offered.safetensors")
             file = KeptFile(hash=digest_of_file(staged), num_bytes=staged.stat().st_size, step=step)
             staged.replace(folder.file_of(self._site, file.hash))
@@ -136,8 +144,20 @@ class CrossSite:
 
     # --- the members' weights ----------------------------------------------------------------------------------------
 
-    def evaluate(self, *, expects_consensus: bool) -> Iterator[None]:
-        """Yields while the members' weights are awaited. Then saves the consensus, and tests all models."""
+    def diverged(self) -> list[str]:
+        """On rank 0: the members that have ended without any weights to send."""
+        arrivals = None if self._ranks.rank else read_note(self._folder.arrivals, Arrivals)
+        hashes = arrivals.hashes if arrivals else {}
+        for name, file_hash in hashes.items():
+            if file_hash not in self._has_diverged:
+                with contextlib.suppress(RefusedError):
+                    file = WeightsFile(self._folder.file_of(name, file_hash))
+                    self._has_diverged[file_hash] = file.header.has_diverged
+        return [name for name in hashes if self._has_diverged.get(hashes[name])]
+
+    def evaluate(self, changed: Collection[str] = (), *, expects_consensus: bool) -> Iterator[None]:
+        """Yields while the members' weights are awaited. Then saves the consensus, and tests all models. Of the
+        site's `changed` tensors, those are named that the consensus lacks."""
         offer = None if self._ranks.rank else read_note(self._folder.offer, KeptFile)
         if not (self.only_tests or self._ranks.broadcast_object(offer is not None)):
             return
@@ -159,7 +179,9 @@ class CrossSite:
             self._score(events.GLOBAL, "", files.get(of_global[0]), self._part)
             return
         like = {name: file for name, file in files.items() if not places[name]}
-        consensus = None if self._ranks.rank else self._save_consensus(like, is_expected=expects_consensus)
+        consensus = (
+            None if self._ranks.rank else self._save_consensus(like, changed, is_expected=expects_consensus)
+        )
         if self._ranks.broadcast_object(consensus is not None):
             if self.only_tests:
                 self._check_constants(consensus, files)
@@ -178,6 +200,13 @@ class CrossSite:
         for name, file_hash in sorted(hashes.items()):
             try:
                 file = self._open(name, file_hash)
+                # A kernel that asserts on NaN would end all work on this GPU. Constants may be infinite by design.
+                learnt = {*file.header.averaged}.union(*(part.parameters() for part in self._architectures))
+                if file.header.has_diverged or not all(
+                    weights.is_finite(tensor) if key in learnt else not tensor.isnan().any()
+                    for key, tensor in zip(file.names, map(file.tensor, file.names), strict=True)
+                ):
+                    raise NonFiniteError(DIVERGED)
             except RefusedError as error:
                 reasons[name] = str(error)
                 continue
@@ -191,7 +220,9 @@ class CrossSite:
                     break
         return files, places, reasons
 
-    def _save_consensus(self, files: dict[str, WeightsFile], *, is_expected: bool) -> WeightsFile | None:
+    def _save_consensus(
+        self, files: dict[str, WeightsFile], changed: Collection[str], *, is_expected: bool
+    ) -> WeightsFile | None:
         members, path = with_common_start(files), self._folder.consensus
         try:
             if len(members) < 2:
@@ -211,7 +242,10 @@ class CrossSite:
                 "model with the same seed or pretrained weights"
             )
         missing = [name for name in self._spec.members if name not in members]
-        self._context.report(events.ConsensusSaved(consensus.header.digest, members, missing, str(path)))
+        left_out = some_of({*changed} - {*consensus.names}, 8)
+        self._context.report(
+            events.ConsensusSaved(consensus.header.digest, members, missing, str(path), left_out)
+        )
         return consensus
 
     def _check_constants(self, consensus: WeightsFile | None, files: dict[str, WeightsFile]) -> None:
@@ -249,38 +283,6 @@ class CrossSite:
 
         self._tester.score(kind, owner, digest, part, load_unlike)
         part.module.to(device)
-
-
-def evaluate_kept(
-    site: str,
-    context: Context,
-    tester: Tester,
-    cross_site: CrossSite | None,
-    *,
-    step: int,
-    averaging: Averaging | None,
-    global_digest: str | None,
-) -> Iterator[None]:
-    """The whole sequence, which yields whenever it waits. `global_digest` is that of rank 0, if this is a global model."""
-    part = context.teachers.student
-    if cross_site is not None and cross_site.only_tests:
-        context.report(EvaluatingStarted())
-        yield from cross_site.evaluate(expects_consensus=False)
-        return
-    if part.module is not context.model:  # it holds predictions on shared examples
-        part = ModelPart(context.model)
-    global_digest = context.ranks.broadcast_object(global_digest)
-    digest = global_digest or context.ranks.broadcast_object(weights.digest_of(weights.whole_tensors(part)))
-    header = Header(digest=digest[: events.DIGEST_CHARS], is_global=bool(global_digest))
-    if cross_site is not None:
-        if averaging is not None and context.link is not None:
-            start = context.link.start.describe().tolist()
-            header = Header(digest=digest, averaged=tuple(averaging.trained_names()), start=tuple(start))
-        cross_site.offer(header, step)
-    kind, owner = (events.GLOBAL, "") if header.is_global else (events.OWN, site)
-    tester.score(kind, owner, header.digest, part)
-    if cross_site is not None and not header.is_global:
-        yield from cross_site.evaluate(expects_consensus=averaging is not None)
 
 
 def _described(

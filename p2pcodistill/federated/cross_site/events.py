@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.federated.results.events import DIGEST_CHARS as DIGEST_CHARS
 
 OWN, MEMBER, CONSENSUS, GLOBAL, LONE = KINDS = ("own", "member", "consensus", "global", "lone")
 """The kinds of tested models: the one that this site has kept, the one that another member has kept, the mean of these, the
 global model, and the one that this site has trained alone."""
 MAX_FIGURES = 8
 MAX_FIGURE_NAME_CHARS = 32
-DIGEST_CHARS = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +54,8 @@ class ConsensusSaved(Event):
     missing: list[str]
     """The members that train, and whose weights it does not hold."""
     path: str
+    left_out: str = ""
+    """In words: the tensors that have changed at this site, and that it lacks. It is tested with the site's own."""
 
 
 @dataclass(frozen=True, slots=True)

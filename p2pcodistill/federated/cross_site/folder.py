@@ -18,6 +18,7 @@ from pydantic import Field
 
 from p2pcodistill.core.config.strict import Model, NonNegativeInt, PositiveInt, StrictModel
 from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.runfolder import CONSENSUS_FILE
 
 FileHash = Annotated[str, Field(pattern="^[0-9a-f]{32}$")]
 
@@ -50,7 +51,7 @@ class CrossSiteFolder:
     """The paths within `run_folder`."""
 
     def __init__(self, run_folder: Path) -> None:
-        self.consensus = run_folder / "consensus.safetensors"
+        self.consensus = run_folder / CONSENSUS_FILE
         self.path = run_folder / "cross-site"
         self.kept = self.path / "kept.safetensors"
         self.members = self.path / "members"

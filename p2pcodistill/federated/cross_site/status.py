@@ -20,6 +20,7 @@ from p2pcodistill.federated.cross_site.events import (
     ModelNotTested,
     ModelTested,
 )
+from p2pcodistill.federated.results.events import ModelSaved
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,30 +36,33 @@ class Cell:
 
 @dataclass
 class CrossSiteStatus(CoreState):
-    """The part of a site's state that concerns `test=` and `cross_site`. Models go by `model_in_words`."""
+    """The part of a site's state that concerns its result, `test=` and `cross_site`. Models go by `model_in_words`."""
 
     tested: dict[str, Cell] = field(default_factory=dict)
     untested: dict[str, ModelNotTested] = field(default_factory=dict)
+    kept_model: ModelSaved | None = None
     consensus: ConsensusSaved | None = None
     kept_awaited: KeptWeightsAwaited | None = None
     testing_members: tuple[str, ...] = ()
-    _of_last_launch: tuple[dict[str, Cell], ConsensusSaved | None] | None = None
+    _of_last_launch: tuple[dict[str, Cell], ConsensusSaved | None, ModelSaved | None] | None = None
 
     def take(self, event: Event) -> None:
         """See `CoreState`."""
         super().take(event)
         match event:
             case GroupJoined():  # it will end with other models, or test them again
-                self._of_last_launch = self.tested, self.consensus
-                self.tested, self.untested, self.consensus = {}, {}, None
+                self._of_last_launch = self.tested, self.consensus, self.kept_model
+                self.tested, self.untested, self.consensus, self.kept_model = {}, {}, None, None
             case TrainingRefused() if self._of_last_launch is not None:
-                self.tested, self.consensus = self._of_last_launch
+                self.tested, self.consensus, self.kept_model = self._of_last_launch
             case ModelTested(kind, owner):
                 self.untested.pop(model := model_in_words(kind, owner), None)
                 self.tested[model] = Cell(kind, owner, event.digest, event.num_rows, {**event.figures})
             case ModelNotTested(kind, owner):
                 self.tested.pop(model := model_in_words(kind, owner), None)
                 self.untested[model] = event
+            case ModelSaved():
+                self.kept_model = event
             case ConsensusSaved():
                 self.consensus = event
             case KeptWeightsAwaited():
@@ -76,8 +80,7 @@ class CrossSiteStatus(CoreState):
     def tests_in_words(self) -> Iterator[str]:
         """A line for each model but those of other members, which are left to the table."""
         yield from (cross_site_news(cell) for cell in self.tested.values() if cell.kind != MEMBER)
-        if self.consensus is not None:
-            yield cross_site_news(self.consensus)
+        yield from map(cross_site_news, filter(None, (self.kept_model, self.consensus)))
 
 
 def model_in_words(kind: str, owner: str) -> str:
@@ -95,7 +98,9 @@ def figure_in_words(value: float | None) -> str:
     return f"{value:.4f}" if is_share else f"{value:#.4g}".rstrip(".")
 
 
-def cross_site_news(event: Cell | ModelTested | ModelNotTested | ConsensusSaved | KeptWeightsAwaited) -> str:
+def cross_site_news(
+    event: Cell | ModelSaved | ModelTested | ModelNotTested | ConsensusSaved | KeptWeightsAwaited,
+) -> str:
     """What follows the site's name."""
     match event:
         case ModelNotTested():
@@ -103,6 +108,11 @@ def cross_site_news(event: Cell | ModelTested | ModelNotTested | ConsensusSaved 
         case ConsensusSaved():
             lacking = f", without {', '.join(event.missing)}" if event.missing else ""
             told = f"the consensus model {event.digest} is in {event.path}: the mean of {', '.join(event.members)}{lacking}"
+            told += (
+                f"; it lacks {event.left_out}, and is tested with this site's own" if event.left_out else ""
+            )
+        case ModelSaved():
+            told = f"the kept model is in {event.path}"
         case KeptWeightsAwaited():
             told = f"waits for the final weights of {', '.join(event.members)}"
         case _:

@@ -12,20 +12,17 @@ from typing import Any, TypeAlias
 
 import torch
 
-from p2pcodistill.core.checkpoint.snapshot import own_tensors
 from p2pcodistill.core.distributed.meeting import has_any_failed
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.copying import (
     in_eval_mode,
-    in_training_mode,
-    on_host,
     same_random_numbers,
 )
 from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.core.teachers.sharding import reshard
+from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import ConfigError, MalformedError
+from p2pcodistill.federated.cross_site.dependence import scramble, watching
 from p2pcodistill.federated.cross_site.events import (
     MAX_FIGURE_NAME_CHARS,
     MAX_FIGURES,
@@ -33,12 +30,19 @@ from p2pcodistill.federated.cross_site.events import (
     ModelTested,
 )
 from p2pcodistill.federated.cross_site.folder import CrossSiteFolder, CrossSiteSpec
+from p2pcodistill.federated.cross_site.restoring import Backup
 from p2pcodistill.federated.cross_site.status import model_in_words
+from p2pcodistill.federated.results.kept import KeptModel
 
 Test: TypeAlias = Callable[[Any], tuple[Mapping[str, Any], Any] | None]
 """`test(model)` returns named figures, and the number of rows that they were measured on."""
+Scores: TypeAlias = tuple[dict[str, float], int]
 
 _FORM = 'named figures and the number of rows, such as ({"auc": 0.91}, 200)'
+_INDEPENDENT = (
+    "test= gives the same figures for random weights: let it score the model that it is given, and not a moving average "
+    "or a checkpoint"
+)
 _MAX_REASON_CHARS = 300
 _MAX_ROWS = 1 << 53
 
@@ -82,7 +86,7 @@ def check_test(test: object) -> None:
         )
 
 
-def read_result(result: object) -> tuple[dict[str, float], int]:
+def read_result(result: object) -> Scores:
     """The figures and the rows that `test` has returned. An undefined figure is NaN. Raises ConfigError."""
     if not (isinstance(result, tuple | list) and len(result) == 2 and isinstance(result[0], Mapping)):
         raise ConfigError(f"test has returned a {type(result).__name__}: let it return {_FORM}")
@@ -109,36 +113,82 @@ def _number(what: str, value: Any) -> float:
 class Tester:
     """Calls `test` on every rank, and reports what it returns on rank 0. Without that function, it does nothing."""
 
-    def __init__(self, test: Test | None, context: Context) -> None:
-        self.test, self._context = test, context
+    def __init__(self, test: Test | None, context: Context, kept: KeptModel, *, is_reported: bool) -> None:
+        self.test, self._context, self._kept = test, context, kept
         self.results: list[ModelTested] = []
+        self._reads_weights: bool | None = None if is_reported else True  # None until there has been a proof
 
     def score(
-        self, kind: str, owner: str, digest: str, part: ModelPart, load: Callable[[], None] = lambda: None
+        self, kind: str, owner: str, digest: str, part: ModelPart, load: Callable[[], None] | None = None
     ) -> None:
-        """On every rank: test `part` with the weights that `load` gives it."""
+        """On every rank: test `part`, with the weights that `load` gives it."""
         if self.test is None:
             return
-        context, result = self._context, None
+        if self._reads_weights is False:
+            self.skip(kind, owner, _INDEPENDENT)
+            return
+        scores, has_run = self._call(part, load)
+        if isinstance(scores, str):
+            self.skip(kind, owner, scores)
+            return
+        ties = [each for each in self.results if each.digest != digest and _are_same(scores, each)]
+        result = ModelTested(kind, owner, digest, scores[1], scores[0])
+        is_defined = not all(map(math.isnan, result.figures.values()))
+        if self._reads_weights is None and is_defined and True not in has_run and (has_run or ties):
+            self._reads_weights = not _are_same(self._call(part, lambda: scramble(part))[0], result)
+            if self._reads_weights:
+                self._call(part, load)  # what the function writes must not be of random weights
+        if (
+            load is None or self._reads_weights is not False
+        ):  # a script still gets what its function has returned
+            self.results.append(result)
+        if self._reads_weights is False:
+            for each in (*ties, result):
+                self.skip(each.kind, each.owner, _INDEPENDENT)
+        else:
+            self._context.report(result)
+
+    def _call(self, part: ModelPart, load: Callable[[], None] | None) -> tuple[Scores | str, list[bool]]:
+        """What `test` returns on rank 0, or why it has failed, and what `watching` has found there."""
+        assert self.test is not None, "there is something to call"
+        context, result, has_run = self._context, None, set[bool]()
         error: Exception | None = None
-        with restoring(part), same_random_numbers(context.teachers.device), context.judge.asking("report"):
+        with (
+            self._restoring(part),
+            same_random_numbers(context.teachers.device),
+            context.judge.asking("report"),
+        ):
             try:
-                load()
-                with in_eval_mode(part.module):
+                if load is not None:
+                    load()
+                with in_eval_mode(part.module), watching(part) as has_run:
                     returned = self.test(part.module)
                 result = None if context.ranks.rank else read_result(returned)
             except (ConfigError, MalformedError) as caught:
                 error = caught
             except (Exception, SystemExit) as caught:
-                _logger.warning("test has failed on %s", model_in_words(kind, owner), exc_info=True)
+                _logger.warning("test has failed", exc_info=True)
                 error = RuntimeError(f"test has raised {type(caught).__name__}: {caught}")
-            has_failed = has_any_failed(context.ranks, error)
-        if has_failed:
-            self.skip(kind, owner, str(error or "test has failed on another rank: see the script's output"))
-            return
-        figures, num_rows = context.ranks.broadcast_object(result)
-        self.results.append(ModelTested(kind, owner, digest, num_rows, figures))
-        context.report(self.results[-1])
+            if has_any_failed(context.ranks, error):
+                return str(error or "test has failed on another rank: see the script's output"), []
+        (figures, num_rows), found = context.ranks.broadcast_object([result, [*has_run]])
+        return (figures, num_rows), found
+
+    @contextlib.contextmanager
+    def _restoring(self, part: ModelPart) -> Iterator[None]:
+        backup = Backup(part, self._context.ranks.world_size)
+        torch.clear_autocast_cache()  # within the script's autocast, it holds casts of other weights
+        try:
+            yield
+        finally:
+            torch.clear_autocast_cache()
+            if lost := backup.restore():
+                saved = f" The kept model is in {self._kept.path}" if self._kept.path else ""
+                self._context.judge.warn(
+                    "restoring",
+                    f"test= has changed {some_of(lost)}, which cannot be undone, so the script's model and further "
+                    f"figures may be wrong: let it work on a copy.{saved}",
+                )
 
     def skip(self, kind: str, owner: str, reason: str) -> None:
         """Say why there are no figures of this model."""
@@ -148,24 +198,6 @@ class Tester:
             self._context.report(ModelNotTested(kind, owner, line))
 
 
-@contextlib.contextmanager
-def restoring(part: ModelPart) -> Iterator[None]:
-    """Afterwards, `part` has its weights and local tensors again, also if they were cast. Meanwhile, each rank keeps its
-    share of them on the host."""
-    names = part.with_local().names
-
-    def tensors() -> dict[str, torch.Tensor]:
-        reshard(part.module)
-        return {name: each for name, each in own_tensors(part.module) if names is None or name in names}
-
-    with in_training_mode(part.module):
-        saved = on_host({name: to_local(each) for name, each in tensors().items()})
-    try:
-        yield
-    finally:
-        with in_training_mode(part.module), torch.no_grad():
-            for name, tensor in tensors().items():
-                if name in saved:
-                    if tensor.dtype != saved[name].dtype:
-                        tensor.data = tensor.data.to(saved[name].dtype)
-                    to_local(tensor).copy_(saved[name])
+def _are_same(scores: Scores | str, tested: ModelTested) -> bool:
+    """As text, NaN equals NaN."""
+    return repr(scores) == repr((tested.figures, tested.num_rows))

@@ -15,8 +15,8 @@ from typing import Any, Protocol
 
 import torch
 
-from p2pcodistill.core.codistill.divergence import has_diverged
 from p2pcodistill.core.files.atomic import sync
+from p2pcodistill.core.strategies.divergence import has_diverged
 from p2pcodistill.core.teachers.copying import copy_into, on_host
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event

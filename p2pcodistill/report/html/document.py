@@ -129,7 +129,11 @@ def _headline(summary: Summary, overview: Overview | None, regression: Regressio
         return f"{overview.site} has trained nothing, and has tested the members' models on its own data."
     if "baseline" in summary:
         return " ".join(
-            [*baseline_lines(summary["baseline"]), outcome if overview and overview.advice else ""]
+            [
+                *baseline_lines(summary["baseline"]),
+                outcome if overview and overview.advice else "",
+                *summary["baseline"].get("advice", ()),
+            ]
         ).strip()
     if regression is None:
         return outcome or headline(summary)

@@ -169,6 +169,7 @@ class SiteStatus:
             "exception": state.crash and state.crash.exception,
             "baseline": state.script_compared and asdict(state.script_compared),
             "test": [*map(asdict, state.tested.values())],
+            "kept_model": state.kept_model and asdict(state.kept_model),
             "consensus": state.consensus and asdict(state.consensus),
             "shortfalls": list(ending_of(state).shortfalls),
         }

@@ -45,6 +45,7 @@ def prepare_job(config: NodeConfig, base_folder: Path, folder: Path) -> GroupSpe
         outbox_folder=paths.outbox,
         training_folder=paths.training,
         model_path=paths.model,
+        result=config.result_in(paths.path),
         error_path=paths.group_error,
         group=config.group,
         task=config.task.located_in(base_folder).of_member(members.index(config.name), len(members)),

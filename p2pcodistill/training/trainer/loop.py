@@ -116,7 +116,6 @@ class Training:
         )
         self._codistiller = self._join(join)
         self._codistiller.tells_progress = False
-        self._codistiller.ending.has_trainer = True
         serve_validation(self.learner, self._codistiller)
         seed_random_states(spec.training.seed, reader)
         exchanging = self._codistiller.exchanging
@@ -329,6 +328,8 @@ class Training:
             self._average = None  # it is of the steps, too
             self.report_evaluation()
             self.ending.save_results(self.kept_model, has_steps=False)
+        if finished and self.saves_model:
+            self.final_mean.conclude()
         self.report(TrainingEnded(self._step, finished, self._codistiller.exchange_s, self._duration_s))
 
     # --- for phases, and for the arms of simulations ---------------------------------------------------------------------
@@ -395,6 +396,13 @@ class Training:
         """Write the model and its predictions, if this training `saves_model`."""
         if self.saves_model:
             self.ending.save_results(self.kept_model)
+
+    def write_kept_model(self) -> None:
+        """Write the file that `load_weights` reads."""
+        is_global = self._codistiller.has_global_model
+        self._codistiller.kept.save(
+            self._step, is_global=is_global, model=self.kept_model, spec=self.spec.result
+        )
 
     def another(self, spec: GroupSpec, join: Join) -> Training:
         """On every rank: a second training on the same devices."""

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from p2pcodistill.core.telemetry.training_events import FinalMeanTried
+
 if TYPE_CHECKING:
     from p2pcodistill.training.trainer.loop import Training
 
@@ -76,14 +78,31 @@ class FinalMean(Phase):
 
     def advance(self) -> None:
         """Evaluate and save the model anew if the mean has changed it."""
-        training = self._training
-        is_taken = self._codistiller.try_final_mean(training.ending.measure_held_out_loss)
-        if is_taken is None:
+        training, ending = self._training, self._codistiller.ending
+        if not ending.is_running:
+            ending.begin(
+                training.ending.measure_held_out_loss,
+                self._codistiller.num_steps,
+                has_trainer=True,
+                has_script=False,
+            )
+        ending.poll()
+        if ending.is_running or (self._codistiller.stop_requested and not ending.has_changed):
             return
         self.is_due = False
-        if is_taken:
+        if ending.has_changed:
             if not self._codistiller.has_global_model:  # which its members' frames hold
                 training.outdate_checkpoint()
             training.report_evaluation()
             training.save_results()
         self._afterwards()
+
+    def conclude(self) -> None:
+        """The task has saved its model: write the result, and publish a mean that was kept."""
+        training, codistiller = self._training, self._codistiller
+        if codistiller.may_take_final_mean and not (self.is_possible or codistiller.has_global_model):
+            why = "with training.average_decay, it keeps its moving average"
+            training.report(FinalMeanTried(training.num_steps, [], None, None, False, why, is_skipped=True))
+        training.write_kept_model()
+        codistiller.ending.conclude(training.num_steps)
+        codistiller.ending.poll()

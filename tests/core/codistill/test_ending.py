@@ -179,7 +179,7 @@ def test_a_verdict_does_not_set_the_loss_of_validate_against_another_that_is_log
         play("auto", "loss", "5 12 log-other | finish")[0],
         Site(MemoryBoard(), "a", "", "fitted"),
     )
-    alone.codistiller.ending.is_compared = True
+    alone.codistiller.ending._is_compared = True
     entry = verdict_of(together, alone.do("4 5 log-other finish"))
     assert (entry["verdict"], entry["alone"]["val_loss"]) == ("worse", 2)
     assert any("after finish()" in each.why for each in together.told(WorkerWarned))
@@ -208,8 +208,8 @@ def test_a_restart_from_the_final_weights_takes_no_second_mean_and_goes_on_with_
     state = first.codistiller.state_dict()
     assert unpack(state)["ended_step"] == 2, "stored checkpoints have this entry"
     again.codistiller.load_state_dict(state)
-    again.codistiller.ending.afterwards.append(
-        lambda: seen.append(again.model.weight.item()) or len(seen) == 2
+    again.codistiller.ending._conclusion.test = lambda _: (
+        seen.append(again.model.weight.item()) for _ in "ab"
     )
     again.do("finish finish")
     assert seen == [first.model.weight.item()] * 2 == [pytest.approx(5.5, abs=0.06)] * 2
@@ -223,14 +223,13 @@ def test_the_state_that_0_8_0_saved_after_a_final_mean_takes_no_second_one() -> 
     again = Site(board, "a", "b")
     again.model.load_state_dict(stored["model"])
     again.codistiller.load_state_dict(stored["codistiller"])
-    assert again.codistiller.ending.ended_step == 2
+    assert again.codistiller.ending.state_dict() == {"ended_step": 2}
     assert again.do("poll finish").model.weight.item() == 5.5
 
 
 def test_recalled_weights_get_their_loss_from_the_function_of_finish() -> None:
     site, board = play("auto", None, "5 6 |")
-    site.codistiller.ending.afterwards.append(lambda: True)
-    site.codistiller.ending.recall = lambda _: not site.put(4.5)
+    site.codistiller.ending._conclusion.recall = lambda _: not site.put(4.5)
     assert [each.val_loss for each in site.do("finish-other").told(Evaluated)] == [15]
     assert board.newest["a"].tensors["weight"].item() == pytest.approx(4.5, abs=0.06)
 

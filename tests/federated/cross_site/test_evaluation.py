@@ -1,6 +1,7 @@
 """The ranks' side of `test=` and `cross_site`. The tests play the nodes, and copy the files."""
 
 import contextlib
+import copy
 import math
 import re
 import shutil
@@ -9,7 +10,6 @@ import weakref
 from pathlib import Path
 
 import pytest
-import safetensors
 import torch
 from core.codistill.scripted import EACH_STEP, ScriptedExchange
 from hypothesis import given
@@ -22,9 +22,9 @@ from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, RefusedError
-from p2pcodistill.federated.cross_site import testing, weights
+from p2pcodistill.federated.cross_site import restoring, testing
 from p2pcodistill.federated.cross_site.consensus import save_consensus
-from p2pcodistill.federated.cross_site.events import ConsensusSaved, ModelNotTested
+from p2pcodistill.federated.cross_site.events import ConsensusSaved, ModelNotTested, ModelTested
 from p2pcodistill.federated.cross_site.folder import (
     Arrivals,
     CrossSiteFolder,
@@ -33,13 +33,12 @@ from p2pcodistill.federated.cross_site.folder import (
     read_note,
     write_note,
 )
+from p2pcodistill.federated.results import weights
+from p2pcodistill.federated.results.events import ResultSpec
 
 AVERAGING = EACH_STEP.model_copy(update={"averaging_share": "auto", "final_average_wait_s": 0.0})
 ROWS = torch.linspace(-1, 1, 24).reshape(8, 3)
 STORED = Path(__file__).parent / "stored"
-LOADING = re.search(
-    "Load it with `(.*?)`", (Path(__file__).parents[3] / "docs/how-to/training-loop.md").read_text()
-)[1]
 
 
 def network(seed=0, width=4):
@@ -73,6 +72,8 @@ class Member:
             exchange=self.exchange,
             teachers=[{"neighbour": 1.0}],
             sleep=None,
+            run="trial",
+            result=ResultSpec(run_folder=root / name, run="trial", site=name),
             testing=testing.Testing(name, test, spec, [*map(ModelPart.of, unlike)]),
             **options,
         )
@@ -128,8 +129,9 @@ def test_the_consensus_has_no_local_tensor_and_no_constant_and_the_script_keeps_
         assert member.model.training and not any(
             "3.weight" in load_file(path) for path in member.folder.members.iterdir()
         )
-        exec(
-            LOADING, {"model": member.model, "safetensors": safetensors, "run_folder": tmp_path / member.name}
+        p2pcodistill.load_weights(member.model, tmp_path / member.name, "consensus")
+        assert member.said(ConsensusSaved)[0].left_out == "'3.bias', '3.weight'" + ", 'threshold'" * (
+            member.name != "a"
         )
         assert member.cells["consensus"] == score(member.model.eval())[0]["size"].item()
 
@@ -151,8 +153,9 @@ def test_another_start_is_tested_but_left_out_as_are_ruined_and_absent_members(t
         (saved,) = member.said(ConsensusSaved)
         assert (saved.members, saved.missing) == (["b", "c"], ["a", "d", "e"])
         assert weights.WeightsFile(member.folder.consensus).header.members == ("b", "c")
-        assert member.cells["a"] == members[0].cells["a"] and math.isnan(member.cells["d"])
-        assert [each.owner for each in member.said(ModelNotTested)] == ["e"]
+        assert member.cells["a"] == members[0].cells["a"] and "d" not in member.cells
+        assert [each.owner for each in member.said(ModelNotTested)] == ["d", "e"]
+        assert member.codistiller._cross_site.diverged() == ["d"]
     for words, member in (("another start than b", members[0]), ("not all finite", members[3])):
         assert [each for each in members if words in str(each.said(WorkerWarned))] == [member]
 
@@ -163,7 +166,7 @@ def test_no_consensus_is_saved_if_a_layer_that_only_others_have_trained_is_ruine
     a, b = Member(tmp_path, "a").train(), Member(tmp_path, "b", model).train()
     model[0].bias.data.fill_(math.nan)
     end(a, b)
-    assert not a.folder.consensus.exists() and "'0.bias' is not finite" in a.said(WorkerWarned)[-1].why
+    assert not a.folder.consensus.exists() and "not finite" in a.said(ModelNotTested)[0].reason
 
 
 def test_another_architecture_needs_an_instance_and_other_classes_are_refused(tmp_path):
@@ -212,6 +215,113 @@ def test_a_failing_test_loses_no_model(tmp_path, test, reason):
     assert_same(state_of(failing.model), state)
     assert [reason in each.reason for each in failing.said(ModelNotTested)] == [True] * 3
     assert failing.folder.consensus.read_bytes() == other.folder.consensus.read_bytes()
+
+
+def fold(model):
+    model[3], model[2] = nn.Linear(4, 2), nn.Identity()
+    del model[1]
+
+
+DESTROYERS = {
+    "fold": fold,
+    "merge into frozen weights": lambda model: model[0].weight.data.add_(1),
+    "cast and freeze": lambda model: model.double().requires_grad_(False),
+    "shrink": lambda model: setattr(model[0].weight, "data", torch.zeros(1)),
+    "assign": lambda model: model.load_state_dict(state_of(model), assign=True),
+    "hook": lambda model: model.register_forward_hook(lambda *_: torch.zeros(1)),
+    "patch forward": lambda model: setattr(model[2], "forward", lambda rows: rows),
+    "remove weight norm": lambda model: nn.utils.parametrize.remove_parametrizations(model[3], "weight"),
+    "add weight norm": lambda model: nn.utils.parametrizations.weight_norm(model[0]),
+}
+
+
+def partly_frozen():
+    model = network()
+    model[0].requires_grad_(False)
+    nn.utils.parametrizations.weight_norm(model[3])
+    return model
+
+
+@pytest.mark.parametrize("habit", DESTROYERS)
+def test_a_test_that_reaches_the_model_by_itself_leaves_no_trace(tmp_path, habit):
+    def test(_):
+        assert (tmp_path / "a/kept-model.safetensors").exists()
+        figures = score(model)
+        DESTROYERS[habit](model)
+        return figures
+
+    def parts():
+        return [
+            (id(each), type(each), getattr(each, "requires_grad", None))
+            for each in (*model.modules(), *model.parameters())
+        ]
+
+    a = Member(tmp_path, "a", model := partly_frozen(), test=test, published="trained").train()
+    b = Member(tmp_path, "b", partly_frozen(), published="trained").train()
+    state, before, num_warnings = state_of(model), parts(), len(a.said(WorkerWarned))
+    end(a, b)
+    assert_same(state_of(model), state)
+    assert parts() == before and model.training and len(a.said(WorkerWarned)) == num_warnings
+    assert a.cells == pytest.approx({name: size - 1 for name, size in b.cells.items()}, abs=1e-5)
+    assert score(model.eval())[0]["size"] == a.cells["a"]
+
+
+def test_frozen_weights_that_the_host_had_no_room_for_are_named_with_the_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(restoring, "spare_bytes", lambda: 0)
+    member = Member(
+        tmp_path, "a", partly_frozen(), test=DESTROYERS["merge into frozen weights"], published="trained"
+    )
+    member.train().codistiller.finish()
+    assert re.search("'0.weight'.*kept-model", member.said(WorkerWarned)[-1].why)
+
+
+@pytest.mark.parametrize(
+    ("habit", "num_calls", "is_shown"),
+    [
+        ("plain", 3, True),
+        ("copy", 3, True),
+        ("cast copy", 5, True),
+        ("tie", 3, True),
+        ("average", 2, False),
+        ("checkpoint", 2, False),
+        ("cached", 3, False),
+    ],
+)
+def test_figures_that_are_not_of_the_given_weights_are_not_shown(
+    tmp_path, monkeypatch, habit, num_calls, is_shown
+):
+    def test(model):
+        calls.append(habit)
+        if habit == "checkpoint":
+            model.load_state_dict(other.state_dict())
+        scored = {"copy": copy.deepcopy(model), "cast copy": copy.deepcopy(model).double(), "average": other}
+        figures = None if habit == "cached" else score(scored.get(habit, model))
+        return ({"size": 1.0}, 8) if habit in ("tie", "cached") else figures
+
+    monkeypatch.setattr("torch._dynamo.utils.counters", {"stats": {"unique_graphs": 0}})
+    calls, other = [], network(seed=1).eval()
+    end(a := Member(tmp_path, "a", members="ab", test=test).train(), Member(tmp_path, "b").train())
+    last = {each.kind: type(each) for each in a.said((ModelTested, ModelNotTested))}
+    assert [*last.values()] == [ModelTested if is_shown else ModelNotTested] * 3 and len(calls) == num_calls
+
+
+@pytest.mark.parametrize("dtype", [torch.complex64, torch.complex128])
+def test_the_consensus_has_complex_weights_and_moving_averages(tmp_path, dtype):
+    def build():
+        model = network()
+        model[0].average = nn.Parameter(model[0].weight.clone(), requires_grad=False)
+        model[0].fourier = nn.Parameter(torch.zeros(2, dtype=dtype))
+        return model
+
+    members = [Member(tmp_path, name, build()).train(num_steps) for name, num_steps in (("a", 4), ("b", 6))]
+    for number, member in zip((1, 3), members, strict=True):
+        member.model[0].average.fill_(number)
+        member.model[0].fourier.data.fill_(number * 1j)
+    end(*members)
+    layer = p2pcodistill.load_weights(build(), tmp_path / "a", "consensus")[0]
+    assert (layer.average == 2).all() and (layer.fourier == 2j).all()
+    header = weights.WeightsFile(members[0].folder.consensus).header
+    assert (header.kind, header.run, header.steps) == ("consensus", "trial", {"a": 4, "b": 6})
 
 
 def test_a_full_disk_loses_no_model_and_holds_nothing_up(tmp_path, monkeypatch):
@@ -287,7 +397,12 @@ def test_a_script_without_a_node_gets_its_figures_once():
 def test_the_files_of_0_8_0_give_the_same_consensus_and_the_kept_model(tmp_path):
     folder = CrossSiteFolder(shutil.copytree(STORED, tmp_path / "a"))
     files = {path.name[0]: weights.WeightsFile(path) for path in folder.members.iterdir()}
-    assert save_consensus(files, tmp_path / "mean").header == weights.WeightsFile(folder.consensus).header
+    assert (
+        save_consensus(files, tmp_path / "mean").header.digest
+        == weights.WeightsFile(folder.consensus).header.digest
+    )
+    loaded = p2pcodistill.load_weights(network(), STORED, "consensus")
+    assert_same(loaded[0].weight, load_file(folder.consensus)["0.weight"])
     member = Member(tmp_path, "a").train(rate=0.5)
     member.codistiller.finish()
     assert_same(state_of(member.model), load_file(CrossSiteFolder(STORED).kept))

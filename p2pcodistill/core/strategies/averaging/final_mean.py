@@ -21,6 +21,7 @@ from p2pcodistill.core.checkpoint.initial_weights import tells_last
 from p2pcodistill.core.strategies.averaging.moves import Move, Origin, floats_of, running_statistics
 from p2pcodistill.core.strategies.averaging.trials import MeanTrials
 from p2pcodistill.core.strategies.base import Context, Evaluate
+from p2pcodistill.core.strategies.divergence import has_diverged
 from p2pcodistill.core.teachers.copying import in_training_mode, on_host
 from p2pcodistill.core.teachers.gate import MEAN
 from p2pcodistill.core.telemetry.training_events import (
@@ -50,6 +51,7 @@ class FinalMean:
         self._has_reported = False
         self._names = trials.trained.last_names()
         self._statistics = running_statistics(self._student).intersection(self._names)
+        self._has_diverged = has_diverged(context)
         self._fresh = trials.validation.statistics
 
     def poll(self, evaluate: Callable[[], float]) -> bool | None:
@@ -58,6 +60,10 @@ class FinalMean:
 
         `evaluate` returns the student's loss on held-out data, as it is then; the value on rank 0 counts.
         """
+        if self._has_diverged:  # it has sent no last weights, so two such sites would wait for each other
+            why = "its own weights are not finite"
+            self._report(FinalMeanTried(self._num_steps, [], None, None, False, why, is_skipped=True))
+            return False
         # What a teacher publishes after its last weights is its own final mean, which must not enter another.
         self._link.hold([name for name in self._bank.teachers if self._has_ended(name)])
         self._link.sync(self._num_steps)

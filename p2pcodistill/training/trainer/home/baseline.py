@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import math
 from pathlib import Path
@@ -72,7 +73,8 @@ def lone_training(finished: Training) -> Training:
     """On every rank: the training of the baseline of `finished`, as far as it has come. It saves no model."""
     spec = finished.learner.spec
     folder = spec.model_path.parent / BASELINE_FOLDER
-    alone = finished.another(_lone_spec(spec, folder, is_rank_zero=finished.is_rank_zero), _join_nobody)
+    lone = _lone_spec(spec, folder, is_rank_zero=finished.is_rank_zero)
+    alone = finished.another(lone, functools.partial(_join_nobody, result=lone.result))
     alone.saves_model = False
     return alone
 
@@ -125,6 +127,7 @@ def _lone_spec(spec: GroupSpec, folder: Path, *, is_rank_zero: bool) -> GroupSpe
     rarely = {"evaluation_interval_steps": max(1, spec.training.num_steps)}
     lone: dict[str, Any] = {
         "training_folder": training_folder,
+        "result": spec.result and spec.result.model_copy(update={"run_folder": folder, "is_alone": True}),
         "model_path": folder / spec.model_path.name,
         "training": spec.training.model_copy(update=rarely),
         "codistillation": CodistillationConfig(),
@@ -154,6 +157,7 @@ class _Best:
         if measured.loss < (math.inf if self.measured is None else self.measured.loss):
             self._file.unlink(missing_ok=True)  # a kill must not leave it with another model
             save_model(model, self._path, learner.offers.save_folder)
+            self._alone.write_kept_model()
             self._write(measured)
             self.measured = measured
 

@@ -1,8 +1,9 @@
-"""A model's weights as a safetensors file, whose header says what the others have to know about them."""
+"""A model's weights as a safetensors file, whose header says what they are, and what others have to know about them."""
 
 from __future__ import annotations
 
 import contextlib
+import shutil
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any
@@ -23,7 +24,7 @@ from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError, MalformedError
-from p2pcodistill.federated.cross_site.events import DIGEST_CHARS
+from p2pcodistill.federated.results.events import DIGEST_CHARS
 
 _KEY = "p2pcodistill"
 """The only key of the metadata: safetensors writes several in a random order, and the file would differ between sites."""
@@ -33,6 +34,17 @@ class Header(StrictModel, extra="ignore"):
     """What a file says of its tensors."""
 
     digest: Annotated[str, Field(pattern=f"^[0-9a-f]{{1,{DIGEST_CHARS}}}$")]
+    kind: str = ""
+    """`kept`, `alone` or `consensus`. Files of 0.8.0 lack this, the `run` and the `steps`."""
+    run: str = ""
+    steps: dict[str, int] = Field(default_factory=dict)
+    """The updates of each site whose weights it holds."""
+    unchanged: dict[str, tuple[float, ...]] = Field(default_factory=dict)
+    """Of a kept model: the tensors that it leaves out, each with a few of its numbers if these can be read."""
+    pairs: tuple[str, ...] = ()
+    """Complex tensors of a type that safetensors lacks. They are stored with a last axis for the two parts."""
+    has_diverged: bool = False
+    """Such a member sends no tensors."""
     is_global: bool = False
     members: tuple[str, ...] = ()
     """Of the consensus: whose weights it holds."""
@@ -55,7 +67,7 @@ class WeightsFile:
             with self._open() as file:
                 self.header = header = Header.model_validate_json((file.metadata() or {})[_KEY])
                 self.names: list[str] = file.keys()
-                mapped = ((name, file.get_tensor(name)) for name in self.names)
+                mapped = ((name, self._read(file, name)) for name in self.names)
                 specs = [(name, dtype_name(each.dtype), tuple(each.shape)) for name, each in mapped]
         except (SafetensorError, OSError, KeyError, ValueError, RuntimeError):
             raise MalformedError(f"{path} is damaged, or holds no kept weights") from None
@@ -65,27 +77,39 @@ class WeightsFile:
     def _open(self) -> Any:
         return safe_open(self.path, "pt")
 
+    def _read(self, file: Any, name: str) -> Tensor:
+        tensor: Tensor = file.get_tensor(name)
+        return torch.view_as_complex(tensor) if name in self.header.pairs else tensor
+
     def tensor(self, name: str) -> Tensor:
         """The file is opened anew, since what has been read of an open one stays in memory."""
         try:
             with self._open() as file:
-                tensor: Tensor = file.get_tensor(name)
+                return self._read(file, name)
         except (SafetensorError, OSError) as error:
             raise MalformedError(f"cannot read {self.path}: {error}") from None
-        return tensor
 
 
 def save(tensors: Mapping[str, Tensor], header: Header, path: Path) -> None:
     """Replace `path`, all or nothing. Raises OSError."""
-    staged = path.with_suffix(".tmp")
+    pairs = {
+        name: torch.view_as_real(each)
+        for name, each in tensors.items()
+        if each.is_complex() and each.dtype != torch.complex64
+    }
+    header = header.model_copy(update={"pairs": tuple(pairs)})
+    # In a folder, so that the next call removes whatever a kill has left of the library's temporary files.
+    staged = path.with_name(f".{path.stem}.part") / "unfinished"
+    shutil.rmtree(staged.parent, ignore_errors=True)
     try:
-        save_file(dict(tensors), staged, {_KEY: header.model_dump_json(exclude_defaults=True)})
+        staged.parent.mkdir()
+        save_file({**tensors, **pairs}, staged, {_KEY: header.model_dump_json(exclude_defaults=True)})
         sync(staged)
         staged.replace(path)
-    except SafetensorError as error:
+    except (SafetensorError, KeyError) as error:  # the latter for a type that it lacks
         raise OSError(f"cannot write {path}: {error}") from None
     finally:
-        staged.unlink(missing_ok=True)
+        shutil.rmtree(staged.parent, ignore_errors=True)
     sync(path.parent)
 
 
@@ -96,12 +120,18 @@ def whole_tensors(part: ModelPart) -> Iterator[tuple[str, Tensor]]:
         with contextlib.suppress(ConfigError):  # a model that cannot travel can still be tested
             tensors = {name: each for name, each in part.read().tensors.items() if name in tensors}
         for name in sorted(tensors):
-            yield (
-                name,
-                full_tensor(tensors[name].detach())
-                .to_dense()
-                .to("cpu", copy=True, memory_format=torch.contiguous_format),
-            )
+            yield name, whole_on_host(tensors[name])
+
+
+def whole_on_host(tensor: Tensor) -> Tensor:
+    """A plain copy. If the tensor is sharded, all ranks have to call this."""
+    whole = full_tensor(tensor.detach()).to_dense()
+    return whole.to("cpu", copy=True, memory_format=torch.contiguous_format).as_subclass(Tensor)
+
+
+def is_finite(tensor: Tensor) -> bool:
+    """Whether all numbers are. Floats of one byte have no such test of their own."""
+    return bool((tensor.float() if tensor.itemsize == 1 else tensor).isfinite().all())
 
 
 def digest_of(tensors: Iterable[tuple[str, Tensor]]) -> str:

@@ -1,0 +1,129 @@
+"""What the ranks do with the model that the site has kept, once nothing is left to choose:
+
+write it, offer it to the members, test it, and then test their models and the consensus
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from torch import Tensor, nn
+from torch.nn.modules.loss import _Loss
+
+from p2pcodistill.core.checkpoint.snapshot import own_tensors
+from p2pcodistill.core.codistill.ending import Conclusion
+from p2pcodistill.core.strategies.averaging.strategy import Averaging
+from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.strategies.divergence import has_diverged
+from p2pcodistill.core.teachers.bank import buffers_of
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.telemetry.training_events import EvaluatingStarted
+from p2pcodistill.federated.cross_site import events
+from p2pcodistill.federated.cross_site.evaluation import DIVERGED, CrossSite
+from p2pcodistill.federated.cross_site.testing import Tester, Testing
+from p2pcodistill.federated.global_model.collaboration import GlobalModel
+from p2pcodistill.federated.results import weights
+from p2pcodistill.federated.results.kept import KeptModel
+
+
+class WriteAndTest(Conclusion):
+    """The conclusion of the student of `context`, in the named `run`. All ranks make the same calls."""
+
+    def __init__(
+        self,
+        context: Context,
+        run: str,
+        kept: KeptModel,
+        testing: Testing,
+        averaging: Averaging | None,
+        global_model: GlobalModel | None,
+        *,
+        is_connected: bool,
+    ) -> None:
+        self._context, self._run, self._site, self._kept = context, run, testing.site, kept
+        self._averaging, self._global = averaging, global_model
+        self.tester = Tester(testing.test, context, kept, is_reported=is_connected)
+        self.cross_site = None
+        if testing.spec is not None:
+            self.cross_site = CrossSite(testing.site, testing.spec, context, self.tester, testing.unlike)
+            self.only_tests = self.cross_site.only_tests
+
+    def recall(self, step: int) -> bool:
+        """The node of a global model holds all that the model is made of."""
+        return self.cross_site is not None and self._global is None and self.cross_site.recall(step)
+
+    def diverged(self) -> list[str]:
+        """See `Conclusion`."""
+        return [] if self.cross_site is None else self.cross_site.diverged()
+
+    def write(self, step: int, *, has_changed: bool) -> bool:
+        """See `Conclusion`. A built-in task has written its model already."""
+        if self._kept.step != step and not self.only_tests:
+            self._kept.save(step, has_changed=has_changed, is_global=self._global is not None)
+        return self._kept.path is not None
+
+    def test(self, step: int) -> Iterator[None]:
+        """See `Conclusion`."""
+        context, cross_site, part = self._context, self.cross_site, self._context.teachers.student
+        if cross_site is None and self.tester.test is None:
+            return
+        self.tester.results.clear()
+        if cross_site is not None and self.only_tests:
+            context.report(EvaluatingStarted())
+            yield from cross_site.evaluate(expects_consensus=False)
+            return
+        if part.module is not context.model:  # it holds predictions on shared examples
+            part = ModelPart(context.model)
+        changed = {} if cross_site is None else self._changed()
+        header = self._describe(part, changed, step)
+        if cross_site is not None:
+            cross_site.offer(header, step)
+            context.ranks.barrier()  # a collective of `test` must not wait while rank 0 writes
+        kind, owner = (events.GLOBAL, "") if header.is_global else (events.OWN, self._site)
+        if header.has_diverged:
+            self.tester.skip(kind, owner, DIVERGED)
+        else:
+            self.tester.score(kind, owner, header.digest, part)
+        if cross_site is not None and not header.is_global:
+            yield from cross_site.evaluate(changed, expects_consensus=self._averaging is not None)
+
+    def _changed(self) -> dict[str, Tensor]:
+        """Tied weights come once. The counters of batch norm decide no prediction."""
+        model, parameters = self._context.model, self._context.teachers.student.parameters()
+        unchanged = self._kept.changes.unchanged(model)
+        return {
+            name: each
+            for name, each in own_tensors(model)
+            if (name in parameters or not isinstance(each, nn.Parameter))
+            and not (name in unchanged or name.endswith("num_batches_tracked"))
+        }
+
+    def _describe(self, part: ModelPart, changed: dict[str, Tensor], step: int) -> weights.Header:
+        context, finished = self._context, None if self._global is None else self._global.result
+        of_global = context.ranks.broadcast_object(finished and finished.digest)
+        digest = of_global or context.ranks.broadcast_object(weights.digest_of(weights.whole_tensors(part)))
+        averaged, start = set[str](), []
+        if self.cross_site is not None and self._averaging is not None and context.link is not None:
+            start = context.link.start.describe().tolist()
+            averaged = {*self._averaging.trained_names(), *_also_learnt(part, changed)}
+        return weights.Header(
+            digest=digest[: events.DIGEST_CHARS],
+            kind="kept",
+            run=self._run,
+            steps={self._site: step},
+            has_diverged=has_diverged(context),
+            is_global=bool(of_global),
+            averaged=tuple(sorted(averaged)),
+            start=tuple(start),
+        )
+
+
+def _also_learnt(part: ModelPart, changed: dict[str, Tensor]) -> Iterator[str]:
+    """What belongs into the consensus, although averaging leaves it alone: complex weights, and moving averages. These have
+    the shape of a trained weight, which tells them from settings such as a threshold."""
+    shapes = {each.shape for each in changed.values() if each.requires_grad}
+    for name in (changed.keys() & part.tensors().keys()) - buffers_of(part.module, _Loss):
+        tensor = changed[name]
+        is_average = tensor.is_floating_point() and not tensor.requires_grad and tensor.shape in shapes
+        if is_average or tensor.is_complex():
+            yield name

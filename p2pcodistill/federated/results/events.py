@@ -1,0 +1,32 @@
+"""What a node tells its ranks about the file of the kept model, and what they report of it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar
+
+from p2pcodistill.core.config.strict import StrictModel
+from p2pcodistill.core.telemetry.event import Event
+
+DIGEST_CHARS = 16
+
+
+class ResultSpec(StrictModel):
+    """Where the file goes, and what it says of itself."""
+
+    run_folder: Path
+    run: str
+    site: str
+    is_alone: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ModelSaved(Event):
+    """The file at `path` holds the model that the site has kept after `step` updates."""
+
+    name: ClassVar[str] = "model-saved"
+    step: int
+    path: str
+    has_changed: bool = False
+    """Whether `finish` has changed the weights of a script that saves them by itself."""

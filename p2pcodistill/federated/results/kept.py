@@ -1,0 +1,126 @@
+"""Writes the model that a site has kept into its run folder.
+
+The file holds all that has changed since `join`, and the small buffers. Of the rest, such as the base of adapters, it has a
+few numbers each, by which `loading` notices a model that was built otherwise.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.core.checkpoint.snapshot import own_tensors
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.shards import full_tensor, values_at
+from p2pcodistill.core.group.host_memory import spare_bytes
+from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
+from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.teachers.copying import in_training_mode
+from p2pcodistill.core.teachers.local import SMALL_BUFFER_BYTES
+from p2pcodistill.core.teachers.sharding import has_shards
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.errors import NonFiniteError
+from p2pcodistill.federated.results import weights
+from p2pcodistill.federated.results.changes import Changes, is_plain
+from p2pcodistill.federated.results.events import ModelSaved, ResultSpec
+
+_NUM_SAMPLED = 8
+
+
+def sample_of(tensor: Tensor) -> tuple[float, ...]:
+    """A few numbers of a tensor; none if it is packed. If it is sharded, all ranks have to call this."""
+    is_packed = not is_plain(tensor) or hasattr(tensor, "quant_state")  # as by bitsandbytes
+    if is_packed or not (tensor.is_floating_point() and tensor.numel()):
+        return ()
+    places = torch.arange(_NUM_SAMPLED, device="cpu") * (tensor.numel() - 1) // (_NUM_SAMPLED - 1)
+    return tuple(values_at(tensor.detach(), places).nan_to_num().tolist())
+
+
+class KeptModel:
+    """The file of the student of `context`; without a `spec`, there is none. Only the ranks of a sharded model meet."""
+
+    def __init__(self, context: Context, spec: ResultSpec | None, *, has_consensus: bool) -> None:
+        self._context, self._spec = context, spec
+        self.changes = Changes(context.model if spec or has_consensus else nn.Module(), context.ranks)
+        self.step: int | None = None
+        """That of the last `save`."""
+        self.path: Path | None = None
+        """On rank 0: what it has written."""
+
+    def save(
+        self,
+        step: int,
+        *,
+        has_changed: bool = False,
+        is_global: bool = False,
+        model: nn.Module | None = None,
+        spec: ResultSpec | None = None,
+    ) -> None:
+        """Write the student, or another `model` like it. If that fails, the node warns, and an earlier file stays."""
+        context, spec = self._context, spec or self._spec
+        model = context.model if model is None else model
+        self.step, self.path = step, None
+        if spec is None or (context.ranks.rank and not has_shards(model)):
+            return
+        path = spec.run_folder / KEPT_MODEL_FILE
+        kind = "alone" if spec.is_alone else "kept"
+        header = weights.Header(
+            digest="0", kind=kind, run=spec.run, steps={spec.site: step}, is_global=is_global
+        )
+        try:
+            with in_training_mode(model):
+                self._write(model, header, path)
+        except NonFiniteError as error:
+            context.report(WorkerWarned(f"training has diverged, so {path} was not written: {error}"))
+        except OSError as error:
+            why = f"{path} was not written ({error}): correct that, or set group.saves_model = false"
+            context.report(WorkerWarned(why))
+        else:
+            self.path = path
+            context.report(ModelSaved(step, str(path), has_changed))
+
+    def _write(self, model: nn.Module, header: weights.Header, path: Path) -> None:
+        ranks = self._context.ranks if has_shards(model) else Ranks()
+        unchanged = self.changes.unchanged(model)
+        held, aliases, samples, first_names = {}, {}, {}, dict[int, str]()
+        for name, tensor in own_tensors(model):
+            is_weight = isinstance(tensor, nn.Parameter)
+            if name in unchanged and (
+                is_weight or not is_plain(tensor) or tensor.nbytes >= SMALL_BUFFER_BYTES
+            ):
+                samples[name] = sample_of(tensor)
+            elif not is_plain(tensor):
+                raise OSError(f"{name!r} is no plain tensor")
+            elif first_names.setdefault(id(tensor), name) != name:
+                aliases[name] = first_names[id(tensor)]
+            else:
+                held[name] = tensor
+        num_bytes = sum(each.numel() * each.itemsize for each in held.values())
+        if why := ranks.broadcast_object("" if ranks.rank else _lack_of_room(path.parent, num_bytes)):
+            raise OSError(why)
+        if ranks.rank:
+            for name in sorted(held):
+                full_tensor(held[name].detach())
+            return
+        tensors = {name: weights.whole_on_host(held[name]) for name in sorted(held)}
+        for name, tensor in tensors.items():  # a buffer may be infinite by design, as a mask is
+            is_learnt = isinstance(held[name], nn.Parameter) or name.endswith(("running_mean", "running_var"))
+            if is_learnt and not weights.is_finite(tensor):
+                raise NonFiniteError(f"{name!r} is not finite")
+        found = {"digest": weights.digest_of(tensors.items()), "aliases": aliases, "unchanged": samples}
+        weights.save(tensors, header.model_copy(update=found), path)
+
+
+def _lack_of_room(folder: Path, num_bytes: int) -> str:
+    """Why a file of this size must not be tried. The script has yet to save its own."""
+    try:
+        if shutil.disk_usage(folder).free < 2 * num_bytes:
+            return f"the disk lacks room for twice its {num_bytes / 1e6:.0f} MB"
+    except OSError:
+        return "rank 0 does not see the node's run folder"
+    return (
+        f"the host lacks memory for its {num_bytes / 1e6:.0f} MB" if spare_bytes() < 1.25 * num_bytes else ""
+    )

@@ -1,0 +1,137 @@
+"""What `finish` writes, and what `load_weights` makes of it."""
+
+import math
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from core.codistill.scripted import EACH_STEP, ScriptedExchange
+from torch import nn
+
+from p2pcodistill import load_weights
+from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.telemetry.training_events import Evaluated, WorkerWarned
+from p2pcodistill.errors import ConfigError, RunFolderError
+from p2pcodistill.federated.results import kept, weights
+from p2pcodistill.federated.results.events import ResultSpec
+
+FILE = "kept-model.safetensors"
+
+
+def build(base=1.0):
+    """Only the base is the same in each."""
+    model = nn.ModuleDict({name: nn.Linear(3, 3, bias=False) for name in ("base", "head", "tied", "average")})
+    model.tied.weight, model.norm = model.head.weight, nn.BatchNorm1d(3, affine=False)
+    model.average.requires_grad_(False)
+    model.base.weight.requires_grad_(False).copy_(base * torch.arange(9).view(3, 3) / 7)
+    return model
+
+
+class Site:
+    def __init__(self, folder, model=None):
+        self.model, self.exchange = model or build(), ScriptedExchange()
+        result = ResultSpec(run_folder=folder, run="trial", site="a")
+        self.codistiller = make_codistiller(
+            self.model, EACH_STEP, exchange=self.exchange, teachers=[], result=result
+        )
+
+    def train(self, value=2.0):
+        self.model.head.weight.data.fill_(value)
+        self.model.average.weight.data.fill_(value / 2)
+        self.codistiller.step()
+        return self
+
+    def finish(self):
+        self.codistiller.finish()
+        return self
+
+    def said(self, kind):
+        return [event for event in self.exchange.events if isinstance(event, kind)]
+
+
+def test_the_file_says_what_it_is_and_holds_what_has_changed(tmp_path):
+    site = Site(tmp_path).train().finish().train(3.0).finish()
+    file = weights.WeightsFile(tmp_path / FILE)
+    assert (file.header.kind, file.header.run, file.header.steps) == ("kept", "trial", {"a": 2})
+    assert [name for name in file.names if "norm" not in name] == ["average.weight", "head.weight"]
+    torch.testing.assert_close(load_weights(build(), tmp_path).state_dict(), site.model.state_dict())
+    assert [*tmp_path.iterdir()] == [tmp_path / FILE]
+
+
+def test_a_stored_file_loads_into_a_cast_and_compiled_model():
+    model = build().bfloat16().eval()
+    model["head"] = torch.compile(model.head, backend="eager")
+    load_weights(torch.compile(model, backend="eager"), Path(__file__).with_name("stored-kept.safetensors"))
+    assert (model.head.weight == 2).all() and (model.average.weight == 1).all() and not model.training
+
+
+def test_what_has_changed_before_a_restart_is_in_the_file(tmp_path):
+    first = Site(tmp_path).train()
+    again = Site(tmp_path, first.model)
+    again.codistiller.load_state_dict(first.codistiller.state_dict())
+    again.finish()
+    assert (load_weights(build(), tmp_path).average.weight == 1).all()
+
+
+@pytest.mark.parametrize(
+    ("make", "words"),
+    [
+        (lambda: nn.Sequential(nn.ModuleDict({"net": build()})), "its submodule '0.net'"),
+        (lambda: build().norm, "has this one as 'norm'"),
+        (lambda: build(base=1.1), "frozen 'base.weight'"),
+        (lambda: nn.ModuleDict({**build(), "norm": nn.Identity()}), "has no 'norm.num_batches"),
+        (lambda: nn.ModuleDict({**build(), "tied": nn.Linear(3, 4, bias=False)}), r"\[4, 3\] in the model"),
+        (lambda: nn.ModuleDict({**build(), "more": nn.PReLU()}), "has no 'more.weight'"),
+    ],
+)
+def test_a_model_that_does_not_fit_is_refused_and_left_alone(tmp_path, make, words):
+    Site(tmp_path).train().finish()
+    model = make()
+    before = {name: each.clone() for name, each in model.state_dict().items()}
+    with pytest.raises(ConfigError, match=words):
+        load_weights(model, tmp_path)
+    torch.testing.assert_close(model.state_dict(), before)
+
+
+def test_missing_and_damaged_files_are_named(tmp_path):
+    Site(tmp_path).train().finish()
+    with pytest.raises(RunFolderError, match="--baseline"):
+        load_weights(build(), tmp_path, "alone")
+    with pytest.raises(ConfigError, match="'consensus'"):
+        load_weights(build(), tmp_path, "best")
+    with pytest.raises(ConfigError, match="not in memory"):
+        load_weights(build().to("meta"), tmp_path)
+    (tmp_path / FILE).write_bytes((tmp_path / FILE).read_bytes()[:-1])
+    with pytest.raises(RunFolderError, match="damaged"):
+        load_weights(build(), tmp_path)
+
+
+@pytest.mark.parametrize("mishap", ["diverged", "No space", "room", "memory"])
+def test_a_mishap_leaves_the_earlier_file_and_lets_the_script_go_on(tmp_path, monkeypatch, mishap):
+    def fail(_tensors, path, _metadata):
+        path.write_bytes(b"half")
+        raise OSError("No space left on device")
+
+    site = Site(tmp_path).train().finish()
+    earlier = (tmp_path / FILE).read_bytes()
+    patches = {
+        "No space": (weights, "save_file", fail),
+        "room": (shutil, "disk_usage", lambda _: SimpleNamespace(free=150)),
+        "memory": (kept, "spare_bytes", lambda: 0),
+    }
+    if mishap in patches:
+        monkeypatch.setattr(*patches[mishap])
+    site.train(3.0 if mishap in patches else math.nan).finish()
+    assert [each.read_bytes() for each in tmp_path.iterdir()] == [earlier]
+    assert mishap in site.said(WorkerWarned)[-1].why
+
+
+def test_the_last_figure_is_that_of_the_file_whatever_the_script_loads_later(tmp_path):
+    site = Site(tmp_path).train()
+    site.codistiller.log(val_loss=0.5)
+    site.finish().model.head.weight.data.fill_(7)
+    site.codistiller.log(val_loss=0.3)
+    site.codistiller.close()
+    assert site.said(Evaluated)[-1].val_loss == 0.5 and "after finish()" in site.said(WorkerWarned)[-1].why

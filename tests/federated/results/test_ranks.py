@@ -1,0 +1,67 @@
+"""Two ranks write the kept model, test it without a trace, and load it."""
+
+import math
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from core.codistill.scripted import EACH_STEP, ScriptedExchange
+from helpers.ranks import fork_ranks, run_ranks
+from safetensors.torch import load_file
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+from p2pcodistill import load_weights
+from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.federated.results.events import ResultSpec
+
+ROWS = torch.linspace(-1, 1, 12).view(4, 3)
+
+
+def build(wrapper=None):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(3, 5).requires_grad_(False), nn.Tanh(), nn.Linear(5, 1))
+    if wrapper == "fsdp":
+        for part in (model[0], model):
+            fully_shard(part, mesh=init_device_mesh("cpu", (2,)))
+    return nn.parallel.DistributedDataParallel(model) if wrapper == "ddp" else model
+
+
+def destroy(model):
+    figures = {"size": model(ROWS).sum()}
+    model[0].weight.mul_(2)
+    del model[1]
+    return figures, len(ROWS)
+
+
+def rank_main(rank: int, root: Path) -> None:
+    dist.init_process_group("gloo", store=dist.FileStore(str(root / "store"), 2), rank=rank, world_size=2)
+    for wrapper in ("ddp", "fsdp"):
+        (folder := root / wrapper).mkdir(exist_ok=True)
+        model, result = build(wrapper), ResultSpec(run_folder=folder, run="trial", site="a")
+        site = make_codistiller(
+            model, EACH_STEP, exchange=ScriptedExchange(), teachers=[], result=result, test=destroy
+        )
+        for _ in range(2):  # the model still trains after a test
+            model(ROWS + rank).sum().backward()
+            torch.optim.SGD(model.parameters(), 0.1).step()
+            site.step()
+            site.finish()
+        (tested,) = site.tested
+        for each in (model, load_weights(build(wrapper), folder), load_weights(build(), folder)):
+            with torch.no_grad():
+                assert math.isclose(each(ROWS).sum(), tested.figures["size"], rel_tol=1e-5)
+        site.close()
+    dist.destroy_process_group()
+
+
+def test_ddp_and_fsdp2_write_the_same_small_file(tmp_path):
+    run_ranks(__file__, tmp_path)
+    ddp, fsdp = (load_file(tmp_path / each / "kept-model.safetensors") for each in ("ddp", "fsdp"))
+    assert sorted(ddp) == ["2.bias", "2.weight"]
+    torch.testing.assert_close(ddp, fsdp)
+
+
+if __name__ == "__main__":
+    fork_ranks(rank_main)

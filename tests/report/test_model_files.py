@@ -1,0 +1,33 @@
+"""Which files a node names as the results."""
+
+import contextlib
+from pathlib import Path
+
+import pytest
+
+from p2pcodistill.assembly.state import read_state
+from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.federated.results.events import ModelSaved
+from p2pcodistill.report.model_files import kept_lines, recommendation_lines
+
+
+@pytest.mark.parametrize(
+    ("verdict", "advised"),
+    [
+        ("better", ["run/kept"]),
+        ("probably worse", ["run/baseline/kept"]),
+        ("diverged", ["run/baseline/kept"]),
+        ("unknown", []),
+    ],
+)
+def test_the_file_of_the_better_model_is_named(tmp_path, monkeypatch, verdict, advised):
+    monkeypatch.chdir(tmp_path)
+    for folder in (tmp_path / "run", tmp_path / "run/baseline"):
+        folder.mkdir()
+        with contextlib.closing(EventLog(folder / "events.jsonl")) as log:
+            log.write(ModelSaved(5, str(folder / "kept"), has_changed=True))
+    state = read_state(Path("run/events.jsonl"))
+    lines = [*recommendation_lines(Path("run"), state, verdict)]
+    assert [line.partition(": ")[2] for line in lines if line.startswith("Use")] == advised
+    assert lines[-1].endswith("load_weights(model, 'run', 'alone')")
+    assert "saved before" in [*kept_lines(Path("run"), state)][-1]
