@@ -89,6 +89,14 @@ class GroupError(UserError):
     """The site's workers cannot be started, or gave up because of something that the user has to fix."""
 
 
+class SeparationError(GroupError):
+    """A study's run would have used another's files. The other sites only hear the `cause`, a fixed word."""
+
+    def __init__(self, cause: str, words: str) -> None:
+        super().__init__(words)
+        self.cause = cause
+
+
 class DeviceError(GroupError):
     """The machine has fewer GPUs than its ranks need."""
 

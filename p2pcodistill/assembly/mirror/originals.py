@@ -64,10 +64,10 @@ class Originals:
     ) -> None:
         self._script = script if script is not None and script.is_file() else None
         code = [self._script.read_text(encoding="utf-8", errors="replace")] if self._script else []
-        self._text = "\n".join([*arguments, *code])
+        self.text = "\n".join([*arguments, *code])
         self.started_in = started_in.resolve()
         self.shared = [_shared_folder(folder, self.started_in) for folder in shared]
-        self.roots = _roots(self._script, self._text, self.started_in)
+        self.roots = _roots(self._script, self.text, self.started_in)
         self._since_s = time.time()
         self._leases: dict[Path, int] = {}
         self._temporary = tempfile.mkdtemp(prefix="p2p")  # short, as the paths of sockets have to be
@@ -96,14 +96,15 @@ class Originals:
     def require_safe(self, run_folder: Path | None = None) -> None:
         """Raise ConfigError now if text or arguments show that the guard would stop the script later. A run that
         goes on in its `run_folder` may replace its own files."""
-        text = re.sub(r"(?m)(^|\s+)#.*", "", self._text)
+        text = re.sub(r"(?m)(^|\s+)#.*", "", self.text)
         for path in (Path(named).expanduser() for named in _OUTPUT_PATH.findall(text)):
-            if self._is_open_to(run_folder, path):
+            if self.is_open_to(run_folder, path):
                 continue
             if path.name.endswith(MODEL_SUFFIXES) and os.path.isfile(path):  # noqa: PTH113
                 raise ConfigError(refusal(path))
 
-    def _is_open_to(self, run_folder: Path | None, path: Path) -> bool:
+    def is_open_to(self, run_folder: Path | None, path: Path) -> bool:
+        """Whether `path` is shared, or made by the run in `run_folder`."""
         if any(map(path.resolve().is_relative_to, self.shared)):
             return True
         writer = self.journal.writers().get(str(path.resolve()))
@@ -119,7 +120,7 @@ class Originals:
         ]
         if sys.platform == "linux":
             paths = (path for *_, path in sorted(set(ranked), reverse=True))
-            guarded = (path for path in paths if not self._is_open_to(run_folder, path))
+            guarded = (path for path in paths if not self.is_open_to(run_folder, path))
             for path in itertools.islice(guarded, _MAX_LEASES):
                 try:
                     self._leases[path] = descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
@@ -157,9 +158,9 @@ class Originals:
 
     def written(self) -> list[str]:
         """The files that all runs see unasked, and that were written since this object was made."""
-        files = _files(_roots(self._script, self._text, self.started_in))
+        files = _files(_roots(self._script, self.text, self.started_in))
         written = {path for path, status in files if status.st_mtime > self._since_s}
-        return sorted(str(path) for path in written if not self._is_open_to(None, path))
+        return sorted(str(path) for path in written if not self.is_open_to(None, path))
 
 
 def _shared_folder(named: Path, started_in: Path) -> Path:

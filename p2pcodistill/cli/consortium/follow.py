@@ -20,7 +20,8 @@ from p2pcodistill.cli.consortium.study_run import (
     config_of_run,
     in_mirror,
     mirrored_config,
-    require_no_inheritance,
+    require_separate,
+    tell_doubts,
 )
 from p2pcodistill.cli.mirror import run_guarded
 from p2pcodistill.cli.output import drop_output
@@ -39,7 +40,15 @@ from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.telemetry.node_events import Refused
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.ending import ending_of, tell_averaging, tell_endings, tell_teaching
-from p2pcodistill.errors import AddressError, ConfigError, CrashLoopError, UserError, escaped, may_pass
+from p2pcodistill.errors import (
+    AddressError,
+    ConfigError,
+    CrashLoopError,
+    SeparationError,
+    UserError,
+    escaped,
+    may_pass,
+)
 from p2pcodistill.report.model_files import kept_lines
 from p2pcodistill.report.terminal.plain import time_stamp
 from p2pcodistill.report.terminal.view import make_view
@@ -148,6 +157,8 @@ class Following:
                 file=sys.stderr,
             )
             stage = "crashed" if isinstance(error, CrashLoopError) else "error"
+            if isinstance(error, SeparationError):
+                self._follower.tell_cause(number, error.cause)
         if self._follower.own.marks[number].is_final:
             self._tell_last_card(number, has_failed=False)
         elif stage is not None:
@@ -185,13 +196,16 @@ class Following:
             )
             if node.warning is not None:
                 print(f"p2pcodistill: {node.warning}", file=sys.stderr)
-            outcome = await run_guarded(node, originals)
+            outcome = await run_guarded(
+                node, originals, lambda: require_separate(self._folder.run_folder(number))
+            )
         return outcome.reason == "finished" and self._follower.own.marks[number].stage == "trained"
 
     async def _conclude(self, number: int, entry: Entry, membership: StudyMembership) -> Stage | None:
         """Tell what has come of a run, and train its baseline. Returns None if a signal has stopped that."""
         name, state, folder = self._config.name, self._state_of(number), self._folder.run_folder(number)
-        require_no_inheritance(folder)
+        require_separate(folder)
+        tell_doubts(folder)
         for told in (*tell_teaching(name, state), *tell_averaging(name, state), *tell_endings(name, state)):
             _print(told)
         for told in kept_lines(folder, state):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import math
 import os
 from collections.abc import Iterator
@@ -10,8 +11,9 @@ from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.assembly.config.study import PartOfStudy
+from p2pcodistill.assembly.mirror.collisions import foreseen_collision
 from p2pcodistill.assembly.mirror.folders import own_folder
-from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MODEL_SUFFIXES
+from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.folds import REPLACED_FILE, STOPPED_FILE
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.reads import INHERITED_FILE
 from p2pcodistill.assembly.mirror.originals import Originals, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles
@@ -19,9 +21,16 @@ from p2pcodistill.cli.mirror import environment, hidden_folder, originals_of
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.study.documents import Entry, run_name
 from p2pcodistill.core.runfolder import RunPaths
-from p2pcodistill.errors import GroupError
+from p2pcodistill.errors import SeparationError, UserError, escaped
 from p2pcodistill.federated.privacy.config import ledger_of
 from p2pcodistill.federated.privacy.ledger import charged_before
+
+_DOUBTS = {
+    INHERITED_FILE: "which has changed during an earlier run: unless you did that, let the script keep it in "
+    "p2pcodistill.site().folder, or add its folder to group.shared_folders",
+    REPLACED_FILE: "and has then saved under that name: if the file is from a trial, it may know this run's test rows, "
+    "so move it away, and have the run repeated",
+}
 
 
 def config_of_run(config: NodeConfig, base_folder: Path, number: int, entry: Entry) -> NodeConfig:
@@ -57,6 +66,8 @@ def in_mirror(config: NodeConfig, base_folder: Path) -> Iterator[Originals]:
     ]
     launches.append((math.inf, math.inf))  # whatever has changed since these is the user's doing
     try:
+        require_separate(folder)
+        _require_no_collision(config, originals, folder)
         originals.require_safe(folder)
         originals.lease(folder)
         with (
@@ -71,20 +82,32 @@ def in_mirror(config: NodeConfig, base_folder: Path) -> Iterator[Originals]:
             environment(originals.environment(folder, os.environ.get("PYTHONPATH"), launches)),
         ):
             yield originals
+    except UserError:
+        require_separate(folder)  # to the node, that looks like a crash
+        raise
     finally:
         originals.release()
 
 
-def require_no_inheritance(folder: Path) -> None:
-    """A mirror cannot hide what a script writes to an absolute path. Raises GroupError if the run in `folder` has read a
-    model from the time of an earlier run. Other files only get a warning, as they may be prepared data."""
-    if not (note := folder / INHERITED_FILE).exists():
-        return
-    path = os.fsdecode(note.read_bytes())
-    why = (
-        f"the script has read {path}, which was written during an earlier run: let it save to a relative path, or in "
-        "p2pcodistill.site().folder. If all runs are meant to read that file, `touch` it between two runs"
-    )
-    if path.endswith(MODEL_SUFFIXES):
-        raise GroupError(why)
-    tell(f"p2pcodistill: {why}")
+def _require_no_collision(config: NodeConfig, originals: Originals, folder: Path) -> None:
+    parameters = config.study.parameters if config.study else {}
+    choices = [word for one in parameters.values() for word in one.choices if isinstance(word, str)]
+    if file := foreseen_collision(originals, folder, [*parameters, *choices]):
+        raise SeparationError(
+            "collided",
+            f"the script would save over {file}, which {originals.journal.author_of(file)} has written: let it save to "
+            "a relative path, or in p2pcodistill.site().folder. If that is a cache, add its folder to group.shared_folders",
+        )
+
+
+def require_separate(folder: Path) -> None:
+    """Raise SeparationError if the guard has ended a process of the run in `folder`."""
+    if (note := folder / STOPPED_FILE).exists():
+        raise SeparationError(*json.loads(note.read_bytes()))
+
+
+def tell_doubts(folder: Path) -> None:
+    """Name the files of which only the user can know whether the run in `folder` should have read them."""
+    for name, words in _DOUBTS.items():
+        if (note := folder / name).exists():
+            tell(escaped(f"p2pcodistill: the script has read {os.fsdecode(note.read_bytes())}, {words}"))

@@ -12,12 +12,12 @@ No clock is involved.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, TypeAlias
 
 from p2pcodistill.assembly.config.study import StudyConfig
 from p2pcodistill.consortium.members import short_digest
-from p2pcodistill.consortium.study.documents import FAILURES, Entry, Mark, Queue, Stage, Standing
+from p2pcodistill.consortium.study.documents import ERRORS, FAILURES, Entry, Mark, Queue, Stage, Standing
 from p2pcodistill.errors import ConfigError
 
 RunState: TypeAlias = Literal["queued", "waiting", "running", "complete", "incomplete", "cancelled"]
@@ -31,6 +31,11 @@ class Board:
     queue: Queue
     standings: Mapping[str, Standing]
     gone: Collection[str] = ()
+    causes: Mapping[str, Mapping[int, str]] = field(default_factory=dict, kw_only=True)
+
+    def _in_words(self, number: int, site: str, stage: Stage) -> str:
+        """Why a run has failed at `site`."""
+        return ERRORS.get(self.causes.get(site, {}).get(number, ""), FAILURES[stage])
 
     def standing(self, site: str) -> Standing:
         """An empty one if nothing has been heard of `site`."""
@@ -48,7 +53,11 @@ class Board:
     def failures(self, number: int) -> dict[str, str]:
         """The members because of which a run cannot become complete, and why."""
         stages = self.stages(number)
-        found = {site: FAILURES[stage] for site, stage in stages.items() if stage and stage in FAILURES}
+        found = {
+            site: self._in_words(number, site, stage)
+            for site, stage in stages.items()
+            if stage and stage in FAILURES
+        }
         gone = [site for site in stages if site in self.gone and stages[site] != "finished"]
         return dict.fromkeys(gone, "it is no member any more") | found
 

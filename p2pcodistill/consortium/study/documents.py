@@ -1,4 +1,4 @@
-"""What the members of a study sign: the lead its `Queue`, and each site its `Standing` and its `LastCards`.
+"""What the members of a study sign: the lead its `Queue`, and each site its `Standing`, its `Causes` and its `LastCards`.
 
 They travel as statements, whose bodies are JSON.
 """
@@ -16,7 +16,7 @@ from p2pcodistill.consortium.members import MAX_MEMBERS, short_digest
 from p2pcodistill.core.config.strict import SiteName
 from p2pcodistill.errors import MalformedError
 
-QUEUE, STANDING, CARDS = "study-queue", "study-standing", "study-cards"
+QUEUE, STANDING, CARDS, CAUSES = "study-queue", "study-standing", "study-cards", "study-causes"
 """The topics."""
 MAX_ENTRIES = 999
 RunNumber: TypeAlias = Annotated[int, Field(ge=1, le=MAX_ENTRIES)]
@@ -34,6 +34,13 @@ FAILURES: dict[Stage, str] = {
     "refused": "it has not agreed to such a run",
     "spent": "it has begun as many runs as it has agreed to",
 }
+ERRORS = {
+    "resumed": "its script resumed from a checkpoint that this run has not written, which the site has to move away",
+    "inherited": "its script reads what an earlier run has written, outside the site's group.shared_folders",
+    "collided": "its script would change a file that this run has not written, and should save in site().folder, or "
+    "cache in group.shared_folders",
+}
+"""By cause: what is said in place of the words for the stage `error`."""
 
 
 class Document(BaseModel):
@@ -115,6 +122,12 @@ class Standing(Document):
     def begun(self) -> set[int]:
         """The runs that count against `study.max_runs`."""
         return {number for number, mark in self.marks.items() if mark.stage not in ("refused", "spent")}
+
+
+class Causes(Document):
+    """Why runs have ended with an `error` at a site. Nodes of 0.8.0 would refuse a standing that told it."""
+
+    of_runs: dict[RunNumber, Annotated[str, Field(max_length=32)]] = Field(default_factory=dict)
 
 
 class LastCard(Document):

@@ -10,8 +10,10 @@ from p2pcodistill.consortium.members import MemberList
 from p2pcodistill.consortium.study.decisions import Board, Step, Terms, decide
 from p2pcodistill.consortium.study.documents import (
     CARDS,
+    CAUSES,
     QUEUE,
     STANDING,
+    Causes,
     Document,
     LastCard,
     LastCards,
@@ -45,6 +47,7 @@ class Held:
         self.statements: dict[tuple[str, str], Statement] = {}
         self.queue, self._queue_rank = Queue(), (0, 0)
         self.standings: dict[str, Standing] = {}
+        self.causes: dict[str, dict[int, str]] = {}
         for statement in statements:
             with contextlib.suppress(RefusedError, ValueError):  # peers send a damaged one again
                 self.add(statement)
@@ -59,6 +62,8 @@ class Held:
             return
         if statement.topic == STANDING:
             self.standings[statement.signer] = Standing.decode(statement.body)
+        elif statement.topic == CAUSES:
+            self.causes[statement.signer] = Causes.decode(statement.body).of_runs
         elif (
             statement.topic == QUEUE
             and (rank := (int(statement.signer), statement.serial)) > self._queue_rank
@@ -78,6 +83,7 @@ class Follower:
         kinds: dict[str, tuple[str, type[Document]]] = {
             QUEUE: ("queue", Queue),
             CARDS: ("last cards", LastCards),  # ahead of the standing that says "finished"
+            CAUSES: ("causes", Causes),
             STANDING: ("standing", Standing),
         }
         self.topics = {
@@ -95,7 +101,7 @@ class Follower:
     @property
     def board(self) -> Board:
         """What the site knows now."""
-        return Board(self.held.queue, self.held.standings, self.listed.former_names)
+        return Board(self.held.queue, self.held.standings, self.listed.former_names, causes=self.held.causes)
 
     @property
     def own(self) -> Standing:
@@ -191,6 +197,11 @@ class Follower:
     def declare(self, standing: Standing) -> None:
         """Sign the site's next standing."""
         self._sign(STANDING, self.site, standing, self._identity)
+
+    def tell_cause(self, number: int, cause: str) -> None:
+        """Say why the site is about to mark a run with `error`."""
+        causes = self.held.causes.get(self.site, {}) | {number: cause}
+        self._sign(CAUSES, self.site, Causes(of_runs=causes), self._identity)
 
     def tell_card(self, number: int, card: Statement) -> None:
         """Add the last `card` of a run to those that travel with the study, in place of the oldest if need be."""

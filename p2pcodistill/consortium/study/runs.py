@@ -71,7 +71,7 @@ def read_study(folder: Path) -> Study:
             f"{folder / STUDY_FILE} is damaged ({error}): the site's node writes it anew when it starts"
         ) from None
     held, study = Held(StatementStore(folder).load()), described.study
-    board, runs = Board(held.queue, held.standings, described.gone), []
+    board, runs = Board(held.queue, held.standings, described.gone, causes=held.causes), []
     for number, entry in held.queue.numbered.items():
         name, was_complete = run_name(described.name, number), described.complete.get(number) == entry.digest
         runs.append(

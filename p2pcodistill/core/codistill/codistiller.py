@@ -861,13 +861,14 @@ class CoreCodistiller:
             ValueError: A later step has already been published: students accept nothing older than what they have.
         """
         state = unpack(state)
+        is_same_run = state.get("run", self._run) == self._run
+        sys.audit("p2pcodistill.resume", state, not is_same_run)  # a study's run may only resume itself
         published_step = self._collaboration.earliest_resumed_step
         _check_resumed_steps(*self._ranks.min_max(state["num_steps"]), published_step=published_step)
         self.exchange_s = state["exchange_s"]
         self._progress.num_tokens = state.get("num_tokens", 0)
         self._count_from(state["num_steps"])
         self._tell_of_state()
-        is_same_run = state.get("run", self._run) == self._run
         self.ending.load_state_dict(state if is_same_run else {})
         self._load_further_entries(state if is_same_run else {})
         for strategy in self._strategies:

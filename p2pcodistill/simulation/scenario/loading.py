@@ -109,6 +109,8 @@ def _resolve(scenario: ScenarioConfig, base: Path) -> ScenarioConfig:
     scenario = scenario.with_topology_files(lambda path: str(base / path))
     if scenario.has_script:
         group = scenario.group
+        if shared := tuple(base / folder.expanduser() for folder in group.shared_folders):
+            group = group.model_copy(update={"shared_folders": shared})
         if group.script is not None:
             group = group.model_copy(update={"script": base / group.script})
         return scenario.model_copy(update={"group": group})

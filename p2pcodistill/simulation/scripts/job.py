@@ -138,8 +138,7 @@ def originals_of(scenario: ScenarioConfig, started_in: Path) -> Originals:
     arguments = [*scenario.group.script_arguments]
     arguments += [argument for site in scenario.sites for argument in site.script_arguments]
     arguments += [argument for arm in scenario.arms for argument in arm.script_arguments]
-    shared = [started_in / folder.expanduser() for folder in scenario.group.shared_folders]
-    return Originals(scenario.group.script, arguments, started_in, shared=shared)
+    return Originals(scenario.group.script, arguments, started_in, shared=scenario.group.shared_folders)
 
 
 def script_failure(job: Job, place: NodeFiles, exited: GroupExited) -> str:

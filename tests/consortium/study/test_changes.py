@@ -5,7 +5,7 @@ import shutil
 import pytest
 from consortium.study.sites import Sites
 
-from p2pcodistill.consortium.study.documents import QUEUE, STANDING, Mark, Standing
+from p2pcodistill.consortium.study.documents import CAUSES, QUEUE, STANDING, Mark, Standing
 from p2pcodistill.consortium.study.folder import StudyFolder
 from p2pcodistill.consortium.study.membership import StudyMembership
 
@@ -22,6 +22,18 @@ def end_first_run(site, lead, stage):
     site.hear(lead.held.statements[QUEUE, "0"])
     site.declare(Standing(marks={1: Mark(digest=lead.held.queue.entries[0].digest, stage=stage)}))
     lead.hear(site.held.statements[STANDING, site.site])
+
+
+@pytest.mark.parametrize(("cause", "told"), [("inherited", "group.shared_folders"), ("newer", "an error")])
+def test_the_lead_hears_the_cause_of_an_error(desks, cause, told):
+    sites = Sites(desks, DECLARED, "{fold}", lima="")
+    sites.submit("fold=0")
+    lead, lima = follower_at(desks, "berlin"), follower_at(desks, "lima")
+    lima.tell_cause(1, cause)
+    lead.hear(statement := lima.held.statements[CAUSES, "lima"])
+    end_first_run(lima, lead, "error")
+    assert statement.body == b'{"of_runs":{"1":"%s"}}' % cause.encode()
+    assert told in lead.board.failures(1)["lima"] and told in sites.runs()[0].failures["lima"]
 
 
 def test_a_repeat_does_not_wait_for_a_site_that_its_run_has_left_out(desks):

@@ -11,7 +11,10 @@ _CACHING = re.compile(
     r"|huggingface_hub\.(file_download|_snapshot_download)|datasets\.(load|builder)|joblib\.memory|filelock"
     r"|wandb|mlflow|coverage)\b"
 )
-_SAVING = re.compile(r"(numpy|scipy|pandas|pyarrow|joblib|dill|torch|safetensors)\b")
+_SAVING = re.compile(
+    r"(numpy|scipy|pandas|pyarrow|joblib|dill|torch|safetensors|fsspec"
+    r"|p2pcodistill|transformers|peft|accelerate|\w*lightning\w*|ignite)\b"
+)
 
 
 def libraries() -> list[str]:
@@ -34,8 +37,14 @@ def is_caching() -> bool:
 
 
 def is_script() -> bool:
-    """Whether the user's code has chosen the file, be it for a function such as `numpy.save`."""
-    return all(map(_SAVING.match, libraries()[-1:]))
+    """Whether the user's code has chosen the file, be it for a function such as `numpy.save`, or for a trainer."""
+    modules = libraries()
+    return all(map(_SAVING.match, modules[:1] + modules[-1:]))
+
+
+def is_node() -> bool:
+    """Whether this package opens a file of its own, such as a site's key."""
+    return any(module.startswith("p2pcodistill.") for module in libraries()[:1])
 
 
 def is_logging() -> bool:

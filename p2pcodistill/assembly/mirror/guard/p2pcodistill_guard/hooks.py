@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import Any
 
 from . import reads, writes
+from .folds import Fold
 from .run import Run
 
 _RENEWING = ("os.utime", "os.chmod", "os.chown", "os.link")
@@ -30,6 +31,7 @@ _NATIVE_WRITERS = {
     "pyarrow.parquet.core": ("ParquetWriter.__init__", "where"),
 }
 """By module: a function that writes without an audit event, and the name of its second argument, the path."""
+_NATIVE_READERS = {"safetensors.torch": "load_file", "pyarrow.parquet.core": "read_table"}
 
 
 class Guard:
@@ -40,8 +42,14 @@ class Guard:
         self._wrappers: list[tuple[str, str, Callable[..., Any]]] = [
             (module, function, functools.partial(self._write_natively, keyword))
             for module, (function, keyword) in _NATIVE_WRITERS.items()
-        ]
+        ] + [(module, function, self._read_natively) for module, function in _NATIVE_READERS.items()]
         """A module, a function in it, and what is called instead, with that function and its arguments."""
+        self._fold = Fold(run) if run.folder.parent == run.journal.folder else None
+        if self._fold is not None:
+            self._wrappers += [
+                ("torch.serialization", "load", self._load),
+                ("torch.optim.optimizer", "Optimizer.load_state_dict", self._resume),
+            ]
 
     def install(self) -> None:
         """Watch from now on."""
@@ -49,12 +57,18 @@ class Guard:
         sys.meta_path.insert(0, self)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if self._fold and event == "p2pcodistill.resume":
+            self._fold.before_resuming(*arguments)
+        elif self._fold and event == "sys.excepthook" and arguments[1] is writes.GuardPermissionError:
+            self._fold.stop("collided", str(arguments[2]))  # a restart would train again, and fail again
         if event not in _EVENTS or getattr(self._thread, "is_busy", False):
             return
         self._thread.is_busy = True  # the guard opens files, too
         try:
-            if (path := path_of(arguments[0])) and "__pycache__" not in path.parts:
+            if (path := _path_of(arguments[0])) and "__pycache__" not in path.parts:
                 self._before(event, path, arguments)
+        except writes.GuardPermissionError as error:
+            raise error.with_traceback(None) from None  # the last lines should show the script
         finally:
             self._thread.is_busy = False
 
@@ -74,7 +88,9 @@ class Guard:
         elif event == "os.mkdir":
             writes.before_making(self._run, path)
         elif event == "os.rename":
-            writes.before_move(self._run, path, Path(os.fsdecode(arguments[1])).absolute())
+            writes.before_move(self._run, path, target := Path(os.fsdecode(arguments[1])).absolute())
+            if self._fold:
+                self._fold.before_replacing(target)
         else:
             writes.before_removal(self._run, path)
 
@@ -83,6 +99,8 @@ class Guard:
             writes.before_making(self._run, path)
         elif flags & os.O_TRUNC:
             writes.before_write(self._run, path, "replace")
+            if self._fold:
+                self._fold.before_replacing(path)
         else:
             if not flags & os.O_WRONLY:
                 self._before_read(path, is_database=False)
@@ -92,12 +110,30 @@ class Guard:
     def _before_read(self, path: Path, *, is_database: bool) -> None:
         path = self._run.copied.get(path, path)
         with contextlib.suppress(OSError):  # another process has just removed it
+            if self._fold:
+                self._fold.before_read(path)
             if reads.is_inherited(self._run, path, is_database=is_database):
+                if self._fold:
+                    self._fold.inherit(path)
                 reads.note_inherited(self._run, path)
 
     def _write_natively(self, keyword: str, write: Callable[..., Any], /, *given: Any, **options: Any) -> Any:
         self._audit("open", (given[1] if len(given) > 1 else options.get(keyword), "w", os.O_TRUNC))
         return write(*given, **options)
+
+    def _read_natively(self, read: Callable[..., Any], /, *given: Any, **options: Any) -> Any:
+        self._audit("open", (next(iter(given or options.values()), None), "r", os.O_RDONLY))
+        return read(*given, **options)
+
+    def _load(self, load: Callable[..., Any], /, f: Any, *given: Any, **options: Any) -> Any:
+        loaded = load(f, *given, **options)
+        if self._fold and (path := _path_of(f) or _path_of(getattr(f, "name", None))):
+            self._fold.after_load(path, loaded)
+        return loaded
+
+    def _resume(self, load: Callable[..., Any], /, optimizer: Any, state_dict: Any) -> Any:
+        self._audit("p2pcodistill.resume", (state_dict,))
+        return load(optimizer, state_dict)
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
         """For `sys.meta_path`: wrap a module's functions when it is imported."""
@@ -129,6 +165,6 @@ def _wrap(module: ModuleType, dotted: str, wrapper: Callable[..., Any]) -> None:
     setattr(owner, name, wrapped)
 
 
-def path_of(name: object) -> Path | None:
+def _path_of(name: object) -> Path | None:
     """None for a descriptor or a buffer."""
     return Path(os.fsdecode(name)).absolute() if isinstance(name, str | bytes | os.PathLike) else None

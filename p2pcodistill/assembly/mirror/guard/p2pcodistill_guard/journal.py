@@ -37,6 +37,15 @@ class Journal:
             self._num_read_bytes = start + len(lines)
         return self._writers
 
+    def author_of(self, file: Path) -> str | None:
+        """The run that has made the resolved `file`, unless the user has saved it since that run ended."""
+        if not (writer := self.writers().get(str(file))):
+            return None
+        with contextlib.suppress(FileNotFoundError):
+            if file.stat().st_mtime > (self.folder / writer / "events.jsonl").stat().st_mtime:
+                return None
+        return writer
+
     def note(self, path: Path, writer: str) -> None:
         """The run of the name `writer` is about to make `path`."""
         if self.writers().get(str(path)) != writer:

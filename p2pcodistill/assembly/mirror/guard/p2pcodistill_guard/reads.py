@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from . import callers
-from .files import has_changed
+from .files import has_changed, is_in_cache
+from .journal import LIBRARY
 from .run import Run, real
 
 INHERITED_FILE = "inherited"
@@ -19,7 +20,9 @@ def is_inherited(run: Run, path: Path, *, is_database: bool) -> bool:
         return False
     if run.holds(path) or run.is_shared(path) or real(path).parts[1] in ("proc", "sys") or run.is_new(path):
         return False
-    return is_database or run.is_of_project(path) or (callers.is_script() and not callers.is_caching())
+    if run.writer_of(path) == LIBRARY or is_in_cache(real(path), run.project) or callers.is_caching():
+        return False
+    return is_database or run.is_of_project(path) or (callers.is_script() and not callers.is_node())
 
 
 def note_inherited(run: Run, path: Path) -> None:

@@ -52,7 +52,7 @@ class Run:
 
     def is_of_project(self, path: Path) -> bool:
         """Whether `path` lies below the roots, or behind a link of the mirror."""
-        roots = (self.mirror, *self._roots)
+        roots = (str(self.mirror), *self._roots)
         return any(each.is_relative_to(root) for each in (path, real(path)) for root in roots)
 
     def originals(self) -> set[Path]:

@@ -1,7 +1,7 @@
 """Outside its own folder, a run changes only what it has made itself, and logs and caches.
 
 Before the script writes to a link in its mirror, that link becomes a file of its own. If it would reach another's file
-in any other way, it gets a PermissionError.
+in any other way, it gets a `GuardPermissionError`.
 """
 
 from __future__ import annotations
@@ -18,6 +18,10 @@ from .journal import LIBRARY
 from .run import Run, real
 
 Change: TypeAlias = Literal["replace", "update", "append", "move", "remove"]
+
+
+class GuardPermissionError(PermissionError):
+    """The script was about to change a file that is not its own."""
 
 
 def refusal(original: Path) -> str:
@@ -45,7 +49,8 @@ def before_write(run: Run, path: Path, change: Change) -> None:
 def before_making(run: Run, path: Path) -> None:
     """The script is about to make a file or folder, unless that exists."""
     if not (os.path.lexists(path) or run.holds(path)):
-        run.journal.note(real(path), LIBRARY if callers.is_caching() else run.name)
+        is_cache = callers.is_caching() or (not callers.is_script() and is_in_cache(real(path), run.project))
+        run.journal.note(real(path), LIBRARY if is_cache else run.name)
 
 
 def before_removal(run: Run, path: Path, change: Change = "remove") -> None:
@@ -79,7 +84,7 @@ def _files_at(path: Path) -> list[Path]:
 def _detach(run: Run, link: Path, *, keeps_content: bool) -> None:
     original = real(link)
     if keeps_content and original.stat().st_size > MAX_COPIED_BYTES:
-        raise PermissionError(refusal(original))
+        raise GuardPermissionError(refusal(original))
     staged = link.with_name(f".copy-{os.getpid()}")  # other ranks may open the file meanwhile
     shutil.copyfile(original if keeps_content else os.devnull, staged)
     run.copied[link] = original if keeps_content else link
@@ -89,7 +94,7 @@ def _detach(run: Run, link: Path, *, keeps_content: bool) -> None:
 def _require_allowed(run: Run, path: Path, change: Change) -> None:
     with contextlib.suppress(FileNotFoundError):  # another process has just removed it
         if not _is_allowed(run, path, change):
-            raise PermissionError(refusal(real(path)))
+            raise GuardPermissionError(refusal(real(path)))
 
 
 def _is_allowed(run: Run, path: Path, change: Change) -> bool:
@@ -101,7 +106,7 @@ def _is_allowed(run: Run, path: Path, change: Change) -> bool:
     content = content_of(file)
     if writer == LIBRARY or is_in_cache(file, run.project):
         if content == "weights":
-            return callers.is_caching()
+            return callers.is_caching() or (writer == LIBRARY and run.is_new(file))
         return content == "text" or callers.is_caching() or not callers.is_script()
     if content in ("weights", "objects"):
         return callers.is_caching() and content == "objects" and not run.is_of_project(path)
