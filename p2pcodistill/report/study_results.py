@@ -13,6 +13,7 @@ from p2pcodistill.consortium.cards.card import Card, full_card
 from p2pcodistill.consortium.cards.model_table import ModelTable
 from p2pcodistill.consortium.cards.notices import failure_in_words
 from p2pcodistill.consortium.cards.overview import verdict_of
+from p2pcodistill.consortium.study.documents import ERRORS
 from p2pcodistill.consortium.study.runs import Study, StudyRun
 from p2pcodistill.core.runfolder import EVENTS_FILE
 from p2pcodistill.core.telemetry.state.site import printable
@@ -68,7 +69,9 @@ class RunResult:
     def failures(self) -> dict[str, str]:
         """Why the run is incomplete, for each site at fault."""
         return {
-            name: f"it has {told}" if (told := failure_in_words(self.cards.get(name))) else why
+            name: f"it has {told}"
+            if why not in ERRORS.values() and (told := failure_in_words(self.cards.get(name)))
+            else why
             for name, why in self.run.failures.items()
         }
 

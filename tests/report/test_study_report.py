@@ -14,6 +14,7 @@ import pytest
 from consortium.cards.states import cross_site_events, state_of
 
 from p2pcodistill.consortium.cards.card import Card, full_card
+from p2pcodistill.consortium.study.documents import ERRORS
 from p2pcodistill.consortium.study.runs import Study, StudyRun
 from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import to_record
@@ -85,6 +86,11 @@ def test_means_are_of_complete_runs_only() -> None:
     assert group["figures"]["val_loss"]["sites"]["lima"] == {"mean": 4, "min": 3, "max": 5}
     assert group["figures"]["consensus_test_auc"]["mean"] == pytest.approx(0.4)
     assert group["cross_site"][1]["sites"]["berlin"]["figures"]["auc"] == pytest.approx(0.21)
+
+
+def test_a_card_does_not_hide_the_cause_of_a_failure() -> None:
+    first, failed, _ = folds()
+    assert "group.shared_folders" in status(first, replace(failed, failures={"lima": ERRORS["inherited"]}))
 
 
 def test_the_lead_sees_why_a_run_is_incomplete_until_and_after_it_is_repeated() -> None:

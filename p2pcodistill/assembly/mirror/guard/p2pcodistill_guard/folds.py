@@ -60,10 +60,11 @@ class Fold:
             )
 
     def _stop_reading(self, file: Path, which: str) -> NoReturn:
-        folder = "its own folder" if self._run.project.is_relative_to(file.parent) else file.parent
+        holds_project = self._run.project.is_relative_to(file.parent)
+        advice = "give it a folder of its own, and add that" if holds_project else f"add {file.parent}"
         self.stop(
             "inherited",
-            f"the script was about to read {file}, {which}. If it is the same for all runs, add {folder} to "
+            f"the script was about to read {file}, {which}. If it is the same for all runs, {advice} to "
             "group.shared_folders. Otherwise, let the script keep it in p2pcodistill.site().folder",
         )
 
