@@ -18,6 +18,7 @@ import signal
 import socket
 import sys
 import threading
+import warnings
 from pathlib import Path
 
 VARIABLE = "TESTS_FORK_SERVER"
@@ -67,6 +68,8 @@ def working_pid(pid: int) -> int:
 
 def _serve(listener: socket.socket, modules: list[str]) -> dict:
     """Answer requests until standard input closes. Only a fork returns, with its request."""
+    # Python 3.12 warns of the idle pools of threads that libraries start when they are imported.
+    warnings.filterwarnings("ignore", "This process .* is multi-threaded", module=__name__)
     while sys.stdin not in select.select([sys.stdin, listener], [], [])[0]:
         connection, _ = listener.accept()
         _import(modules)  # late, since many runs of tests need no fork
