@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from consortium.conftest import TEXT_RUN
+from helpers.ports import free_ports
 
 from p2pcodistill.consortium.members import NEWER
 from p2pcodistill.consortium.run_file import RunFile
@@ -31,7 +32,7 @@ def test_a_site_is_shown_what_it_agrees_to_and_has_the_last_word(desks, of_lead,
 
 
 def test_a_member_that_only_tests_has_no_place_in_the_topology(desks):
-    desks.lead(f"{SCRIPT} --average --cross-site --address 127.0.0.1:1")
+    desks.lead(f"{SCRIPT} --average --cross-site --address 127.0.0.1:{free_ports(1)[0]}")
     desks.admit(desks.accept("tokyo", SCRIPT))
     assert (
         b"only_tests" not in RunFile.read(desks.run_file).listed.encode()
