@@ -49,3 +49,15 @@ async def test_a_site_says_once_that_batches_cannot_be_compared(sites, table, nu
     await berlin.start()
     await berlin.wait()
     assert berlin.log().count("global_model.tells_batch_size") == num_told
+
+
+async def test_a_script_that_fails_on_rank_is_told_of_the_plain_launch(sites, monkeypatch):
+    monkeypatch.setenv("WORLD_SIZE", "4")  # as a batch system may tell the node
+    (sites.folder / "train.py").write_text("import os\nassert not {'RANK', 'WORLD_SIZE'} & {*os.environ}")
+    (site,) = sites.make("berlin", peers=[], group={"script": "train.py", "max_restarts": 0})
+    await site.start()
+    assert await site.wait() != 0 and "group.launch=plain" in site.log()
+    await site.start("--set", "group.launch=plain")
+    assert await site.wait() == 0, site.log()
+    with pytest.raises(ConfigError, match="single process"):
+        parse_model(GroupConfig, {"launch": "plain", "num_ranks": 2}, source="a file")

@@ -60,6 +60,9 @@ class GroupConfig(StrictModel):
     saves_model: bool = True
     """Write the kept model to `kept-model.safetensors` in the run folder, for `p2pcodistill.load_weights`. This also holds
     for a job, and for the lone model of a baseline."""
+    launch: Literal["torchrun", "plain"] = "torchrun"
+    """`torchrun`: even a single rank gets `RANK` and torchrun's other variables. `plain`: it gets none of them, as when you
+    start it by hand. That is for scripts that take them for a distributed launch."""
     max_restarts: NonNegativeInt = 3
     """How often crashed workers are restarted before the node gives up. An hour without a crash resets the count."""
     restart_delay_s: PositiveFloat = 1.0
@@ -72,7 +75,9 @@ class GroupConfig(StrictModel):
     nodes/services allow for this default."""
 
     @model_validator(mode="after")
-    def _check_module(self) -> Self:
+    def _check_program(self) -> Self:
+        if self.launch == "plain" and self.num_ranks > 1:
+            raise ConfigError('launch = "plain" starts a single process: remove it, or set num_ranks = 1')
         if self.module is not None and self.script is not None:
             raise ConfigError("script and module both say what to start: remove one")
         if self.module is not None and not re.fullmatch(r"\w[\w-]*(\.[\w-]+)*(?<!\.py)", self.module):
@@ -202,7 +207,7 @@ class CoreConfig(StrictModel):
     def _check_job(self) -> Self:
         if self.job.listen is None:
             return self
-        for key in ("script", "module", "script_arguments", "num_ranks"):
+        for key in ("script", "module", "script_arguments", "num_ranks", "launch"):
             if getattr(self.group, key) != getattr(GroupConfig(), key):
                 raise ConfigError(
                     f"group.{key} is for workers that the node launches, but with job.listen, you launch them: remove one "

@@ -98,7 +98,10 @@ class Group:
             spec.group.device == "cpu"
         ):  # which scripts with accelerate, or the trainer of transformers, do not find out
             environment.setdefault("ACCELERATE_USE_CPU", "true")
-        if spec.group.num_ranks == 1:
+        if spec.group.launch == "plain":
+            for name in (*_ALONE, "MASTER_PORT", "TORCHELASTIC_RUN_ID"):
+                environment.pop(name, None)
+        elif spec.group.num_ranks == 1:
             environment |= _ALONE | {"MASTER_PORT": str(_free_port())}
         if sys.platform == "linux":  # keep the ranks' sockets off the network, as they share a machine
             environment |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}

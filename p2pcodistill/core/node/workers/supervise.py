@@ -153,10 +153,20 @@ class Supervisor:
         self._config, self._events, self._stop = config, events, stop
         self._spec_path, self._log_path = spec_path, log_path
         self._silent_s: float | None = None  # since the last sign of life; None while none is expected
+        self._has_trained = False
 
     def note_step(self, is_training: bool = True) -> None:
         """Note a sign of life from the workers. While they train, each has to follow the last within the configured time."""
         self._silent_s = 0.0 if is_training else None
+        self._has_trained |= is_training
+
+    def _launch_advice(self, end: GroupEnd) -> str:
+        """For a script that has failed at its start, and may have taken itself for one of several ranks."""
+        config = self._config
+        looks_distributed = config.program and config.num_ranks == 1 and config.launch != "plain"
+        if not looks_distributed or self._has_trained or end.signal:
+            return ""
+        return "; if the script runs by hand, it may take RANK for a distributed launch: try --set group.launch=plain"
 
     async def run(
         self,
@@ -212,8 +222,8 @@ class Supervisor:
                         f"the workers failed {num_restarts + 1} times: {why}; see {self._log_path}"
                     )
                 raise CrashLoopError(
-                    f"the workers failed {num_restarts + 1} times, and last {exited.how}; their log "
-                    f"{self._log_path} ends with:\n{last_words}"
+                    f"the workers failed {num_restarts + 1} times, and last {exited.how}{self._launch_advice(end)}; "
+                    f"their log {self._log_path} ends with:\n{last_words}"
                 )
             delay_s = restart_delay_s(self._config.restart_delay_s, num_restarts)
             last_line = last_words.rpartition("\n")[2]
