@@ -50,7 +50,7 @@ from p2pcodistill.transformers.head import TrainerHead
 from p2pcodistill.transformers.label_shift import correction, count_classes, has_plain_loss, is_classifier
 from p2pcodistill.transformers.logits import depends_on, fit_to_copy, inner_model, observed
 from p2pcodistill.transformers.sigterm import protect_workers, replace_jit_checkpoint
-from p2pcodistill.transformers.trials import copied
+from p2pcodistill.transformers.trials import copied, past_wrappers
 
 _logger = logging.getLogger("p2pcodistill")
 
@@ -428,7 +428,11 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         for batch in self._sample.batches(self.codistiller):
             if self.is_fsdp_enabled and self._labels_in(batch) is None:
                 return None  # sharded ranks could not go on after an error
-            with self.compute_loss_context_manager(), self.accelerator.autocast():
+            with (
+                self.compute_loss_context_manager(),
+                self.accelerator.autocast(),
+                past_wrappers(self.model_wrapped),
+            ):
                 losses.append(other.compute_loss(model, self._prepare_inputs(batch)).mean())
         return mean_loss(losses, self.codistiller)
 
@@ -483,18 +487,23 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         return batch.get("shift_labels", batch.get(name, several or None))
 
     def _copy(self) -> _CodistillingTrainer:
-        """For calls of `compute_loss` that must leave no trace: TRL's trainers note metrics in private dicts."""
+        """For calls of `compute_loss` that must leave no trace: subclasses note metrics in dicts."""
         other = copy.copy(self)
         other.__dict__.update(
-            {name: copied(value) for name, value in vars(self).items() if name.startswith("_")}
+            {
+                name: copied(value)
+                for name, value in vars(self).items()
+                if name.startswith("_") or type(value) is dict
+            }
         )
         return other
 
     def _compute_again(self, batch: Mapping[str, Any], keywords: Mapping[str, Any]) -> Tensor:
         """The label loss."""
-        loss: Tensor = super(_CodistillingTrainer, self._copy()).compute_loss(
-            unwrap(self.model), dict(batch), **keywords
-        )
+        with torch.no_grad(), past_wrappers(self.model_wrapped):
+            loss: Tensor = super(_CodistillingTrainer, self._copy()).compute_loss(
+                unwrap(self.model), dict(batch), **keywords
+            )
         return loss
 
     def _distil(self, step: Step, num_items: Tensor | int | None) -> Tensor:
