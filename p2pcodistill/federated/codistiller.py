@@ -164,6 +164,15 @@ class Codistiller(CoreCodistiller):
         self._tester, self._cross_site = made.tester, made.cross_site
         return made
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A finished codistiller is pickled as an idle one, without the teachers or anything else of the run."""
+        if self._finished_in is None and not self.validations.is_closed:
+            raise TypeError(
+                "a codistiller can only be pickled after finish(): until then, keep it out of what is saved, and save "
+                "its state_dict()"
+            )
+        return idle_codistiller, (), {"_num_steps": self._num_steps, "_finished_in": 0}
+
     @property
     def tested(self) -> list[ModelTested]:
         """After `finish`: the `kind`, `owner`, `digest`, `num_rows` and `figures` of each model that `test` has scored."""
@@ -292,3 +301,8 @@ class Codistiller(CoreCodistiller):
     def _load_further_entries(self, state: Mapping[str, Any]) -> None:
         self.sums.load_state_dict(state.get("masked_sums", {}))
         self.kept.changes.start = state.get("start_checksums") or self.kept.changes.start
+
+
+def idle_codistiller() -> Codistiller:
+    """One that adds nothing to a loss, and corrects no logits. Users' pickles name this function."""
+    return Codistiller(nn.Identity(), CodistillationConfig(), exchange=None, teachers=[])

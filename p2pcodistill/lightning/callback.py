@@ -24,13 +24,12 @@ from p2pcodistill.core.strategies.divergence import may_checkpoint
 from p2pcodistill.core.teachers.part import Published
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.federated.codistiller import Codistiller, idle_codistiller
 from p2pcodistill.federated.own_model.events import LATE_CODES, OTHER_MODEL_TESTED
 from p2pcodistill.lightning.budget import Budget
 from p2pcodistill.lightning.checkpoints import Checkpoints
 from p2pcodistill.lightning.ending import (
     end_training,
-    idle_codistiller,
     on_trial,
     save_last,
     save_results,

@@ -15,11 +15,10 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers.logger import DummyLogger, Logger
 from lightning.pytorch.utilities import CombinedLoader
-from torch import Tensor, nn
+from torch import Tensor
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
-from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.federated.codistiller import Codistiller, idle_codistiller
 from p2pcodistill.federated.global_model.description import describe_global_model
 from p2pcodistill.federated.own_model.choice import GLOBAL, OWN
 from p2pcodistill.federated.own_model.own_model import OwnModel
@@ -161,11 +160,6 @@ class _OwnLoop:
             return Measured(validate(self._trainer) if self._trainer.enable_validation else math.nan, {})
         finally:
             self._module.codistiller = codistiller
-
-
-def idle_codistiller() -> Codistiller:
-    """One that adds nothing to a loss, and corrects no logits."""
-    return Codistiller(nn.Identity(), CodistillationConfig(), exchange=None, teachers=[])
 
 
 def validate(trainer: Trainer) -> float:
