@@ -19,6 +19,7 @@ from p2pcodistill.core.strategies.base import Batch, Context, TeacherLoss, Teach
 from p2pcodistill.core.strategies.checks.dry_run import dry_run
 from p2pcodistill.core.strategies.checks.inference import Inference
 from p2pcodistill.core.strategies.checks.same_batch import SameBatch
+from p2pcodistill.core.strategies.checks.unused_loss import UnusedLoss
 from p2pcodistill.core.strategies.offers import TakesShare
 from p2pcodistill.core.teachers.bank import State, map_tensors
 from p2pcodistill.core.teachers.batch_checks import keep_sound
@@ -120,6 +121,7 @@ class Distillation(Teaching):
         self._has_dry_run = not context.teachers.teachers
         self._inference = Inference(context, distils=context.config.fixed_weight > 0)
         self._same_batch = SameBatch(context)
+        self._unused = UnusedLoss(context.report)
         if self._fits_weights and self._bank.teachers and context.link is not None:
             self.fit = TeacherFit(
                 context.judge, context.config, context.schedule, context.limits, context.link.run_clock
@@ -225,12 +227,20 @@ class Distillation(Teaching):
                 psi = self._distil(rows, running, shares, step)
         self._same_batch.check(batch)
         self.last_loss = None if psi is None else psi.detach()
-        return None if psi is None else weight * factor * psi
+        if psi is None:
+            return None
+        self._unused.watch(psi)
+        return weight * factor * psi
 
     def after_update(self, step: int) -> None:
         self._inference.after_update(step)
         self._same_batch.after_update()
+        self._unused.after_update(step, self._was_due)
         self._tell_burn_in(step)
+
+    def _was_due(self, step: int) -> bool:
+        weight = distillation_weight(self._config, step, self._burn_in_steps(step))
+        return weight > 0 and bool(self.teacher_weights(step))
 
     def _tell_burn_in(self, step: int) -> None:
         """The node only knows that of the site's file. Once burn-in is over, another length changes nothing."""

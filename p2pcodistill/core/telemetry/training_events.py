@@ -230,6 +230,15 @@ class TeachersUnmeasured(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class LossUseChanged(Event):
+    """After `step` updates, the script has ceased to train on the distillation loss, or has begun again."""
+
+    name: ClassVar[str] = "loss-use-changed"
+    step: int
+    is_used: bool
+
+
+@dataclass(frozen=True, slots=True)
 class TeacherWrites(Event):
     """After `step` updates, the student has begun to distil on text that `teacher` writes."""
 

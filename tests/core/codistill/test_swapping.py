@@ -128,7 +128,7 @@ def test_a_file_that_a_newer_one_replaced_is_no_refusal(exchange: ScriptedExchan
     for _ in range(4):
         codistiller.step()
     assert codistiller.teacher_versions == {"tokyo": (0, 2)}
-    assert [type(event) for event in exchange.events] == [TeacherSwapped]
+    assert [event.name for event in exchange.events] == ["teacher-swapped", "loss-use-changed"]
 
 
 def test_offers_of_strangers_are_passed_over(exchange: ScriptedExchange) -> None:

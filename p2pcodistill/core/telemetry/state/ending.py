@@ -50,6 +50,12 @@ def tell_teaching(site: str, state: CoreState) -> list[str]:
             told.append(f"{site} has learnt from text that the model of {named(name)} wrote")
         if _has_rested(state, name) and _has_waited(state, name, _MOST_STEPS):
             waited.append(named(name))
+        elif _was_never_used(state, name):
+            if not _has_given_weights(state, name):
+                told.append(
+                    f"{site} has not used the predictions of {named(name)}: to learn from them, add what "
+                    "codistiller.loss returns to the training loss. Without that, a site only learns by --average"
+                )
         elif _has_rested(state, name) and teacher.doubt:
             told.append(
                 f"{site} has hardly used the predictions of {named(name)}, and cannot tell whether they would have helped: "
@@ -103,7 +109,12 @@ def tell_first_pass(site: str, state: CoreState) -> list[str]:
     """The harm that a fit cannot see: it measures mixtures, which gain even where new labels teach the student more."""
     was_taught = any(
         teacher.weights
-        and not (teacher.is_ruined or _has_rested(state, name) or _has_given_weights(state, name))
+        and not (
+            teacher.is_ruined
+            or teacher.is_unused
+            or _has_rested(state, name)
+            or _has_given_weights(state, name)
+        )
         for name, teacher in state.learning.teachers.items()
     )
     if not (was_taught and state.learning.is_first_pass):
@@ -215,7 +226,9 @@ def tell_idle_teachers(site: str, state: CoreState) -> list[str]:
         return []
     for name in state.teachers:
         teacher = learning.teachers.get(name, TeacherState())
-        is_told = state.has_finished and (_unlearnt(state, name) or _has_rested(state, name))
+        is_told = state.has_finished and (
+            _unlearnt(state, name) or _has_rested(state, name) or _was_never_used(state, name)
+        )
         if is_told or teacher.is_waiting or _has_given_weights(state, name):
             continue
         num_taught, num_usable = learning.num_taught_steps(teacher), learning.num_usable_steps(teacher)
@@ -229,6 +242,11 @@ def tell_idle_teachers(site: str, state: CoreState) -> list[str]:
             why = teacher.refused_in_words if teacher.num_refused else "it has announced no checkpoint"
             told.append(f"{site} has not learnt from {name} so far: {why}")
     return [*map(_whole, told)]
+
+
+def _was_never_used(state: CoreState, name: str) -> bool:
+    teacher = state.learning.teachers.get(name, TeacherState())
+    return teacher.is_unused and not state.learning.num_taught_steps(teacher)
 
 
 def _has_given_weights(state: CoreState, name: str) -> bool:
@@ -304,8 +322,10 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
     is_silent = (
         state.loss is None and state.val_loss is None
     )  # a script that logs nothing does not tell its steps
-    if num_taught or (
-        is_silent and teacher.teaching_since is not None and state.step > state.learning.burn_in_steps
+    if (
+        num_taught
+        or teacher.is_unused
+        or (is_silent and teacher.teaching_since is not None and state.step > state.learning.burn_in_steps)
     ):
         return None
     if teacher.num_refused and teacher.in_use is None:

@@ -19,6 +19,7 @@ from p2pcodistill.core.telemetry.training_events import (
     BurnInPlanned,
     FinalMeanAwaited,
     LengthChanged,
+    LossUseChanged,
     ProgressTold,
     StepMeasured,
     StepsCounted,
@@ -71,6 +72,8 @@ class TeacherState:
     """Whether it is kept out until the student's validation loss has risen."""
     wait_end: int = -1
     """The step at which that has ended."""
+    is_unused: bool = False
+    """Whether the script trains without the distillation loss."""
     has_written: bool = False
     """Whether the student has distilled on text that it wrote."""
     expired: str | None = None
@@ -150,6 +153,8 @@ class TeacherState:
             return why
         if self.is_waiting:
             return "it waits until the validation loss rises"
+        if self.is_unused:
+            return "the training loss has no term from codistiller.loss"
         if self.is_unmeasured:
             return "its weight has not been fitted yet"
         return "its fitted weight is 0" if self.weight == 0 else None
@@ -198,6 +203,7 @@ class TeacherTracker:
     met_peers: set[str] = field(default_factory=set)
     """Those that have connected before the last step."""
     _is_over: bool = False
+    _is_loss_used: bool = True
     _num_steps: int = 0
     _has_swapped: bool = False  # in this launch
     _gated_earlier: set[str] = field(default_factory=set)  # before this launch
@@ -270,6 +276,11 @@ class TeacherTracker:
                     if teacher.is_unmeasured != (name in event.teachers):
                         teacher.is_unmeasured = name in event.teachers
                         self._note(teacher, event.step)
+            case LossUseChanged():
+                self._is_loss_used = event.is_used
+                for teacher in self.teachers.values():
+                    if teacher.in_use is not None:
+                        self._note(teacher, event.step)
             case TeacherWrites():
                 self.of(event.teacher).has_written = True
             case TeacherExpired():
@@ -297,6 +308,7 @@ class TeacherTracker:
                 self.burn_in_steps = event.num_steps
             case GroupStarted():  # its ranks load their teachers again
                 self._has_swapped = self._is_over = False
+                self._is_loss_used = True
                 self._gated_earlier = {name for name, teacher in self.teachers.items() if teacher.gated}
                 for teacher in self.teachers.values():
                     teacher.num_taught_steps, teacher.teaching_since = self.num_taught_steps(teacher), None
@@ -318,6 +330,7 @@ class TeacherTracker:
         """After `step`, the teacher came into use, or began or ceased to teach."""
         self.step = max(self.step, step)
         teacher.num_taught_steps = self.num_taught_steps(teacher)
+        teacher.is_unused = not self._is_loss_used
         teacher.teaching_since = None if teacher.resting else self.step
 
     def num_taught_steps(self, teacher: TeacherState) -> int:
