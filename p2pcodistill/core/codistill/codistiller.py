@@ -59,6 +59,7 @@ from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.schedule import agreement_is_due
 from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.core.teachers.staleness import Limits
+from p2pcodistill.core.teachers.subclasses import call_plainly, plain
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import Evaluated, StateKept, WorkerWarned
@@ -169,7 +170,7 @@ class CoreCodistiller:
         teachers."""
         no_teachers = TeacherBank(part, (), forward_stateless)
         no_gate = Gate((), config.gate_margin, no_teachers.device, criterion=criterion, loss=config.loss)
-        forward = forward or forward_stateless
+        forward = functools.partial(call_plainly, forward) if forward else forward_stateless
         judge_of = functools.partial(
             Judge,
             ranks=self._ranks,
@@ -204,7 +205,7 @@ class CoreCodistiller:
             _check_teacher_models(
                 teacher_models, self.context.teachers.teachers, has_predictions=stand_in is not None
             )
-        self.set_outputs(outputs, class_axis=class_axis)
+        self.set_outputs(outputs, class_axis=class_axis, criterion=criterion)
         for strategy in strategies:
             strategy.setup(self.context)
         self._late = LateWeights(part) if exchange is not None and stand_in is None else None
@@ -268,7 +269,7 @@ class CoreCodistiller:
             )
         gate = self.context.gate
         gate.outputs = said
-        gate.criterion = criterion or gate.criterion
+        gate.criterion = functools.partial(call_plainly, criterion) if criterion else gate.criterion
 
     @property
     def distils(self) -> bool:
@@ -419,10 +420,11 @@ class CoreCodistiller:
             raise ConfigError(
                 f"loss got a {type(logits).__name__} instead of logits: pass the tensor alone, such as output.logits"
             )
-        logits = cast("Tensor | None", logits)  # from here on, `HeadLogits` pass for a tensor
+        logits = cast("Tensor | None", plain(logits))  # from here on, `HeadLogits` pass for a tensor
+        labels = targets if self.context.gate.criterion else plain(targets)
         terms: list[Tensor | None] = []
         if torch.is_grad_enabled():
-            self._progress.note_batch(logits, targets, self.context.gate.outputs.class_axis)
+            self._progress.note_batch(logits, plain(targets), self.context.gate.outputs.class_axis)
             is_compared = needs_logits or self.distils
             if logits is not None and (needs_logits or self._collaboration.takes_batches):
                 if self._passes_targets is None:
@@ -432,12 +434,12 @@ class CoreCodistiller:
                 if self._passes_targets:
                     inputs = (inputs, targets)
                 given = logits if self._are_logits_left_as_given else gather_logits(logits, keeps_head=False)
-                batch = Batch(given, inputs, targets, mask)
+                batch = Batch(given, inputs, labels, plain(mask))
                 self.context.judge.shown.note_training()
                 terms = [strategy.loss(batch, self._num_steps) for strategy in self._strategies]
         elif self._needs_judge and logits is not None:
             inputs = (inputs, targets) if self._passes_targets else inputs
-            batch = Batch(logits, inputs, targets, mask)
+            batch = Batch(logits, inputs, labels, plain(mask))
             self.context.judge.show(batch, self._num_steps, is_trainers=isinstance(inputs, TakesShare))
         if found := [term for term in terms if term is not None]:
             return sum(found[1:], found[0])

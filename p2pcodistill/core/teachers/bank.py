@@ -27,6 +27,7 @@ from p2pcodistill.core.teachers.gate import MEAN, Verdict
 from p2pcodistill.core.teachers.local import LentTensors
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.precision import PackedTensor, Precision, copy_packed
+from p2pcodistill.core.teachers.subclasses import plain
 from p2pcodistill.core.telemetry.training_events import TeacherGated, TeacherReadmitted
 from p2pcodistill.errors import MalformedError
 
@@ -42,14 +43,14 @@ def forward_stateless(model: nn.Module, inputs: Any, state: State) -> tuple[Tens
     state. The model may also return them beside a loss, or under the key `logits`."""
     output: Any = model(*inputs) if isinstance(inputs, tuple) else model(inputs)
     if isinstance(output, Mapping):
-        return output.get("logits", output), None
+        return plain(output.get("logits", output)), None
     if isinstance(output, tuple | list):
         others = [
             part for part in output if not (part is None or (isinstance(part, Tensor) and not part.ndim))
         ]
         if len(others) == 1:  # anything more may be a state, which only the script's own `forward` can carry
-            return others[0], None
-    return output, None
+            return plain(others[0]), None
+    return plain(output), None
 
 
 def map_tensors(function: Callable[[Tensor], Tensor], state: State) -> State:
@@ -370,4 +371,8 @@ def device_of(model: nn.Module) -> torch.device:
 
 
 def _tensors_of(model: nn.Module) -> list[Tensor]:
-    return [to_local(tensor) for tensor in (*model.parameters(), *model.buffers())]
+    return [
+        to_local(tensor)
+        for tensor in (*model.parameters(), *model.buffers())
+        if tensor.layout == torch.strided
+    ]

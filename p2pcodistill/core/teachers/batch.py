@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 
 from p2pcodistill.core.teachers.bank import own_containers
+from p2pcodistill.core.teachers.subclasses import plain, with_metadata_of
 
 
 class Batch(NamedTuple):
@@ -29,10 +30,10 @@ class KeptBatch:
         leaves, self._structure = pytree.tree_flatten((own_containers(inputs), targets, mask))
         with torch.inference_mode(False):
             self._leaves = [
-                (leaf.detach().to("cpu", copy=True), leaf.device) if type(leaf) is Tensor else (leaf, None)
+                (_moved(leaf, "cpu", copy=True), leaf.device) if type(plain(leaf)) is Tensor else (leaf, None)
                 for leaf in leaves
             ]
-        self.num_bytes = sum(leaf.nbytes for leaf in leaves if type(leaf) is Tensor)
+        self.num_bytes = sum(leaf.nbytes for leaf, device in self._leaves if device is not None)
         kind = device.type
         self._autocast = kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind)
 
@@ -44,6 +45,10 @@ class KeptBatch:
     @contextlib.contextmanager
     def opened(self) -> Iterator[tuple[Any, Any, Tensor | None]]:
         """Inputs, targets and mask, on their devices and under that autocast."""
-        leaves = [leaf if device is None else leaf.to(device) for leaf, device in self._leaves]
+        leaves = [leaf if device is None else _moved(leaf, device) for leaf, device in self._leaves]
         with torch.autocast(*self._autocast):
             yield pytree.tree_unflatten(leaves, self._structure)
+
+
+def _moved(tensor: Tensor, device: torch.device | str, *, copy: bool = False) -> Tensor:
+    return with_metadata_of(tensor, plain(tensor).detach().to(device, copy=copy))

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.nn.modules.dropout import _DropoutNd
 
 from p2pcodistill.core.checkpoint.codec.rate import NUM_SAMPLES, sample_places
+from p2pcodistill.core.teachers.subclasses import has_metadata, plain
 from p2pcodistill.errors import ConfigError
 
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
@@ -38,6 +39,12 @@ def copy_frozen(
         if isinstance(value, Tensor) and not value.is_leaf
     }
     # Nor can the objects that hooks belong to, such as an open log.
+    # PyTorch cannot deep-copy all of these.
+    memo |= {
+        id(buffer): plain(buffer).clone()
+        for buffer in model.buffers()
+        if has_metadata(buffer) or buffer.layout != torch.strided
+    }
     foreign = {id(hook): hook for _, _, hook in _hooks(model) if not _is_part_of(model, hook)}
     common: dict[int, Any] = {id(tensor): tensor for tensor in shared}
     if common:

@@ -23,6 +23,7 @@ from p2pcodistill.core.teachers.bank import TeacherBank, own_containers
 from p2pcodistill.core.teachers.mixture import MAX_KEPT_BYTES, mix
 from p2pcodistill.core.teachers.outputs import Outputs
 from p2pcodistill.core.teachers.stance import compiler_stance
+from p2pcodistill.core.teachers.subclasses import plain, with_metadata_of
 from p2pcodistill.core.teachers.writing import CACHE_KEYS
 
 _LOSS_FUNCTIONS: dict[str, tuple[Callable[..., Tensor], ...]] = {
@@ -251,7 +252,9 @@ def changes_outputs(bank: TeacherBank, name: str, inputs: Any, outputs: Outputs)
     with bank.teachers[name].module.register_forward_hook(lambda _, __, output: returned.append(output)):
         logits = bank.dry_run(inputs, name)
     leaves = [
-        each for each in pytree.tree_leaves(returned) if type(each) is Tensor and each.is_floating_point()
+        each
+        for each in map(plain, pytree.tree_leaves(returned))
+        if type(each) is Tensor and each.is_floating_point()
     ]
     if type(logits) is not Tensor or not (logits.ndim and logits.numel() and leaves):
         return False
@@ -270,7 +273,7 @@ def changes_outputs(bank: TeacherBank, name: str, inputs: Any, outputs: Outputs)
 
 def _own_copy(logits: Tensor | None) -> Tensor | None:
     """The next call of a module that is compiled with CUDA graphs overwrites the outputs of the last."""
-    return None if logits is None else logits.clone()
+    return None if logits is None else with_metadata_of(logits, plain(logits).clone())
 
 
 def _without_copy(scored: Tensor, logits: Tensor | None) -> Tensor:
@@ -297,7 +300,7 @@ def _entrances(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
 def _fingerprint(inputs: Any) -> Hashable:
     """Equal for equal inputs; None if they hold objects that cannot be compared. This waits for the device."""
     parts: list[Hashable] = []
-    for leaf in pytree.tree_leaves(inputs):
+    for leaf in map(plain, pytree.tree_leaves(inputs)):
         if isinstance(leaf, Tensor) and leaf.layout == torch.strided and not leaf.is_complex():
             factors = torch.arange(leaf.numel(), dtype=torch.float32, device=leaf.device).cos_()
             parts.append((leaf.shape, float((leaf.flatten() * factors).nansum())))

@@ -99,6 +99,11 @@ def _rows_of_matrices(module: nn.Module) -> dict[str, int]:
     return {name: each.shape[0] for name, each in tensors if isinstance(each, nn.Parameter) and each.ndim > 1}
 
 
+def is_small_buffer(buffer: Tensor) -> bool:
+    """Whether each copy of a model needs its own. A sparse one is a table, such as the edges of a graph."""
+    return buffer.layout == torch.strided and buffer.nbytes < SMALL_BUFFER_BYTES
+
+
 class LentTensors:
     """Lets the frozen `copy` of a model compute with the tensors of `student` that have these `names`.
 
@@ -130,7 +135,7 @@ class LentTensors:
         for lender, borrower, key in self._holders:
             if key in lender._buffers:
                 buffer = _tensor(lender, key)
-                borrower._buffers[key] = buffer.clone() if buffer.nbytes < SMALL_BUFFER_BYTES else buffer
+                borrower._buffers[key] = buffer.clone() if is_small_buffer(buffer) else buffer
                 continue
             own, theirs = _tensor(lender, key), _tensor(borrower, key)
             if theirs is own or type(to_local(own).data) is not Tensor:  # frozen, and shared or packed

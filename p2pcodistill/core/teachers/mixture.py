@@ -14,6 +14,7 @@ from torch.nn import functional
 from p2pcodistill.core.distributed.shards import full_tensor, is_sharded
 from p2pcodistill.core.teachers.losses import in_parts
 from p2pcodistill.core.teachers.outputs import Outputs
+from p2pcodistill.core.teachers.subclasses import plain, with_metadata_of
 
 MixtureLoss: TypeAlias = Callable[[Mapping[str, float]], float]
 """The loss of the mixture in which these teachers have these odds against the student; the same on every rank."""
@@ -33,8 +34,8 @@ def mix(
     With `is_opposite`, the likeliest answer becomes the least likely.
     """
     if not (theirs or is_opposite):
-        return own.clone(), False
-    whole = [outputs.classes_last(full_tensor(each)) for each in (own, *(each for each, _ in theirs))]
+        return with_metadata_of(own, plain(own).clone()), False
+    whole = [outputs.classes_last(full_tensor(plain(each))) for each in (own, *(each for each, _ in theirs))]
     mixed = whole[0].new_empty(whole[0].shape)
     is_broken: Tensor | bool = False
     for into, own_part, *parts in in_parts(*(each[None].flatten(0, -2) for each in (mixed, *whole))):
@@ -46,7 +47,7 @@ def mix(
         into.copy_(part.where(is_finite, own_part))
         is_broken = (own_part.isfinite() & ~is_finite).any() | is_broken
     mixed = mixed.movedim(-1, outputs.class_axis).contiguous()
-    return _sharded_like(mixed, own) if is_sharded(own) else mixed, is_broken
+    return _sharded_like(mixed, own) if is_sharded(own) else with_metadata_of(own, mixed), is_broken
 
 
 def _mean(outputs: Outputs, own: Tensor, theirs: Sequence[tuple[Tensor, float]]) -> Tensor:

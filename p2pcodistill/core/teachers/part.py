@@ -40,13 +40,14 @@ from p2pcodistill.core.distributed.shards import Cut, cut_like, cut_of, full_ten
 from p2pcodistill.core.teachers.copying import copy_frozen
 from p2pcodistill.core.teachers.frozen import describe_frozen
 from p2pcodistill.core.teachers.local import (
-    SMALL_BUFFER_BYTES,
     find_local,
     has_local_head,
     has_local_inputs,
     has_local_tokens,
+    is_small_buffer,
 )
 from p2pcodistill.core.teachers.sharding import copy_sharded, has_shards, make_like, reshard
+from p2pcodistill.core.teachers.subclasses import plain
 from p2pcodistill.errors import ConfigError
 
 Published: TypeAlias = Literal["all", "trained"]
@@ -134,7 +135,11 @@ class ModelPart:
         if self.names is None or not self.local:
             return self
         reshard(self.module)
-        changing = {name for name, tensor in own_tensors(self.module) if not _is_frozen_weight(tensor)}
+        changing = {
+            name
+            for name, tensor in own_tensors(self.module)
+            if tensor.layout == torch.strided and not _is_frozen_weight(tensor)
+        }
         return replace(self, names=self.names | (self.local & changing), local=self.local - changing)
 
     def meaning(
@@ -228,9 +233,9 @@ class ModelPart:
         if self.is_sharded:
             reshard(self.module)
         if self.names is None:
-            return own_state(self.module, keep_vars=keep_vars)
+            return {name: plain(each) for name, each in own_state(self.module, keep_vars=keep_vars).items()}
         return {
-            name: tensor if keep_vars else tensor.detach()
+            name: plain(tensor if keep_vars else tensor.detach())
             for name, tensor in own_tensors(self.module)
             if name in self.names
         }
@@ -281,7 +286,7 @@ class ModelPart:
             if (
                 _is_frozen_weight(tensor)
                 if name in self.local
-                else isinstance(tensor, nn.Parameter) or tensor.nbytes >= SMALL_BUFFER_BYTES
+                else isinstance(tensor, nn.Parameter) or not is_small_buffer(tensor)
             )
         ]
         if self.is_sharded:

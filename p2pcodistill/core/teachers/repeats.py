@@ -9,6 +9,7 @@ from torch import Tensor
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.teachers.bank import all_tensors
+from p2pcodistill.core.teachers.subclasses import plain
 
 _NUM_MARKED = 64
 _WINDOW_TOKENS = 16
@@ -20,7 +21,7 @@ _BULK_NUMBERS = 1 << 13
 
 def tensors_in(inputs: Any) -> list[Tensor]:
     """The tensors among a batch's inputs that have rows."""
-    return [tensor for tensor in all_tensors(inputs) if tensor.ndim and tensor.numel()]
+    return [plain(tensor) for tensor in all_tensors(inputs) if tensor.ndim and tensor.numel()]
 
 
 class Repeats:

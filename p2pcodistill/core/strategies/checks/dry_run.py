@@ -34,7 +34,7 @@ _PASSING_TEXTS = (
     "unable to find an engine",  # also without memory for a workspace
 )
 _MIN_GRAPHS = 32
-_REARRANGING = ("View", "Squeeze", "Select", "Slice", "Permute", "MaskedFill", "ToCopy")
+_REARRANGING = ("Alias", "View", "Squeeze", "Select", "Slice", "Permute", "MaskedFill", "ToCopy")
 
 
 def dry_run(

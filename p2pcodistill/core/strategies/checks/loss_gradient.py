@@ -43,7 +43,10 @@ class LossGradient:
         self._axes = (-1, 1) if logits.ndim > 2 and logits.shape[1] > 1 else (-1,)
         self._passes: list[dict[int, _Pass]] = []
         self._ours: Tensor | None = None
-        self._hooks = [logits.register_hook(self._measure)]  # type: ignore[no-untyped-call]
+        source, index, *_ = torch.autograd.graph.get_gradient_edge(logits)
+        while source.name().startswith("Alias"):  # of a subclass, from which the script computes its loss
+            source, index = source.next_functions[0]  # type: ignore[assignment]
+        self._hooks = [source.register_prehook(lambda gradients: self._measure(gradients[index]))]
 
     def set_apart(self, logits: Tensor) -> Tensor:
         """The watched logits, for terms that are not the script's, and so do not count."""
