@@ -52,6 +52,7 @@ nav:
       - how-to/simulate-a-script.md
       - tutorials/study.md
       - how-to/trainers.md
+      - how-to/callbacks.md
       - how-to/other-models.md
       - how-to/large-models.md
   - Pre-training:
