@@ -627,8 +627,8 @@ def test_sites_that_average_try_the_mean_of_their_last_weights(site: Site, tmp_p
     integration.codistil(trainer)
     trainer.train()
     (tried,) = site.all(FinalMeanTried)
-    own, mean, *_ = (record["eval_loss"] for record in trainer.state.log_history if "eval_loss" in record)
-    assert (tried.own_loss, tried.loss) == pytest.approx((own, mean))
+    (kept,) = (record["eval_loss"] for record in trainer.state.log_history if "eval_loss" in record)
+    assert tried.own_loss > tried.loss == pytest.approx(kept)
 
 
 def test_a_restarted_site_resumes_from_its_newest_complete_checkpoint(site: Site, tmp_path: Path) -> None:
