@@ -43,14 +43,15 @@ def move(source: Path, target: Path) -> None:
 
 
 def _replace(path: Path, data: bytes, *, is_durable: bool) -> None:
-    staged = path.with_name(path.name + ".tmp")
+    """Each writer stages a file of its own, so of several at once, the last one wins."""
+    staged = path.with_name(f"{path.name}.{os.urandom(4).hex()}.tmp")
     try:
-        with os.fdopen(open_patiently(staged, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), "wb") as file:
+        with os.fdopen(open_patiently(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL), "wb") as file:
             file.write(data)
             if is_durable:
                 file.flush()
                 os.fsync(file.fileno())
         staged.replace(path)
-    except OSError:
+    except BaseException:
         staged.unlink(missing_ok=True)
         raise
