@@ -47,6 +47,14 @@ class Parameter(StrictModel):
             return None
         return int(value) if self.is_whole else float(value)
 
+    def read(self, text: str) -> Value:
+        """What a user means by `text`. A number also finds the only choice that spells it differently, as 1 finds 01."""
+        if text in self.choices:
+            return text
+        value = read_value(text)
+        alike = [choice for choice in self.choices if read_value(as_argument(choice)) == value]
+        return alike[0] if len(alike) == 1 else value
+
     def __str__(self) -> str:
         if self.min is None or self.max is None:
             return f"one of {', '.join(map(as_argument, self.choices))}"
@@ -128,3 +136,10 @@ def read_value(text: str) -> Value:
         return int(text)
     is_number = re.fullmatch(r"[+-]?([0-9]{1,30}(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]{1,2})?", text)
     return float(text) if is_number else text
+
+
+def read_choice(text: str) -> Value:
+    """Like `read_value`, but 01 and 1.10 stay words, as they may name something. A rate such as 1e-5 is a number."""
+    text, value = text.strip(), read_value(text)
+    is_respelt = as_argument(value) != text and "e-" not in text.lower()
+    return text if is_respelt and _WORD.fullmatch(text) else value

@@ -13,7 +13,7 @@ from typing import Any
 import tomli_w
 
 from p2pcodistill.assembly.config import NodeConfig, identity_file_of
-from p2pcodistill.assembly.config.study import read_value
+from p2pcodistill.assembly.config.study import read_choice, read_value
 from p2pcodistill.assembly.config.sums import is_of_use, is_regression
 from p2pcodistill.assembly.config.tasks import TASKS
 from p2pcodistill.assembly.config.tasks.table import TableConfig
@@ -288,7 +288,8 @@ def _study_of(declarations: Sequence[str], max_runs: int | None) -> dict[str, An
             raise ConfigError(
                 f"--parameter {declaration[:70]!r}: declare each once, as fold=0..4, rate=0.0001..0.1 or optimizer=adam,sgd"
             )
-        parameters[name] = {"min": values[0], "max": values[1]} if ".." in text else {"choices": values}
+        choices = [*map(read_choice, text.split(","))]
+        parameters[name] = {"min": values[0], "max": values[1]} if ".." in text else {"choices": choices}
     return {"max_runs": max_runs, "parameters": parameters}
 
 

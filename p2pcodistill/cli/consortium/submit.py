@@ -58,7 +58,7 @@ def submit(options: argparse.Namespace) -> None:
             added = [_entry(values, membership, options) for values in grid]
         queue = _extended(board, added, cancelled, study)
         follower.submit(queue, lead.key)
-        if not (is_following := is_locked(folder.path)):
+        if not (is_following := is_locked(folder.path)) or not is_study(folder.path):
             folder.restore(follower)
     numbers = [*queue.numbered][len(board.queue.entries) :]
     for number in cancelled:
@@ -116,8 +116,8 @@ def _grid(assignments: Sequence[str], study: StudyConfig) -> list[dict[str, Valu
         texts = [text.strip() for text in listed.split(",")]
         if not all(texts) or name in axes:
             raise ConfigError(f"{assignment[:70]!r}: give each parameter once, as fold=0 or as fold=0,1,2")
-        words = study.parameters[name].choices if name in study.parameters else ()
-        axes[name] = [text if text in words else read_value(text) for text in texts]
+        read = study.parameters[name].read if name in study.parameters else read_value
+        axes[name] = [*map(read, texts)]
         if len({*axes[name]}) < len(texts):
             raise ConfigError(f"{assignment[:70]!r} has a value twice: remove one")
     if (count := math.prod(map(len, axes.values()))) > study.max_runs:

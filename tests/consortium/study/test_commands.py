@@ -6,7 +6,9 @@ import re
 import pytest
 from consortium.study.sites import Sites
 
+from p2pcodistill.consortium.study.membership import StudyMembership
 from p2pcodistill.consortium.study.runs import read_study
+from p2pcodistill.core.files.atomic import write_durably
 
 DECLARED = "--max-runs 6 --parameter fold=0..4 --parameter rate=1e-5..0.1 --parameter net=small,large"
 ARGUMENTS = "--fold {fold} lr={rate} {net}"
@@ -111,3 +113,26 @@ def test_a_site_only_follows_what_it_has_accepted(sites):
     desks.do("berlin", "invite berlin.toml")
     said = desks.do("tokyo", f"accept {desks.mail('tokyo')} --name tokyo --dry-run")
     assert "+ study.max_runs = 60" in said.err
+
+
+def test_choices_reach_the_script_as_they_were_declared(desks):
+    sites = Sites(desks, "--max-runs 9 --parameter v=01,02,1.1,1.10,1e3,7,1e-5", "{v}")
+    sites.submit("v=01,2,1.1,1.10,1e3,7,1e-5")
+    study = StudyMembership.of_file(desks.folder("tokyo") / "tokyo.toml")[0].study
+    words = [study.placed(["{v}"], run.values)[0] for run in sites.runs()]
+    assert words == ["01", "02", "1.1", "1.10", "1e3", "7", "0.00001"]
+
+
+def test_submit_may_write_a_file_that_the_starting_node_is_writing(sites, monkeypatch):
+    sites.submit("fold=0 rate=0.1 net=small")
+    content = (path := sites.folder() / "study.json").read_bytes()
+    path.unlink()
+
+    def meanwhile(_):
+        patch.undo()
+        sites.submit("fold=1 rate=0.1 net=small")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("os.fsync", meanwhile)
+        write_durably(path, content)
+    assert len(sites.runs()) == 2 and not [*sites.folder().rglob("*.tmp")]
