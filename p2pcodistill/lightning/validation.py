@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torchmetrics import Metric
 
 from p2pcodistill.assembly.validation_sample import ValidationSample, mean_loss
+from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
 
 _STAGES = {
     stage: re.compile(rf"^({words})[\W_]|[\W_]({words})(?![a-z])", re.IGNORECASE)
@@ -69,12 +70,19 @@ def logged_figures(trainer: Trainer, stage: str) -> dict[str, Any]:
     """What the module has logged for the `stage` `train` or `val`, by names without that word. Its main loss is `loss`."""
     metrics = trainer.callback_metrics
     figures = {_STAGES[stage].sub("", name): metrics[name] for name in metrics if _STAGES[stage].search(name)}
+    if stage == "val" and ROWS_METRIC in metrics and _is_of_validation(trainer, ROWS_METRIC):
+        figures.setdefault(ROWS_METRIC, metrics[ROWS_METRIC])
     for name in [*figures]:
         figures.pop(f"{name}_epoch", None)  # with `on_step`, Lightning has it under both names
     for name in sorted(figures, key=len):  # the names of its parts are longer
         if "loss" in name.lower():
             return {"loss": figures.pop(name), **figures}
     return figures
+
+
+def _is_of_validation(trainer: Trainer, name: str) -> bool:
+    """`callback_metrics` mixes all stages, and a number of training rows must not release the figures of a few others."""
+    return not any(result.meta.name == name for result in trainer.fit_loop.epoch_loop._results.values())
 
 
 def _loss_among(told: Mapping[str, Any]) -> Tensor | None:

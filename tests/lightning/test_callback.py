@@ -115,6 +115,19 @@ def test_a_step_for_each_update_and_none_is_lost_by_a_stop(
     assert not hasattr(model, "codistiller"), "it could not be copied or saved with the model"
 
 
+@pytest.mark.parametrize(("hook", "num_rows"), [("validation", 24), ("train", None)])
+def test_num_rows_counts_if_validation_has_logged_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hook: str, num_rows: int | None
+) -> None:
+    def log_rows(self: Classifier, outputs: Any, batch: Tensor, index: int) -> None:
+        self.log("num_rows", float(len(batch)), reduce_fx="sum")
+
+    monkeypatch.setattr(Classifier, f"on_{hook}_batch_end", log_rows)
+    fit(exchange := ScriptedExchange(), tmp_path, monkeypatch, max_epochs=2)
+    logged = [event for event in exchange.events if isinstance(event, Evaluated) and event.metrics]
+    assert {event.metrics.get("num_rows") for event in logged} == {num_rows}
+
+
 def test_the_module_learns_from_its_teacher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     teacher = Classifier()
     nn.init.zeros_(teacher.layer.weight)
