@@ -203,6 +203,12 @@ class MemberList(StrictModel):
         return tuple(member.name for member in self.members if member.trains)
 
     @property
+    def testing_names(self) -> list[str]:
+        """The present and former members that only test, unless a member of that name has ever trained."""
+        trained = {one.name for one in self._everybody if one.trains}
+        return sorted({one.name for one in self._everybody if one.only_tests} - trained)
+
+    @property
     def digest(self) -> str:
         """Of who the members are, wherever they can be reached. This is what a site pins."""
         return short_digest([member.entry for member in self.members])

@@ -329,6 +329,8 @@ class MembershipState:
         """What the site has not agreed to in the newest list, as a sentence; None if it has agreed to all of it."""
         listed = self.newest.listed
         if listed.settings != self._consortium.agreed:
+            if self.identity.public == listed.keys[-1]:
+                return f"list {self.newest.number} has this site's new settings, which count from its next run or start"
             return (
                 f"list {self.newest.number} is for other settings than this site has agreed to: get the run's file from "
                 f"{listed.lead_name}, and accept it"

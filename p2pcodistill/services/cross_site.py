@@ -164,6 +164,8 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         """Any member that has not ended may need a file from here. It has `linger_s` to show a sign of life."""
         since_s = self.site.world.clock() - self._config.linger_s
         others = [name for name in (*self._training, *self._testing) if name not in (self._name, *self._gone)]
+        if self._config.part_of_study and max(self._ended_s, self._standings.moved_s) <= since_s:
+            others = [name for name in others if name in self._training]  # a hung test would stop the study
         return bool(self._standings.unfinished(others, -math.inf if self._ended_s > since_s else since_s))
 
     # --- who has what ------------------------------------------------------------------------------------------------

@@ -133,9 +133,14 @@ def _add_submit(commands: Commands) -> None:
     ):
         submit.add_argument(flag, metavar=metavar, nargs="+", action="extend", default=[], help=help_text)
     submit.add_argument(
+        "--resume",
+        action="store_true",
+        help="go on after two failures in a row at one site have paused the queue",
+    )
+    submit.add_argument(
         "--wait",
         action="store_true",
-        help="return when the new runs are over, with status 2 unless all are complete",
+        help="return when the new runs are over or paused, with status 2 unless all are complete",
     )
     submit.add_argument("--json", action="store_true", help="print the new runs as one JSON object")
     submit.set_defaults(call=_calling("submit", "submit"), if_unknown="; put the values right after FILE")

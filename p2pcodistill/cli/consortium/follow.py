@@ -26,7 +26,7 @@ from p2pcodistill.cli.consortium.study_run import (
 from p2pcodistill.cli.mirror import run_guarded
 from p2pcodistill.cli.output import drop_output
 from p2pcodistill.consortium.cards.card import TOPIC_NAME, Card, allowed_card, full_card
-from p2pcodistill.consortium.study.decisions import OVER, Step, outcome_in_words
+from p2pcodistill.consortium.study.decisions import OVER, Step, outcome_in_words, pause_in_words
 from p2pcodistill.consortium.study.documents import Entry, Stage, run_name
 from p2pcodistill.consortium.study.folder import StudyFolder, cards_in
 from p2pcodistill.consortium.study.membership import StudyMembership
@@ -55,7 +55,7 @@ from p2pcodistill.report.terminal.view import make_view
 from p2pcodistill.services.features import FEATURES
 from p2pcodistill.services.last_day import LastDayService
 from p2pcodistill.services.member_list import MemberListService
-from p2pcodistill.services.study import StudyService
+from p2pcodistill.services.study import RunListService, StudyService
 
 _PATIENCE_S = 10.0
 """Sites wait for each other for a moment before each run. That is only told if it lasts this long."""
@@ -175,7 +175,7 @@ class Following:
         self._say(f"{'begins' if is_new else 'goes on with'} {config.run}: {entry}")
         service = StudyService(self._follower, self._folder, membership, self._stop, number)
         others = (
-            (lambda *_: MemberListService(membership)) if make == MemberListService.of else make
+            (lambda *_: RunListService(membership)) if make == MemberListService.of else make
             for make in FEATURES.services
         )
         with (
@@ -250,7 +250,9 @@ class Following:
             if told not in before:
                 _print(time_stamp() + told)
         waiting = membership.awaited or "waits for the lead's next run"
-        if step.number is not None:
+        if pauses := self._follower.board.pauses():
+            waiting = f"waits. {pause_in_words(pauses, self._file if self._follower.is_lead else None)}"
+        elif step.number is not None:
             awaited = self._follower.board.awaited(step.number, self._config.name)
             if waited_s < _PATIENCE_S or not awaited:
                 return

@@ -17,7 +17,7 @@ from p2pcodistill.assembly.config.study import StudyConfig, Value, read_value
 from p2pcodistill.cli.consortium.signing import signing
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.membership import MembershipState, require_fit
-from p2pcodistill.consortium.study.decisions import OVER, Board, outcome_in_words
+from p2pcodistill.consortium.study.decisions import OVER, Board, outcome_in_words, pause_in_words
 from p2pcodistill.consortium.study.documents import MAX_ENTRIES, Entry, Queue, run_name
 from p2pcodistill.consortium.study.folder import StudyFolder
 from p2pcodistill.consortium.study.runs import is_study, read_study
@@ -33,6 +33,8 @@ def submit(options: argparse.Namespace) -> None:
         raise ConfigError("--cancel takes nothing but the numbers of runs: submit others in a second command")
     if options.repeat and options.values:
         raise ConfigError("a repeated run keeps its values: leave them out, or leave out --repeat")
+    if options.resume and options.without and not (options.values or options.repeat):
+        raise ConfigError("queued runs keep their members: give --repeat open in place of --resume")
     with signing(options.file, options.key) as lead:
         config, membership = MembershipState.of_file(options.file)
         if (study := config.study) is None:
@@ -54,9 +56,13 @@ def submit(options: argparse.Namespace) -> None:
                 for one in named
             ]
         else:
-            grid = [] if options.cancel else _grid(options.values, study)
+            adds_none = options.cancel or (options.resume and not options.values)
+            grid = [] if adds_none else _grid(options.values, study)
             added = [_entry(values, membership, options) for values in grid]
-        queue = _extended(board, added, cancelled, study)
+        failed = sorted({last for _, last in board.failing().values()}) if options.resume else []
+        if options.resume and not (failed or added or cancelled):
+            raise ConfigError("the queue is not paused, so there is nothing to resume")
+        queue = _extended(board, added, [*cancelled, *failed], study)
         follower.submit(queue, lead.key)
         if not (is_following := is_locked(folder.path)) or not is_study(folder.path):
             folder.restore(follower)
@@ -71,13 +77,21 @@ def submit(options: argparse.Namespace) -> None:
     else:
         for number in numbers:
             print(f"{run_name(config.run, number)}  {queue.numbered[number]}", flush=True)
+    if failed:
+        tell("The queue goes on. It pauses again if the next run fails at the same site.")
+    elif (pauses := follower.board.pauses()) and not options.wait:
+        tell(pause_in_words(pauses, options.file))
     if not is_following:
         tell(
             f"The sites hear of it once this one follows: p2pcodistill node {_quoted(options.file)} --follow"
         )
     tell(f"To see all runs: p2pcodistill status {_quoted(folder.path)}")
     if options.wait:
-        _wait(folder.path, numbers)
+        _wait(
+            folder.path,
+            numbers or [one for one in queue.numbered if board.state(one) not in OVER],
+            options.file,
+        )
 
 
 def _quoted(path: Path) -> str:
@@ -169,13 +183,16 @@ def _extended(board: Board, added: Sequence[Entry], cancelled: Sequence[int], st
     return Queue(entries=(*queue.entries, *added), cancelled=queue.cancelled)
 
 
-def _wait(folder: Path, numbers: Sequence[int]) -> None:
-    """Return when these runs are complete. Raises UserError once all are over, and one is not complete."""
+def _wait(folder: Path, numbers: Sequence[int], file: Path) -> None:
+    """Return when these runs are complete. Raises UserError if the queue pauses, or they have ended otherwise."""
     while True:
         time.sleep(_LOOK_INTERVAL_S)
-        runs = [run for run in read_study(folder).runs if run.number in numbers]
+        study = read_study(folder)
+        runs = [run for run in study.runs if run.number in numbers]
         if all(run.state in OVER for run in runs):
             break
+        if study.pauses and not any(run.state == "running" for run in runs):
+            raise UserError(pause_in_words(study.pauses, file))
     if told := [
         outcome_in_words(run.name, run.state, run.failures) for run in runs if run.state != "complete"
     ]:

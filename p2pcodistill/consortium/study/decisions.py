@@ -1,18 +1,21 @@
 """What state a run is in, and what a site does next. These are pure functions of what the members have signed.
 
 A site takes its runs in the order of the queue, and stays with each until it has ended there, is cancelled, or has failed
-somewhere.
+somewhere. Only the members that train decide that. One that only tests joins a run if it is there in time.
 
 A standing outlives its signer, so "ready" alone could be the word of a dead machine. Instead, there is a roll call. A site
 draws a new *call* whenever it begins to wait, and *answers* with a digest of the calls of all who are at its run. It starts
-once all members give its own answer, or one that is running does. They have then been alive since the last of them came.
+once all who train give its own answer, or one that is running does. They have then been alive since the last of them came.
 No clock is involved.
 """
 
 from __future__ import annotations
 
+import os
+import shlex
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Literal, NamedTuple, TypeAlias
 
 from p2pcodistill.assembly.config.study import StudyConfig
@@ -22,49 +25,76 @@ from p2pcodistill.errors import ConfigError
 
 RunState: TypeAlias = Literal["queued", "waiting", "running", "complete", "incomplete", "cancelled"]
 OVER: tuple[RunState, ...] = ("complete", "incomplete", "cancelled")
+_MISHAPS: tuple[Stage, ...] = ("crashed", "error", "isolated")
 
 
 @dataclass(frozen=True, slots=True)
 class Board:
-    """What a site knows of the study. The lead has removed the members that are `gone`."""
+    """What a site knows of the study. The lead has removed the members that are `gone`. The `testers` only test."""
 
     queue: Queue
     standings: Mapping[str, Standing]
     gone: Collection[str] = ()
+    testers: Collection[str] = ()
     causes: Mapping[str, Mapping[int, str]] = field(default_factory=dict, kw_only=True)
-
-    def _in_words(self, number: int, site: str, stage: Stage) -> str:
-        """Why a run has failed at `site`."""
-        return ERRORS.get(self.causes.get(site, {}).get(number, ""), FAILURES[stage])
 
     def standing(self, site: str) -> Standing:
         """An empty one if nothing has been heard of `site`."""
         return self.standings.get(site) or Standing()
 
+    def stage(self, number: int, site: str) -> Stage | None:
+        """How far a member of a run has come. One that has used this number for another run refuses it."""
+        if (mark := self.standing(site).marks.get(number)) is None:
+            return None
+        return mark.stage if mark.digest == self.queue.numbered[number].digest else "refused"
+
     def stages(self, number: int) -> dict[str, Stage | None]:
-        """How far each member of a run has come. One that has used this number for another run refuses it."""
-        entry = self.queue.numbered[number]
-        marks = {site: self.standing(site).marks.get(number) for site in entry.members}
-        return {
-            site: None if mark is None else mark.stage if mark.digest == entry.digest else "refused"
-            for site, mark in marks.items()
-        }
+        """Of the members that train."""
+        members = self.queue.numbered[number].members
+        return {site: self.stage(number, site) for site in members if site not in self.testers}
+
+    def _failure(self, number: int, site: str) -> str | None:
+        if (stage := self.stage(number, site)) and stage in FAILURES:
+            return ERRORS.get(self.causes.get(site, {}).get(number, ""), FAILURES[stage])
+        return "it is no member any more" if site in self.gone and stage != "finished" else None
 
     def failures(self, number: int) -> dict[str, str]:
         """The members because of which a run cannot become complete, and why."""
-        stages = self.stages(number)
-        found = {
-            site: self._in_words(number, site, stage)
-            for site, stage in stages.items()
-            if stage and stage in FAILURES
+        return {site: why for site in self.stages(number) if (why := self._failure(number, site))}
+
+    def untested(self, number: int) -> dict[str, str]:
+        """The members that only test, and have not done so in a run, and why."""
+        return {
+            site: self._failure(number, site) or ("it has not finished" if stage else FAILURES["away"])
+            for site in self.queue.numbered[number].members
+            if site in self.testers and (stage := self.stage(number, site)) not in ("trained", "finished")
         }
-        gone = [site for site in stages if site in self.gone and stages[site] != "finished"]
-        return dict.fromkeys(gone, "it is no member any more") | found
+
+    def failing(self) -> dict[str, tuple[int, int]]:
+        """The sites at which two runs in a row have failed, with these runs. No further run with such a site begins until
+        the lead has repeated or cancelled the second. Runs that ended for other reasons do not break the row."""
+        tried: dict[str, list[int]] = {}
+        for number in self.queue.numbered:
+            for site, stage in self.stages(number).items():
+                if stage in (*_MISHAPS, "finished") and site not in self.gone:
+                    tried.setdefault(site, []).append(number)
+        answered = {*self.queue.cancelled, *(entry.repeats for entry in self.queue.entries)}
+        return {
+            site: (runs[-2], runs[-1])
+            for site, runs in tried.items()
+            if sum(self.stage(one, site) in _MISHAPS for one in runs[-2:]) == 2 and runs[-1] not in answered
+        }
+
+    def pauses(self) -> dict[str, tuple[int, int]]:
+        """Those of `failing` that are members of a run which has yet to begin."""
+        ahead = [one for one in self.queue.numbered if self.state(one) in ("queued", "waiting")]
+        needed = {site for number in ahead for site in self.stages(number)}
+        return {site: runs for site, runs in self.failing().items() if site in needed}
 
     def state(self, number: int) -> RunState:
-        """A run is only complete if each of its members says that it has finished."""
+        """A run is only complete if each member that trains says that it has finished."""
         stages = self.stages(number)
-        if all(stage == "finished" for stage in stages.values()):
+        if stages and all(stage == "finished" for stage in stages.values()):
             return "complete"
         if self.failures(number):
             return "incomplete"
@@ -88,12 +118,14 @@ class Board:
                 found[name] = "its node was stopped"
             elif name not in self.standings:
                 found[name] = "it has not followed the study so far"
+            elif stage is not None and standing.at == number and (standing.is_running or stage == "trained"):
+                continue  # it is past the roll call
             elif standing.at is None:
-                found[name] = "it has not answered, or has yet to accept the newest settings or members"
+                found[name] = "it is not ready yet; if that lasts, see what its node says"
             elif standing.at != number:
                 found[name] = f"it was last heard of at run {standing.at}"
-            elif own.at == number and standing.answer != own.answer:
-                found[name] = "it does not answer, or has another run's file or list of members"
+            elif own.at == number and own.answer not in (None, standing.answer):
+                found[name] = "its answer has yet to come; if that lasts, see what its node says"
         return found
 
     def num_used(self) -> int:
@@ -105,6 +137,19 @@ class Board:
 def outcome_in_words(run: str, state: RunState, failures: Mapping[str, str]) -> str:
     """How the `run` of this name has ended."""
     return f"{run} is {state}" + "".join(f" ({site}: {why})" for site, why in failures.items())
+
+
+def pause_in_words(pauses: Mapping[str, tuple[int, int]], lead_file: Path | None) -> str:
+    """Why the queue is paused, and how to go on. Only the lead has a `lead_file`."""
+    why = ", and ".join(f"runs {one} and {two} have failed at {site}" for site, (one, two) in pauses.items())
+    if lead_file is None:
+        return (
+            f"The queue is paused, since {why}. Once that is mended, the lead goes on with `submit --resume`."
+        )
+    return (
+        f"The queue is paused, since {why}. Once that is mended, go on with: p2pcodistill submit "
+        f"{shlex.quote(os.path.relpath(lead_file))} --resume"
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +165,10 @@ class Terms:
     members: Collection[str]
     trainers: Collection[str]
     keeps_pace: bool = False
+    served: Collection[str] = ()
+    """The members that only test, and are in touch with the node of the site's run. It stays for them after its training."""
+    has_weights: bool = False
+    """Whether that node has all weights that it is to test, and so needs the others no longer."""
 
 
 class Step(NamedTuple):
@@ -138,12 +187,16 @@ def decide(board: Board, terms: Terms, running: int | None) -> tuple[Standing, S
     for number, entry in board.queue.numbered.items():
         if terms.site not in entry.members or (number in marks and marks[number].is_final):
             continue
-        others, is_over = board.stages(number), board.state(number) in OVER
-        stage = others.pop(terms.site)
-        if stage == "trained" and (is_over or {*others.values()} <= {"trained", "finished"}):
+        state, stage = board.state(number), board.stage(number, terms.site)
+        others = {site: one for site, one in board.stages(number).items() if site != terms.site}
+        is_needed = not {*others.values()} <= {"trained", "finished"} or any(
+            board.stage(number, site) in (None, "begun") for site in terms.served
+        )
+        if stage == "trained" and (state in OVER or not is_needed):
             step = Step("conclude", number)
             break
-        if is_over:
+        is_still_testing = (state, stage, running) == ("complete", "begun", number) and terms.has_weights
+        if state in OVER and not is_still_testing:
             if number in marks:
                 marks[number] = Mark(digest=marks[number].digest, stage="stopped")
             continue
@@ -151,12 +204,15 @@ def decide(board: Board, terms: Terms, running: int | None) -> tuple[Standing, S
             break  # its workers have yet to stop
         is_running = own.is_running and own.at == number
         if not is_running:
-            if terms.digest is None or any(site not in terms.members for site in entry.members):
+            if terms.digest is None or any(site not in terms.members for site in (terms.site, *others)):
                 break  # a newer file or list may allow it
             if why := _objection(entry, terms, {*others.values()}, len(own.begun - {number})):
                 marks[number] = Mark(digest=entry.digest, stage="stopped" if stage and why != "away" else why)
                 break  # the next decision counts with this mark
-        present = {site: one for site in entry.members if (one := board.standing(site)).at == number}
+            if state != "running" and any(site in entry.members for site in board.failing()):
+                break  # the queue is paused
+        members = [site for site in entry.members if site not in board.gone]
+        present = {site: one for site in members if (one := board.standing(site)).at == number}
         calls = {site: one.call for site, one in present.items()} | {terms.site: own.call}
         answer = short_digest([number, entry.digest, terms.digest, calls])
         answering = {site for site in others if site in present and present[site].answer == answer}

@@ -84,7 +84,7 @@ class Entry(Document):
 
 
 class Queue(Document):
-    """All runs that the lead has ever submitted, in order."""
+    """All runs that the lead has ever submitted, in order. To cancel a run that has failed lifts the pause after it."""
 
     entries: Annotated[tuple[Entry, ...], Field(max_length=MAX_ENTRIES)] = ()
     cancelled: Annotated[tuple[RunNumber, ...], Field(max_length=MAX_ENTRIES)] = ()

@@ -43,6 +43,7 @@ class Description(Document):
     lead_file: str | None = None
     """The site's own file, if the site leads."""
     gone: Names = ()
+    testers: Names = ()
     complete: dict[int, str] = Field(default_factory=dict)
     """The digests of their entries, by their numbers."""
 
@@ -117,6 +118,7 @@ class StudyFolder:
             study=self._study,
             lead_file=os.fsencode(self._file).decode(errors="replace") if follower.is_lead else None,
             gone=tuple(board.gone),
+            testers=tuple(board.testers),
             complete=(before.complete if before else {}) | complete,
         )
         if before is None or now.encode() != before.encode():

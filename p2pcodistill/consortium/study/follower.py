@@ -101,7 +101,10 @@ class Follower:
     @property
     def board(self) -> Board:
         """What the site knows now."""
-        return Board(self.held.queue, self.held.standings, self.listed.former_names, causes=self.held.causes)
+        held, listed = self.held, self.listed
+        return Board(
+            held.queue, held.standings, listed.former_names, listed.testing_names, causes=held.causes
+        )
 
     @property
     def own(self) -> Standing:

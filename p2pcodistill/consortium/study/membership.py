@@ -6,7 +6,7 @@ import contextlib
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig, run_folder_of
-from p2pcodistill.consortium.members import MAX_RELAYS, short_digest, with_members
+from p2pcodistill.consortium.members import MAX_RELAYS, MemberList, short_digest, with_members
 from p2pcodistill.consortium.membership import MembershipState, require_place, topology_of
 from p2pcodistill.consortium.study.decisions import Terms
 from p2pcodistill.consortium.study.documents import Entry
@@ -56,6 +56,15 @@ class StudyMembership(MembershipState):
             trainers=listed.training_names,
             keeps_pace=bool(config.codistillation.wait_s) and config.name in listed.training_names,
         )
+
+    def needed_of(self, listed: MemberList) -> set[tuple[object, bool]]:
+        """What the run's node is built on: this site, those who train, the relays, and which of them can be dialled."""
+        names = self._entry.members if self._entry else ()
+        return {
+            (one.entry, one.address is None)
+            for one in listed.members
+            if one.name == self._config.name or one.only_relays or (one.trains and one.name in names)
+        }
 
     def save_list(self) -> None:
         """Also in the study's folder: the next node has another store, and the run's file may be read-only."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pcodistill.assembly.config.study import Value
@@ -37,6 +37,17 @@ class StudyRun:
     folder: Path
     """It holds only cards, or is missing, unless this site has begun the run."""
     cards: Mapping[str, Card]
+    testers: tuple[str, ...] = ()
+    """Those of the `members` that only test."""
+    untested: Mapping[str, str] = field(default_factory=dict)
+    """Those of them that have not tested it so far, and why."""
+    training: tuple[str, ...] = ()
+    """The members whose last word is that they train it."""
+
+    @property
+    def trainers(self) -> tuple[str, ...]:
+        """The `members` that train."""
+        return tuple(name for name in self.members if name not in self.testers)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +66,8 @@ class Study:
     runs: tuple[StudyRun, ...]
     lead_file: Path | None = None
     """What to give `submit`; None if this site's key cannot sign."""
+    pauses: Mapping[str, tuple[int, int]] = field(default_factory=dict)
+    """The sites because of which the queue is paused, each with the two runs that have failed there."""
 
 
 def is_study(folder: Path) -> bool:
@@ -71,7 +84,7 @@ def read_study(folder: Path) -> Study:
             f"{folder / STUDY_FILE} is damaged ({error}): the site's node writes it anew when it starts"
         ) from None
     held, study = Held(StatementStore(folder).load()), described.study
-    board, runs = Board(held.queue, held.standings, described.gone, causes=held.causes), []
+    board, runs = Board(held.queue, held.standings, described.gone, described.testers, causes=held.causes), []
     for number, entry in held.queue.numbered.items():
         name, was_complete = run_name(described.name, number), described.complete.get(number) == entry.digest
         runs.append(
@@ -87,6 +100,9 @@ def read_study(folder: Path) -> Study:
                 repeats=entry.repeats,
                 folder=folder / name,
                 cards=read_cards(cards_in(folder / name)),
+                testers=tuple(site for site in entry.members if site in board.testers),
+                untested=board.untested(number),
+                training=tuple(site for site, stage in board.stages(number).items() if stage == "begun"),
             )
         )
     return Study(
@@ -99,4 +115,5 @@ def read_study(folder: Path) -> Study:
         is_following=is_locked(folder),
         runs=tuple(runs),
         lead_file=None if described.lead_file is None else Path(described.lead_file),
+        pauses=board.pauses(),
     )

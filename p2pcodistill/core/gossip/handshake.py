@@ -64,6 +64,10 @@ class Handshake:
         self.run = run
         self.terms = Terms(model_digest=model_digest)
         """What follows each hello of this site."""
+        self.restate(members, topology_digest)
+
+    def restate(self, members: Iterable[str], topology_digest: bytes) -> None:
+        """State and expect these from now on. Sessions that are ready go on."""
         self._members_digest = members_digest(members)
         self._topology_digest = topology_digest
 

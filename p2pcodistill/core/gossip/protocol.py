@@ -12,7 +12,7 @@ and `relaying` who is told of frames, and `withholding`, `relay_filter` and `fin
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from p2pcodistill.core.checkpoint.chain import bypasses
 from p2pcodistill.core.checkpoint.manifest import (
@@ -216,6 +216,10 @@ class Gossip:
     def finished_teachers(self) -> tuple[str, ...]:
         """The teachers that have signed that their training is over, and have not been launched again since."""
         return tuple(name for name in self._teachers if self._finishing.statement_of(name) is not None)
+
+    def restate(self, members: Iterable[str], topology_digest: bytes) -> None:
+        """See `Handshake.restate`."""
+        self._handshake.restate(members, topology_digest)
 
     def fetches_directly(self, peer: str) -> bool:
         """Whether `peer` is ready, and does not get this site's frames through other students."""

@@ -239,7 +239,7 @@ class ZeroMQTransport:
                 await self._leave(self._lanes.peers)
         finally:
             for peer in self._lanes.peers:
-                self._lose_all(peer, "this site is closing")
+                self.hang_up(peer, "this site is closing")
             if self._runner is not None:
                 self._runner.cancel()
                 await asyncio.wait([self._runner])
@@ -262,16 +262,17 @@ class ZeroMQTransport:
                 while any(each.in_use and not each.in_use.broken for each in leaving):  # noqa: ASYNC110 - a break has no event
                     await asyncio.sleep(_GOODBYE_POLL_S)
         for peer in peers:
-            self._lose_all(peer, "this site is closing")
+            self.hang_up(peer, "this site is closing")
 
     # --- the list of peers, while open -----------------------------------------------------------------------------
 
     def deny(self, peer: str) -> None:
         """Take the key of `peer` off the allow-list: it is refused, and its session ends after what it was already sent."""
         self._lanes.denied.add(peer)
-        self._lose_all(peer, revoked(peer))
+        self.hang_up(peer, revoked(peer))
 
-    def _lose_all(self, peer: str, why: str) -> None:
+    def hang_up(self, peer: str, why: str) -> None:
+        """End the session with `peer` after what it was already sent. Unless it is denied, a new one follows."""
         channels = self._lanes.peers[peer]
         # The one in use goes last: no other takes its place, and the peer stays there until it has read the last words.
         for channel in sorted(channels.channels, key=lambda channel: channel is channels.in_use):

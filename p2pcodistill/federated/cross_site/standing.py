@@ -56,7 +56,7 @@ class Standings:
         self.of: dict[str, Standing] = {}
         self._bodies: Mapping[str, bytes] = {}
         self._heard_s: dict[str, float] = {}
-        self._begun_s = self._moved_s = now_s
+        self._begun_s = self.moved_s = now_s
 
     def update(self, bodies: Mapping[str, bytes], now_s: float) -> None:
         """These valid statements, by signer, are all that count now."""
@@ -65,7 +65,7 @@ class Standings:
         }
         self._heard_s |= dict.fromkeys(news, now_s)
         if any(each.transfers != self.of.get(name, Standing()).transfers for name, each in news.items()):
-            self._moved_s = now_s
+            self.moved_s = now_s
         self.of = {name: news.get(name) or self.of[name] for name in bodies}
         self._bodies = bodies
 
@@ -84,7 +84,7 @@ class Standings:
     def awaited(self, lacking: Collection[str], since_s: float) -> list[str]:
         """Those of the `lacking` members whose weights may still come. A file that has been offered may be on its way
         through any other member, so it is awaited until no file moves anywhere."""
-        is_moving = self._moved_s > since_s
+        is_moving = self.moved_s > since_s
         training = self.unfinished(lacking, since_s)
         expected = self._expected(lacking).items()
         return [name for name, standing in expected if (is_moving if standing.kept else name in training)]

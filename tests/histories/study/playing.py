@@ -23,9 +23,18 @@ from p2pcodistill.core.gossip.statements import Statements
 from p2pcodistill.core.identity import Identity
 
 NAMES = ("berlin", "tokyo", "lima", "oslo", "lagos")
-KEYS = {name: Identity.generate() for name in NAMES}
+TESTER, GUEST = "quito", "perth"
+"""The first only tests. The second is admitted and revoked, and is in no run."""
+KEYS = {name: Identity.generate() for name in (*NAMES, TESTER, GUEST)}
+MEMBERS = {
+    name: Member(name=name, public_identity=str(key.public), only_tests=name == TESTER)
+    for name, key in KEYS.items()
+}
 STUDY = StudyConfig(max_runs=6, parameters={"fold": Parameter(min=0, max=4)})
 KINDS = ("crash", "kill", "stop", "cut", "lost disk", "cancel", "repeat", "old queue", "illegal", "too many")
+HARMLESS = ("tester breaks", "tester dies", "tester revoked", "guest")
+"""These may cost no run, and no launch."""
+KINDS += (*HARMLESS, "broken import")
 _RENEWAL_TICKS = 40
 _MAX_TICKS = 5000
 
@@ -50,6 +59,8 @@ class Site:
     cut_until: int = 0
     alive_at: int = -1
     has_news: bool = True
+    is_broken: bool = False
+    num_launches: int = 0
     ready_since: dict[int, int] = field(default_factory=dict)
     launched: set[int] = field(default_factory=set)
     forgotten: set[int] = field(default_factory=set)
@@ -62,11 +73,12 @@ class Play:
 
     def __init__(self, seed: int, kinds: tuple[str, ...] = KINDS) -> None:
         self.random = rng = random.Random(seed)
-        self.names = names = NAMES[: rng.randint(2, 5)]
-        members = tuple(Member(name=name, public_identity=str(KEYS[name].public)) for name in names)
+        self.trainers = NAMES[: rng.randint(2, 5)]
+        self.names = names = (*self.trainers, *[TESTER] * (rng.random() < 0.7))
+        members = tuple(MEMBERS[name] for name in names)
         self.listed, self.keeps_pace = MemberList(settings="0" * 32, members=members), rng.random() < 0.5
         self.sites = {name: Site(name, back_at=rng.choice([0, 0, rng.randrange(80)])) for name in names}
-        reachable = rng.sample(names, rng.randint(1, len(names)))  # the others only dial out
+        reachable = rng.sample(self.trainers, rng.randint(1, len(self.trainers)))  # the others only dial out
         self.pairs = [pair for pair in itertools.combinations(names, 2) if {*pair} & {*reachable}]
         self.links: dict[tuple[str, str], deque] = {}
         self.faults = [
@@ -85,6 +97,8 @@ class Play:
             self.carry()
             for site in self.sites.values():
                 self.work(site)
+            if self.now % 150 == 149:
+                self.resume()
             if self.now > 200 and not self.now % 20 and (states := self.settled()):
                 return states
         raise AssertionError(f"it is stuck: {[(one.name, one.follower.own) for one in self.sites.values()]}")
@@ -105,7 +119,7 @@ class Play:
         if states.keys() != self.queue.numbered.keys() or not {*states.values()} <= {*OVER}:
             return None
         for number, entry in self.queue.numbered.items():
-            is_done = all(self.sites[name].ended.get(number) == "trained" for name in entry.members)
+            is_done = all(one.ended.get(number) == "trained" for one in self.trainers_of(entry))
             assert is_done or states[number] != "complete", f"run {number} only seems complete"
             if not self.fired["lost disk"]:
                 assert states[number] == "complete" or not is_done, (
@@ -115,7 +129,38 @@ class Play:
                 assert states[number] != "incomplete" or board.failures(number), "the lead sees no reason"
         return states
 
+    def trainers_of(self, entry: Entry) -> list[Site]:
+        return [self.sites[name] for name in entry.members if name != TESTER]
+
     # --- the lead and the faults
+
+    def resume(self) -> None:
+        for name, (_, last) in self.follower_of(self.sites["berlin"]).board.pauses().items():
+            self.sites[name].is_broken = False
+            self.submit(cancelled=(last,))
+
+    def change_members(self, name: str) -> None:
+        """Admit a site, or revoke it if it is a member. All sites hear of that at once."""
+        members, revoked = self.listed.members, self.listed.revoked
+        if MEMBERS[name] in members:
+            members, revoked = tuple(one for one in members if one.name != name), (*revoked, MEMBERS[name])
+        elif MEMBERS[name] not in revoked:
+            members += (MEMBERS[name],)
+        self.listed = MemberList(settings="0" * 32, members=members, revoked=revoked)
+        for site in self.sites.values():
+            site.has_news = True
+
+    def harm_tester(self, kind: str) -> bool:
+        if TESTER not in self.sites:
+            return False
+        self.sites[TESTER].is_broken = True
+        if kind != "tester breaks":
+            self.disconnect(self.sites[TESTER])
+            del self.sites[TESTER]
+            self.pairs = [pair for pair in self.pairs if TESTER not in pair]
+        if kind == "tester revoked":
+            self.change_members(TESTER)
+        return True
 
     def submit(self, *entries: Entry, cancelled: tuple[int, ...] = ()) -> None:
         lead = self.sites["berlin"]
@@ -127,10 +172,16 @@ class Play:
     def inject(self, kind: str, site: Site) -> bool:
         rng = self.random
         number, away = rng.choice([*self.queue.numbered]), rng.choice([2, 10, 150])
-        if kind == "cancel":
+        if kind.startswith("tester"):
+            return self.harm_tester(kind)
+        if kind == "guest":
+            self.change_members(GUEST)
+        elif kind == "broken import":
+            site.is_broken = True
+        elif kind == "cancel":
             self.submit(cancelled=(number,))
         elif kind == "repeat":
-            members = tuple(name for name in self.names if name != site.name or len(self.names) == 2)
+            members = tuple(name for name in self.names if name != site.name or len(self.trainers) == 2)
             self.submit(
                 Entry(values=self.queue.numbered[number].values, members=members), cancelled=(number,)
             )
@@ -192,6 +243,9 @@ class Play:
                 return
             site.follower = self.follower_of(site)
             self.start_node(site, None)
+        site.follower.follow(self.listed)
+        if site.is_broken:
+            self.fired["crash"] += self.inject("crash", site)
         follower, number, site.alive_at = site.follower, site.running, self.now
         if number and self.now >= site.ends_at and follower.own.marks[number].stage == "begun":
             site.ended[number] = "trained"
@@ -207,7 +261,18 @@ class Play:
         for topic in follower.topics:
             for statement in site.gossip.newest(topic).values():
                 follower.hear(statement)
-        terms = Terms(site.name, STUDY, "terms", self.names, self.names, self.keeps_pace)
+        trains, names = site.name != TESTER, [one.name for one in self.listed.members]
+        is_near = (site.name, TESTER) in self.links and self.sites[TESTER].running == site.running
+        terms = Terms(
+            site.name,
+            STUDY,
+            self.listed.digest,
+            names,
+            self.trainers,
+            self.keeps_pace and trains,
+            served=[TESTER] if is_near and site.running else [],
+            has_weights=self.now >= site.ends_at - 5,
+        )
         action, number = follower.step(terms, running=site.running)
         site.ready_since.setdefault(number, self.now)
         self.speak(site)
@@ -224,8 +289,15 @@ class Play:
 
     def launch(self, site: Site, number: int) -> None:
         entry = self.queue.numbered[number]
-        members = [self.sites[name] for name in entry.members]
-        assert site in members and entry.values in [{"fold": fold} for fold in range(5)], "no consent"
+        members = self.trainers_of(entry)
+        site.num_launches += 1
+        if site.name != TESTER and not self.fired["lost disk"]:
+            last = sorted(site.ended)[-2:]
+            has_failed_twice = [site.ended[one] for one in last] == ["crashed"] * 2
+            assert not has_failed_twice or last[1] in self.queue.cancelled, "the queue does not pause"
+        assert site.name in entry.members and entry.values in [{"fold": fold} for fold in range(5)], (
+            "no consent"
+        )
         assert number not in site.ended or number in site.forgotten, f"{site.name} starts run {number} twice"
         assert all(number in one.ready_since for one in members), f"{site.name} runs ahead into run {number}"
         last_came = max(one.ready_since[number] for one in members)
