@@ -15,7 +15,7 @@ runs/latest. The run may have finished, have been stopped, or still be running.
 one RUN:
   Prints its table and writes its report.html again, from what the folder holds.
   For a site, outgoing.csv lists each sum and frame that has left it.
-  For a study, there is a row for each run, and means over folds and seeds.
+  For a study, it compares each site's models over the folds and seeds.
 
 several RUNs:
   Compares them: loss curves over steps, seconds and bytes; tables with the

@@ -1,7 +1,8 @@
-"""`status` and `report` of a study: a row for each run. This imports no matplotlib."""
+"""`status` and `report` of a study: how its models compare, and a row for each run. `status` imports no matplotlib."""
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import shlex
@@ -13,6 +14,7 @@ from typing import TextIO
 from rich.console import Console
 from rich.text import Text
 
+from p2pcodistill.consortium.study.decisions import pause_in_words
 from p2pcodistill.consortium.study.runs import StudyRun
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.words import counted
@@ -20,14 +22,14 @@ from p2pcodistill.errors import escaped
 from p2pcodistill.federated.cross_site.status import figure_in_words
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import ABSENT
-from p2pcodistill.report.html.page import render
 from p2pcodistill.report.model_tables import write_tables
-from p2pcodistill.report.results import REPORT_FILE, tell, write_summary
+from p2pcodistill.report.results import tell, write_summary
+from p2pcodistill.report.study_comparison import Comparison
 from p2pcodistill.report.study_results import Replicates, StudyResults
 from p2pcodistill.training.data.writing import write_table
 
 RUNS_FILE = "runs.csv"
-MAX_TABLES = 32
+MAX_TABLES, MAX_PICTURES = 32, 12
 """Each site names its own figures. JSON and CSV have all of them."""
 _PIPED_WIDTH = 10_000
 _SOURCES = (
@@ -44,7 +46,7 @@ _TITLES = {
 
 
 def show_study(results: StudyResults, *, as_json: bool, stream: TextIO) -> None:
-    """Print all runs, with the first validation figure and the first test figure."""
+    """Print all runs, with the first validation figure and the first test figure, and then how the models compare."""
     if as_json:
         print(json.dumps(results.as_json(), indent=2), file=stream)
         return
@@ -53,27 +55,31 @@ def show_study(results: StudyResults, *, as_json: bool, stream: TextIO) -> None:
     firsts = (next((name for name in results.figures if name.startswith(of)), "") for of in ("val_", "test_"))
     for table in _tables(results, [*filter(None, firsts)]):
         console.print(table)
-    print(*map(escaped, _notes(results)), sep="\n", file=stream)
+    findings: list[str] = []
+    for comparison in Comparison.all_of(results)[:1]:
+        console.print(comparison.table())
+        findings += comparison.findings()
+    print(*map(escaped, [*findings, *_notes(results), *_holdups(results)]), sep="\n", file=stream)
 
 
 def report_study(results: StudyResults, out: Path, stream: TextIO) -> None:
     """Write the page, the summary and the tables as CSV into `out`, and print the main ones."""
+    from p2pcodistill.report.html.study_page import write_page
+
     out.mkdir(parents=True, exist_ok=True)
     models = {_group_in_words(group): table for group in results.groups if (table := group.model_table)}
-    page = render(
-        Path(__file__).parent / "html" / "study.html",
+    pictures = write_page(
+        out,
+        Comparison.all_of(results)[:MAX_PICTURES],
+        models,
         title=f"The study {results.study.name}, seen from {results.study.site}",
         headline=_headline(results),
         notes=[*_notes(results)],
         tables=_tables(results, results.figures[:MAX_TABLES]),
-        model_tables=models,
-        tiles=[],
-        configurations={},
-        versions={},
+        holdups=[*_holdups(results)],
     )
-    (out / REPORT_FILE).write_text(page, encoding="utf-8")
     write_summary(results.as_json(), out)
-    written = [*_write_runs(results, out / RUNS_FILE), *write_tables(models, "runs", out)]
+    written = [*_write_runs(results, out / RUNS_FILE), *write_tables(models, "runs", out), *pictures]
     show_study(results, as_json=False, stream=stream)
     shown = [
         Text("\n".join(["", f"Every model at every site, {of}:", *table.lines(), ""]))
@@ -83,7 +89,7 @@ def report_study(results: StudyResults, out: Path, stream: TextIO) -> None:
 
 
 def _headline(results: StudyResults) -> str:
-    study, states = results.study, Counter(run.state for run in results.study.runs)
+    study, states = results.study, Counter(result.state for result in results.runs)
     counts = ", ".join(f"{count} {state}" for state, count in states.items()) or "the lead has submitted none"
     stale = (
         "" if study.is_following else f" The node of {study.site} is not running, so this may be out of date."
@@ -92,19 +98,31 @@ def _headline(results: StudyResults) -> str:
     return f"{study.name} has {runs}: {counts}. The sites have agreed to {study.num_left} more.{stale}"
 
 
-def _without(run: StudyRun) -> str:
-    return f" without {', '.join(run.without)}" if run.without else ""
+def _without(of: StudyRun | Replicates) -> str:
+    return f" without {', '.join(of.without)}" if of.without else ""
+
+
+def _runs(numbers: Sequence[int]) -> str:
+    """As in `runs 1, 2, 4 to 9`."""
+    words: list[str] = []
+    for _, pairs in itertools.groupby(enumerate(sorted(numbers)), lambda pair: pair[1] - pair[0]):
+        row = [str(number) for _, number in pairs]
+        words += [f"{row[0]} to {row[-1]}"] if row[2:] else row
+    return f"run{'s' if numbers[1:] else ''} {', '.join(words)}"
 
 
 def _group_in_words(group: Replicates) -> str:
     numbers = [str(result.run.number) for result in group.complete]
-    runs = f"{'mean of runs' if numbers[1:] else 'run'} {', '.join(numbers)}{_without(group.complete[0].run)}"
+    runs = f"{'mean of runs' if numbers[1:] else 'run'} {', '.join(numbers)}{_without(group)}"
     values = ", ".join(f"{name}={value}" for name, value in group.values.items())
     return escaped(f"{runs} ({values})" if values else runs)
 
 
 def _tables(results: StudyResults, figures: Sequence[str]) -> list[FittedTable]:
-    return [_table(results, figure) for figure in figures or [""] if results.runs]
+    """Of the `figures` that have any value; without any, one of the runs' states."""
+    known = {name for of in results.runs for name, told in of.figures.items() if {*told.values()} != {None}}
+    shown = [figure for figure in figures if figure in known]
+    return [_table(results, figure) for figure in shown or [""] if results.runs]
 
 
 def _table(results: StudyResults, figure: str) -> FittedTable:
@@ -117,15 +135,14 @@ def _table(results: StudyResults, figure: str) -> FittedTable:
         values = [printable(str(run.values.get(name, ABSENT))) for name in parameters]
         cells = [figure_in_words(told[site]) if site in told else ABSENT for site in sites]
         cells.append(ABSENT if mean is None else figure_in_words(mean))
-        rows.append([str(run.number), *values, run.state + _without(run), *cells])
+        rows.append([str(run.number), *values, result.state + _without(run), *cells])
     for group in results.groups:
         if sites and group.num_submitted > 1:
             ends.add(len(rows) - 1)
-            spreads = [group.spread(figure, site) for site in (*sites, None)]
+            covered = group.covered(figure)
+            spreads = [*(group.spread(figure, site) for site in sites), group.spread(figure, covered)]
             labels = [printable(str(group.values.get(name, ""))) for name in parameters]
-            labels.append(
-                f"{len(group.complete)} of {group.num_submitted} complete{_without(group.complete[0].run)}"
-            )
+            labels.append(f"{len(group.complete)} of {group.num_submitted} complete{_without(group)}")
             for kind in ("mean", "min", "max"):
                 rows.append(
                     [kind, *labels, *(figure_in_words(getattr(of, kind)) if of else ABSENT for of in spreads)]
@@ -137,11 +154,19 @@ def _table(results: StudyResults, figure: str) -> FittedTable:
     columns += [Column(site, next(by_column), leaves=-index) for index, site in enumerate(sites)]
     counts = {len(result.figures[figure]) for result in results.runs if result.mean(figure) is not None}
     whom = (
-        counted(counts.pop(), "site") if len(counts) == 1 else "the sites"
+        counted(counts.pop(), "site") if len(counts) == 1 else "those who tell"
     )  # a terminal may lack room for some
     columns.append(Column(f"mean of\n{whom}", next(by_column), leaves=1))
     titles = (title.format(figure.removeprefix(of)) for of, title in _TITLES.items() if figure.startswith(of))
     return FittedTable(next(titles, "Runs"), columns, ends=frozenset(ends))
+
+
+def _holdups(results: StudyResults) -> Iterator[str]:
+    for result in results.runs:
+        for site, why in result.awaited.items():
+            yield f"Run {result.run.number} waits for {site}: {why}."
+    if results.study.pauses:
+        yield pause_in_words(results.study.pauses, results.study.lead_file)
 
 
 def _notes(results: StudyResults) -> Iterator[str]:
@@ -153,7 +178,6 @@ def _notes(results: StudyResults) -> Iterator[str]:
             f"Run {run.number} is incomplete because of {site}: {why}."
             for site, why in result.failures.items()
         )
-        yield from (f"Run {run.number} waits for {site}: {why}." for site, why in run.awaited.items())
         if run.number in repeats:
             yield f"Run {repeats[run.number]} repeats run {run.number}."
         elif run.state == "incomplete" and study.lead_file is not None and study.num_left:
@@ -162,11 +186,19 @@ def _notes(results: StudyResults) -> Iterator[str]:
         if result.outstanding:
             yield f"The last figures of run {run.number} have yet to come from {', '.join(result.outstanding)}."
     yield from _scripts(results)
+    for site, why in dict.fromkeys(pair for result in results.runs for pair in result.untested.items()):
+        numbers = [of.run.number for of in results.runs if of.untested.get(site) == why]
+        yield f"{site} only tests, and has no figures of {_runs(numbers)}: {why}."
     for kind, prefix, field, how in _SOURCES:
-        if lacking := sorted({site for result in results.runs for site in result.lacking(prefix)}):
+        lacking = {of.run.number: of.lacking(prefix) for of in results.runs if of.run.state == "complete"}
+        whom = []
+        for site in sorted(set().union(*lacking.values())):
+            numbers = [number for number, sites in lacking.items() if site in sites]
+            whom.append(site if len(numbers) == len(lacking) else f"{site} for {_runs(numbers)}")
+        if whom:
             yield (
-                f'No {kind} figures have come from {", ".join(lacking)}. A site tells them if it has "{field}" in '
-                f"cards.fields, and its script {how} with at least cards.min_rows rows."
+                f"No {kind} figures have come from {', '.join(whom)}. A site tells them if, during the run, it has "
+                f'"{field}" in cards.fields, and its script {how} with at least cards.min_rows rows.'
             )
 
 
@@ -181,8 +213,7 @@ def _scripts(results: StudyResults) -> Iterator[str]:
         num_scripts = Counter(site for sites in used.values() for site in sites)
 
         def where(site: str, numbers: list[int]) -> str:
-            runs = f"run{'s' if numbers[1:] else ''} {', '.join(map(str, numbers))}"
-            return f"{site} ({runs})" if num_scripts[site] > 1 else site
+            return f"{site} ({_runs(numbers)})" if num_scripts[site] > 1 else site
 
         told = (
             f"{digest} at {', '.join(map(where, sites, sites.values()))}" for digest, sites in used.items()

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 from typing import Any
 
-from p2pcodistill.assembly.config.study import Value
+from p2pcodistill.assembly.config.study import Value, as_argument
 from p2pcodistill.assembly.state import read_state
 from p2pcodistill.consortium.cards.card import Card, full_card
 from p2pcodistill.consortium.cards.model_table import ModelTable
 from p2pcodistill.consortium.cards.notices import failure_in_words
-from p2pcodistill.consortium.cards.overview import verdict_of
+from p2pcodistill.consortium.cards.overview import cut_off, verdict_of
 from p2pcodistill.consortium.study.documents import ERRORS
 from p2pcodistill.consortium.study.runs import Study, StudyRun
 from p2pcodistill.core.runfolder import EVENTS_FILE
@@ -31,20 +32,45 @@ class RunResult:
     cards: Mapping[str, Card]
     figures: dict[str, dict[str, float | None]]
     """By name, such as `val_loss` or `test_auc`, and by site. Only sites that have finished have any."""
+    lost: tuple[str, ...] = ()
+    """The members that seem to train, but whose nodes are dead or out of reach."""
 
     @classmethod
-    def read(cls, run: StudyRun, site: str) -> RunResult:
-        """As `site` knows it."""
-        held = dict(run.cards)
+    def read(cls, run: StudyRun, study: Study) -> RunResult:
+        """As the site knows it that holds this `study`."""
+        held, lost = dict(run.cards), set() if study.is_following else {study.site}
         if (events := run.folder / EVENTS_FILE).is_file():
-            held[site] = full_card(read_state(events), 0)
-        cards = {name: held[name] for name in run.members if name in held}
+            state = read_state(events)
+            held[study.site] = full_card(state, 0)
+            lost = lost or cut_off(state, run.cards, time.time())
+        cards = {
+            name: held[name]
+            for name in run.members
+            if name in held and (name not in run.untested or _is_final(held[name], run))
+        }
         figures: dict[str, dict[str, float | None]] = {}
         for name, card in cards.items():
             if _is_final(card, run):
                 for figure, value in _figures_on(card):
                     figures.setdefault(printable(figure), {})[name] = value
-        return cls(run, cards, figures)
+        return cls(run, cards, figures, tuple(name for name in run.training if name in lost))
+
+    @property
+    def awaited(self) -> dict[str, str]:
+        """The members that hold the run up, and why."""
+        lost = self.lost if self.run.state == "running" else ()
+        return dict.fromkeys(lost, "its node is not running, or out of reach") | dict(self.run.awaited)
+
+    @property
+    def state(self) -> str:
+        """For people, to whom a run that lacks a node is not "running"."""
+        return "interrupted" if self.run.state == "running" and self.lost else self.run.state
+
+    @property
+    def untested(self) -> dict[str, str]:
+        """The members that only test, and whose cells have stayed empty, and why."""
+        is_due = self.run.state == "complete" or (self.run.state == "incomplete" and not self.run.failures)
+        return {name: why for name, why in self.run.untested.items() if is_due and name not in self.cards}
 
     @property
     def outstanding(self) -> list[str]:
@@ -57,12 +83,13 @@ class RunResult:
         heard = {site for name, sites in self.figures.items() if name.startswith(prefix) for site in sites}
         idle = {name for name, card in self.cards.items() if card.progress and not card.progress.step}
         is_expected = self.run.state == "complete" and (heard or prefix == "val_")
-        return {*self.run.members}.difference(heard, idle, self.outstanding) if is_expected else set()
+        return {*self.run.trainers}.difference(heard, idle, self.outstanding) if is_expected else set()
 
-    def mean(self, figure: str) -> float | None:
-        """Over the sites that tell it, which count alike; None if the run is not complete, or a value undefined."""
-        is_whole = self.run.state == "complete" and not self.outstanding
-        spread = Spread.of([*self.figures.get(figure, {}).values()])
+    def mean(self, figure: str, sites: Sequence[str] | None = None) -> float | None:
+        """Over these `sites`, or all that tell it; None if the run is not complete, or a value is lacking or undefined."""
+        is_whole = self.run.state == "complete" and {*self.outstanding} <= {*self.run.testers}
+        told = self.figures.get(figure, {})
+        spread = Spread.of([*(told.values() if sites is None else map(told.get, sites))])
         return spread.mean if spread and is_whole else None
 
     @property
@@ -91,7 +118,8 @@ class RunResult:
             "members": run.members,
             "repeats": run.repeats,
             "failures": self.failures,
-            "awaited": dict(run.awaited),
+            "awaited": self.awaited,
+            "untested": self.untested,
             "outstanding": self.outstanding,
             "figures": {name: {"mean": self.mean(name), "sites": of} for name, of in self.figures.items()},
             "verdicts": {name: verdict_of(card.gain) for name, card in self.cards.items() if card.gain},
@@ -135,21 +163,49 @@ class Spread:
 
 @dataclass(frozen=True, slots=True)
 class Replicates:
-    """Runs of the same members that have these `values`, and differ only in their folds or seeds."""
+    """Runs in which the same members train with these `values`. They differ only in their folds or seeds."""
 
     values: dict[str, Value]
     complete: list[RunResult]
     """The last complete run of each fold or seed."""
     num_submitted: int
     """How many different folds or seeds the lead has asked for, and not cancelled."""
+    without: tuple[str, ...]
+    """The members that were left out, or train only in other runs of the study."""
 
-    def spread(self, figure: str, site: str | None) -> Spread | None:
-        """At `site`, or else of the means over the sites, if these are the same in all runs."""
-        by_site = [result.figures.get(figure, {}) for result in self.complete]
-        if site is not None:
-            return Spread.of([of.get(site) for of in by_site])
-        is_alike = len({frozenset(of) for of in by_site}) == 1
-        return Spread.of([result.mean(figure) for result in self.complete]) if is_alike else None
+    @property
+    def trainers(self) -> tuple[str, ...]:
+        """The members that train."""
+        return self.complete[0].run.trainers
+
+    @property
+    def members(self) -> list[str]:
+        """The `trainers`, and then all who only test in any of the runs."""
+        return [*self.trainers, *dict.fromkeys(name for of in self.complete for name in of.run.testers)]
+
+    @property
+    def setting(self) -> str:
+        """What sets these runs apart, in words."""
+        words = [printable(f"{name}={as_argument(value)}") for name, value in self.values.items()]
+        return " ".join([*words, *([f"without {', '.join(self.without)}"] if self.without else [])])
+
+    def told(self, figure: str, site: str) -> dict[int, float | None]:
+        """The values that `site` has told, by the numbers of the runs."""
+        return {
+            of.run.number: of.figures[figure][site]
+            for of in self.complete
+            if site in of.figures.get(figure, {})
+        }
+
+    def covered(self, figure: str) -> list[str]:
+        """The sites that have told it in all runs."""
+        return [site for site in self.members if len(self.told(figure, site)) == len(self.complete)]
+
+    def spread(self, figure: str, sites: str | Sequence[str]) -> Spread | None:
+        """At one site, or of the means over several."""
+        if isinstance(sites, str):
+            return Spread.of([result.figures.get(figure, {}).get(sites) for result in self.complete])
+        return Spread.of([result.mean(figure, sites) for result in self.complete])
 
     @property
     def model_table(self) -> ModelTable | None:
@@ -158,20 +214,24 @@ class Replicates:
 
     def as_json(self) -> dict[str, Any]:
         """For programs."""
-        first, table = self.complete[0], self.model_table
+        table = self.model_table
 
-        def told(figure: str, site: str | None) -> dict[str, Any]:
-            spread = self.spread(figure, site)
+        def told(figure: str, sites: str | Sequence[str]) -> dict[str, Any]:
+            spread = self.spread(figure, sites)
             return {name: getattr(spread, name, None) for name in ("mean", "min", "max")}
 
         return {
             "parameters": self.values,
-            "members": first.run.members,
+            "members": self.members,
             "runs": [result.run.number for result in self.complete],
             "num_submitted": self.num_submitted,
             "figures": {
-                name: told(name, None) | {"sites": {site: told(name, site) for site in sites}}
-                for name, sites in first.figures.items()
+                name: told(name, self.covered(name))
+                | {
+                    "mean_of": self.covered(name),
+                    "sites": {site: told(name, site) for site in self.members if self.told(name, site)},
+                }
+                for name in dict.fromkeys(name for result in self.complete for name in result.figures)
             },
             "cross_site": table.as_json() if table else [],
         }
@@ -188,19 +248,24 @@ class StudyResults:
     @classmethod
     def of(cls, study: Study) -> StudyResults:
         """Reads the site's own figures from the folders of the runs."""
-        runs = [RunResult.read(run, study.site) for run in study.runs]
+        runs = [RunResult.read(run, study) for run in study.runs]
         alike: dict[tuple[frozenset[tuple[str, Value]], frozenset[str]], list[RunResult]] = {}
         for result in runs:
             if result.run.state != "cancelled":
                 fixed = frozenset(
                     item for item in result.run.values.items() if item[0] not in study.replicates
                 )
-                alike.setdefault((fixed, frozenset(result.run.members)), []).append(result)
+                alike.setdefault((fixed, frozenset(result.run.trainers)), []).append(result)
         groups = []
-        for (fixed, _), results in alike.items():
+        everybody = {name for _, trainers in alike for name in trainers}
+        for (fixed, trainers), results in alike.items():
             folds = [(frozenset(of.run.values.items()), of) for of in results]
             if complete := {fold: of for fold, of in folds if of.run.state == "complete"}:
-                groups.append(Replicates(dict(sorted(fixed)), [*complete.values()], len(dict(folds))))
+                left_out = set.intersection(*({*of.run.without} for of in results))
+                without = tuple(sorted(everybody - trainers | left_out))
+                groups.append(
+                    Replicates(dict(sorted(fixed)), [*complete.values()], len(dict(folds)), without)
+                )
         return cls(study, runs, groups)
 
     @property
@@ -215,6 +280,7 @@ class StudyResults:
             "site": self.study.site,
             "is_following": self.study.is_following,
             "num_runs_left": self.study.num_left,
+            "paused_by": dict(self.study.pauses),
             "replicates": self.study.replicates,
             "runs": [result.as_json() for result in self.runs],
             "groups": [group.as_json() for group in self.groups],

@@ -9,18 +9,21 @@ import math
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from xml.etree import ElementTree
 
 import pytest
 from consortium.cards.states import cross_site_events, state_of
 
-from p2pcodistill.consortium.cards.card import Card, full_card
+from p2pcodistill.consortium.cards.card import Card, Gain, full_card
 from p2pcodistill.consortium.study.documents import ERRORS
 from p2pcodistill.consortium.study.runs import Study, StudyRun
 from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
 from p2pcodistill.federated.cross_site.events import ModelTested
+from p2pcodistill.report.html.study_page import draw
 from p2pcodistill.report.study import RUNS_FILE, report_study, show_study
+from p2pcodistill.report.study_comparison import Comparison
 from p2pcodistill.report.study_results import StudyResults
 
 SITES = ("berlin", "tokyo", "lima")
@@ -161,4 +164,88 @@ def test_the_report_keeps_the_text_of_the_lead_as_text(tmp_path: Path, has_runs:
 def test_a_mean_says_whose_figures_it_lacks(field: str, kind: str) -> None:
     lima = run(1, 0, 1).cards["lima"].model_copy(update={field: None})
     told = status(run(1, 0, 1, lima=lima))
-    assert "2 sites" in told and f"No {kind} figures have come from lima." in told and told.count("No ") == 1
+    assert (
+        "2 sites" in told
+        and f"No {kind} figures have come from lima." in told
+        and told.count("figures have come") == 1
+    )
+
+
+def scored(metric: str = "auc", **by_kind: float) -> Card:
+    return card(
+        1, *(ModelTested(kind, "", "", 60, {metric: value}) for kind, value in by_kind.items()), ENDED
+    )
+
+
+def compared(metric: str = "auc") -> list[StudyRun]:
+    """Berlin is lower than alone on average, tokyo is higher, and lima has no baseline."""
+    others = {"tokyo": scored(metric, lone=0.5, own=0.8), "lima": scored(metric, own=0.3)}
+    return [
+        run(fold + 1, fold, 1, cards={"berlin": scored(metric, lone=0.8, own=own, consensus=0.6), **others})
+        for fold, own in enumerate((0.5, 0.9))
+    ]
+
+
+@pytest.mark.parametrize(
+    ("metric", "finding"),
+    [
+        ("auc", "berlin (-0.1000) ended worse"),
+        ("loss", "tokyo (+0.3000) ended worse"),
+        ("x", "berlin (-0.1000) ended lower"),
+    ],
+)
+def test_status_says_who_ended_worse_and_mixes_no_sites_in_a_row_of_means(metric: str, finding: str) -> None:
+    told = " ".join(status(*compared(metric)).split())
+    assert f"In mean test {metric}, {finding} than alone." in told and "alone has come from lima." in told
+    assert (
+        "berlin 0.8000 0.7000 0.6000 -0.1000 1 of 2" in told and "mean of the 3 that train – 0.6000 –" in told
+    )
+
+
+def test_rounding_turns_no_tie_into_a_loss() -> None:
+    cards = [scored(lone=lone / 60, own=own / 60) for lone, own in ((58, 59), (58, 59), (58, 56))]
+    assert "none of lima ended worse" in status(*(run(n, n, 1, lima=of) for n, of in enumerate(cards, 1)))
+
+
+def test_a_verdict_of_a_site_is_told() -> None:
+    lima = Card(gain=Gain(metric="loss", alone=1.0, difference=0.5, verdict="worse"))
+    assert "lima (in 1 of 1 run) ended worse than alone" in status(run(1, 0, 1, lima=lima))
+
+
+def test_a_tester_that_comes_and_fails_splits_and_blanks_no_mean() -> None:
+    runs = [run(fold + 1, fold, 1) for fold in range(3)]
+    for at, oslo, untested in ((1, scored(consensus=0.9), {}), (2, card(1), {"oslo": "it crashed"})):
+        cards = {**runs[at].cards, "oslo": oslo}
+        runs[at] = replace(runs[at], members=(*cards,), testers=("oslo",), untested=untested, cards=cards)
+    (group,) = status(*runs, as_json=True)["groups"]
+    figure = group["figures"]["consensus_test_auc"]
+    assert (figure["mean"], figure["mean_of"]) == (pytest.approx(0.3), [*SITES])
+    told = status(*runs)
+    assert "0.9000 (1 run)" in told and "no figures of run 3: it crashed" in told and "yet to" not in told
+
+
+def test_a_site_that_tells_only_later_runs_is_left_out_of_the_mean() -> None:
+    told = " ".join(
+        status(*(run(n, n, 1, lima=Card(script="s") if n < 4 else None) for n in range(1, 5))).split()
+    )
+    assert "mean of berlin, tokyo 0.4050" in told and "from lima for runs 1 to 3." in told
+
+
+def test_the_picture_has_each_fold_and_their_mean() -> None:
+    berlin = draw(Comparison.all_of(results(*compared()))[0]).axes[0]
+    assert [[*line.get_ydata()] for line in berlin.lines] == [[0.8, 0.8], [0.5, 0.9], [0.6, 0.6]]
+    assert [mean.get_segments()[0][0, 1] for mean in berlin.collections] == pytest.approx([0.8, 0.7, 0.6])
+
+
+def test_the_page_begins_with_one_picture_and_one_table(tmp_path: Path) -> None:
+    metric = "../<b>$精度&"
+    empty = run(3, 2, 1, cards={"lima": scored("void", own=math.nan)})
+    report_study(results(*compared(metric), replace(empty, values={"rate": 1})), tmp_path, io.StringIO())
+    first, _, rest = (tmp_path / "report.html").read_text("utf-8").partition("<details")
+    assert (first.count("<svg"), first.count("<table")) == (1, 1) and "than alone" in first
+    assert "<b>" not in first + rest and "void" not in rest
+    texts = [
+        "".join(ElementTree.parse(path).getroot().itertext())
+        for path in sorted(tmp_path.glob("pictures/*.svg"))
+    ]
+    assert [metric in text for text in texts] == [True, True, False] and "0.7000" in texts[0]

@@ -84,6 +84,8 @@ class Member:
     seen: str
     age_s: float
     """Of the card, by the clocks of two machines."""
+    is_cut_off: bool = False
+    """Whether it has lost its links since it made its card, as when its node has died."""
 
     @property
     def state(self) -> str:
@@ -91,8 +93,9 @@ class Member:
         if self.card is None or self.card.progress is None:
             return "failed" if self.failure else self.seen
         state = printable(self.card.progress.state)
-        is_old = self.age_s >= OLD_CARD_S and state not in _AT_REST
-        return f"{state}, {self.age_s / 60:,.0f} min ago" if is_old else state
+        if self.age_s >= OLD_CARD_S and state not in _AT_REST:
+            return f"silent for {self.age_s / 60:,.0f} min"
+        return "out of reach" if self.is_cut_off else state
 
     @property
     def failure(self) -> str:
@@ -215,8 +218,16 @@ class Overview:
     ) -> Overview:
         """Of the members with these `names`, at the site that has this `state`, of which all is shown."""
         cards = {**cards, state.site: full_card(state, now_unix_s)}
+        lost = cut_off(state, cards, now_unix_s)
         members = tuple(
-            Member(name, name == state.site, card, _seen(state, name), now_unix_s - (made_s or now_unix_s))
+            Member(
+                name,
+                name == state.site,
+                card,
+                _seen(state, name),
+                now_unix_s - (made_s or now_unix_s),
+                name in lost,
+            )
             for name in dict.fromkeys([*names, state.site])
             for card in (cards.get(name),)
             for made_s in (card and card.made_unix_s,)
@@ -249,9 +260,9 @@ class Overview:
     @property
     def links(self) -> list[tuple[str, str]]:
         """The pairs of members of which at least one says that they are connected."""
-        names = {member.name for member in self.members}
+        names = {member.name for member in self.members if not member.is_cut_off}
         told = [(of.name, peer) for of in self.members if of.card for peer in of.card.links or ()]
-        return sorted({(min(pair), max(pair)) for pair in told if pair[1] in names and pair[0] != pair[1]})
+        return sorted({(min(pair), max(pair)) for pair in told if {*pair} <= names and pair[0] != pair[1]})
 
     @property
     def gains(self) -> str:
@@ -347,6 +358,25 @@ class Overview:
             "problems": list(self.problems),
             "models": self.advice and asdict(self.advice.compared),
         }
+
+
+def cut_off(state: SiteState, cards: Mapping[str, Card], now_unix_s: float) -> set[str]:
+    """The members that have gone without a word, as the site with this `state` sees it. A dead node's last card says that it
+    trains, and has links. So this goes by the links of the others, as far as they lead from here."""
+    links = {
+        name: card.links for name, card in cards.items() if card.links is not None and name != state.site
+    }
+    reached = {state.site, *state.connected_peers, *state.last_peers, *state.finished_peers, *state.relays}
+    while further := {peer for name in reached for peer in links.get(name, ())} - reached:
+        reached |= further
+    lost = set(state.known_peers)
+    for name, card in cards.items():
+        is_old = now_unix_s - (card.made_unix_s or now_unix_s) >= OLD_CARD_S
+        if card.progress and card.progress.state in (*_AT_REST, "baseline"):
+            reached.add(name)
+        elif is_old or (card.links and {*card.links} <= {state.site, *reached.intersection(links)}):
+            lost.add(name)
+    return lost - reached
 
 
 def _seen(state: SiteState, name: str) -> str:

@@ -155,7 +155,8 @@ def _parts_of(progress: SiteState) -> Iterator[tuple[_Need, str]]:
     if progress.loss is not None:
         yield _Need.TRAINING if progress.val_loss is not None else _Need.RESULT, f"loss {progress.loss:.3f}"
     if progress.val_loss is not None:
-        yield _Need.RESULT, f"held-out {progress.val_loss:.3f}"
+        is_ending = progress.step == progress.num_steps and not progress.has_finished
+        yield _Need.RESULT, f"held-out {progress.val_loss:.3f}{' so far' if is_ending else ''}"
     if metric := main_metric_in_words(progress):
         yield _Need.OTHERS, metric
     if progress.neighbours and progress.state not in ENDED:

@@ -184,10 +184,23 @@ def test_equally_good_models_rarely_get_a_verdict(num_rows: int) -> None:
     assert 0 < chance < 0.055
 
 
+@pytest.mark.parametrize(
+    ("links", "doing"), [(("berlin", "lima"), "training"), (("berlin",), "out of reach")]
+)
+def test_a_distant_member_only_trains_while_a_link_leads_to_it(links: tuple[str, ...], doing: str) -> None:
+    state = state_of("berlin", [])
+    state.connected_peers.add("tokyo")
+    told = {"tokyo": links, "lima": ("tokyo",)}
+    cards = {name: card_of(12).model_copy(update={"links": of}) for name, of in told.items()}
+    overview = Overview.of("run", told, state, cards, 1000.0)
+    assert [member.state for member in overview.members[:2]] == ["training", doing]
+    assert len(overview.links) == len(links)
+
+
 def test_the_overview_says_who_gained_who_waits_and_whose_card_is_old() -> None:
     overview = Overview.of("run", ["lima", "tokyo"], state_of("berlin", []), {"tokyo": card_of(12)}, 1600.0)
     lima, tokyo, _ = overview.members
-    assert (lima.state, tokyo.state) == ("not connected", "training, 10 min ago")
+    assert (lima.state, tokyo.state) == ("not connected", "silent for 10 min")
     assert tokyo.waiting == "waits for lima to finish"
     assert tokyo.score.startswith("accuracy 0.864 (0.5") and tokyo.score.endswith("; only 12 rows)")
     assert overview.gains == "Against training alone, gained: tokyo; not known: lima, berlin."
@@ -216,7 +229,9 @@ def test_a_curve_stays_short_keeps_its_ends_and_forgets_steps_that_are_repeated(
 
 
 def test_a_live_line_has_the_metric_of_the_task() -> None:
-    assert "held-out 0.432, accuracy 0.864 (only 12 rows)" in describe(state_of("tokyo", training_events(12)))
+    assert "held-out 0.432 so far, accuracy 0.864 (only 12 rows)" in describe(
+        state_of("tokyo", training_events(12))
+    )
 
 
 def test_a_stored_card_is_still_read() -> None:

@@ -1,5 +1,6 @@
 """A study whose members, keys or settings change after its first run."""
 
+import json
 import shutil
 
 import pytest
@@ -93,3 +94,34 @@ def test_more_runs_do_not_enlarge_a_privacy_budget_that_is_in_use(desks, monkeyp
     desks.accept("tokyo", "")
     for command in ("privacy tokyo.toml", "node tokyo.toml --follow"):
         assert "training.num_steps times study.max_runs is 30" in desks.type("tokyo", command).err
+
+
+def test_two_failures_in_a_row_pause_the_queue_until_the_lead_goes_on(desks, monkeypatch):
+    sites = Sites(desks, "--max-runs 9 --parameter fold=0..4", "{fold}", lima="")
+    sites.submit("fold=0,1,2,3,4")
+    assert "not paused" in desks.refuse("berlin", "submit berlin.toml --resume")
+    terms = StudyMembership.of_file(desks.folder("berlin") / "berlin.toml")[1].terms
+
+    def next_run(*stages):
+        lead, lima = follower_at(desks, "berlin"), follower_at(desks, "lima")
+        entries = lead.held.queue.numbered
+        lima.declare(
+            Standing(marks={n: Mark(digest=entries[n].digest, stage=one) for n, one in enumerate(stages, 1)})
+        )
+        lead.hear(lima.held.statements[STANDING, "lima"])
+        return lead.step(terms).number
+
+    assert next_run("crashed") == 2
+    assert next_run("crashed", "stopped", "error") is None
+    status = "status runs/trial-berlin"
+    assert json.loads(desks.do("berlin", f"{status} --json").out)["paused_by"] == {"lima": [1, 3]}
+    monkeypatch.setattr("time.sleep", lambda _: None)
+    said = desks.type("berlin", "submit berlin.toml fold=0 --wait")
+    assert said.status == 2 and "runs 1 and 3 have failed at lima" in said.err
+
+    desks.do("berlin", desks.do("berlin", status).out.rpartition("go on with: p2pcodistill")[2])
+    assert next_run("crashed", "stopped", "error") == 4 and sites.runs()[2].state == "incomplete"
+    assert next_run("crashed", "stopped", "error", "crashed") is None
+    sites.submit("--repeat open --without lima")
+    assert next_run("crashed", "stopped", "error", "crashed") == 7
+    assert "paused" not in desks.do("berlin", status).out

@@ -17,7 +17,7 @@ SITES = ("berlin", "tokyo", "lima")
 STEP = "    codistiller.step()\n"
 HOLD = """\
     import os, time
-    if (options.fold, step) == (3, 10) and not os.path.exists("held"):
+    if (options.fold, step) == (3, 10) and not os.path.exists("held") and "/baseline/" not in os.getcwd():
         open("held", "w").close()
         time.sleep(3600)
 """
@@ -32,7 +32,7 @@ def is_told(run):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(2 * LIMIT_S)
+@pytest.mark.timeout(3 * LIMIT_S)
 def test_five_folds_after_one_command(tmp_path, capsys):
     with contextlib.closing(Reader(PAGE, tmp_path, run="digits", lead="berlin")) as reader:
         script, fault = reader.python[1], re.search(r"add `(assert .*?)`", PAGE)[1]
@@ -47,7 +47,8 @@ def test_five_folds_after_one_command(tmp_path, capsys):
         reader.follow("Agree once")
         assert re.search(r"```text\n(  study .*?)```", PAGE, re.DOTALL)[1] in capsys.readouterr().err
         reader.follow("Follow", "Submit")
-        until((reader.run_folder("lima") / "digits-004/work/lima/held").exists, tmp_path, reader.nodes)
+        for path in ("digits-002", "digits-003", "digits-004/work/lima/held"):
+            until((reader.run_folder("lima") / path).exists, tmp_path, reader.nodes)
         reader.nodes["lima"].kill()
         reader.nodes["lima"].wait()
         reader.type(*reader.commands("Follow")[2])
@@ -58,7 +59,7 @@ def test_five_folds_after_one_command(tmp_path, capsys):
         capsys.readouterr()
         reader.follow("See what happened")
         seen = capsys.readouterr().out
-        assert "AssertionError" in seen and "consensus" in seen
+        assert "AssertionError" in seen and "consensus" in seen and "ended worse than alone" in seen
         ((_, repeat),) = reader.commands("Repeat a run")
         assert repeat in seen
 

@@ -133,14 +133,8 @@ def averaging_in_words(name: str, teacher: TeacherState) -> str:
     if count := teacher.num_averaged:
         words = f"averaged its weights with {name} in {count} of {count + teacher.num_unmoved} exchanges"
         words += f", with a mean share of {teacher.total_share / count:.2f}" if teacher.total_share else ""
-        told.append(
-            words
-            + (
-                f"; the most recent one was among those left out, as {teacher.unmoved}"
-                if teacher.unmoved
-                else ""
-            )
-        )
+        words += f"; it did not in the last exchange, as {teacher.unmoved}" if teacher.unmoved else ""
+        told.append(words)
     elif teacher.unmoved:
         told.append(f"never averaged its weights with {name}, as {teacher.unmoved}")
     return _whole(", and ".join(told))
