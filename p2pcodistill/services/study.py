@@ -161,6 +161,17 @@ class RunListService(MemberListService):
 
     membership: StudyMembership
 
+    def __init__(self, membership: StudyMembership, study: StudyService) -> None:
+        super().__init__(membership)
+        self._study = study
+
+    def _report_disagreements(self) -> None:
+        """The word that a peer has gone on to another run only comes after its hello."""
+        for peer, (_, rejected) in [*self._disagreements.items()]:
+            if self._study.explain(rejected) is None:
+                del self._disagreements[peer]
+        super()._report_disagreements()
+
     def explain(self, rejected: Rejected) -> Rejected | None:
         """A member that was admitted during this run can connect after it."""
         keys = (member.identity.curve_key for member in self.membership.listed.members)

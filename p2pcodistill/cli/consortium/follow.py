@@ -175,7 +175,7 @@ class Following:
         self._say(f"{'begins' if is_new else 'goes on with'} {config.run}: {entry}")
         service = StudyService(self._follower, self._folder, membership, self._stop, number)
         others = (
-            (lambda *_: RunListService(membership)) if make == MemberListService.of else make
+            (lambda *_: RunListService(membership, service)) if make == MemberListService.of else make
             for make in FEATURES.services
         )
         with (
