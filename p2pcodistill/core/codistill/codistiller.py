@@ -905,7 +905,11 @@ class CoreCodistiller:
         self._stop_watching()
         if sys.exception() is None and not self.stop_requested:
             self.validations.settle(self._num_steps)
-            if not self.validations.is_closed and self.validations.has_other_model():
+            if not self.validations.is_closed and self.validations.has_outrun_result(self._num_steps):
+                self._warn(
+                    "the kept model's file lacks the updates after finish(): call that after the last one"
+                )
+            elif not self.validations.is_closed and self.validations.has_other_model():
                 self._warn(
                     "the script has loaded other weights after finish(), but the kept model's file and all figures are of "
                     "those that finish() left: restore your best weights before that call"

@@ -127,6 +127,10 @@ class Validations:
         may get its last weights back."""
         self._result, self._is_scripts = (step, on_host(self._sampler.take())), is_scripts
 
+    def has_outrun_result(self, step: int) -> bool:
+        """Whether the script has trained on after the file was written."""
+        return self._result is not None and self._is_scripts and self._result[0] != step
+
     def has_other_model(self) -> bool:
         """Whether the script has put other validated weights into the module than those of the `last` validation."""
         if (

@@ -67,7 +67,7 @@ class WriteAndTest(Conclusion):
         context, cross_site, part = self._context, self.cross_site, self._context.teachers.student
         if cross_site is None and self.tester.test is None:
             return
-        self.tester.results.clear()
+        self.tester.begin()
         if cross_site is not None and self.only_tests:
             context.report(EvaluatingStarted())
             yield from cross_site.evaluate(expects_consensus=False)
@@ -86,6 +86,7 @@ class WriteAndTest(Conclusion):
             self.tester.score(kind, owner, header.digest, part)
         if cross_site is not None and not header.is_global:
             yield from cross_site.evaluate(changed, expects_consensus=self._averaging is not None)
+        vars(context.model).update(self.tester.outputs)
 
     def _changed(self) -> dict[str, Tensor]:
         """Tied weights come once. The counters of batch norm decide no prediction."""
@@ -102,10 +103,11 @@ class WriteAndTest(Conclusion):
         context, finished = self._context, None if self._global is None else self._global.result
         of_global = context.ranks.broadcast_object(finished and finished.digest)
         digest = of_global or context.ranks.broadcast_object(weights.digest_of(weights.whole_tensors(part)))
-        averaged, start = set[str](), []
+        averaged, also, start = [], [], []
         if self.cross_site is not None and self._averaging is not None and context.link is not None:
             start = context.link.start.describe().tolist()
-            averaged = {*self._averaging.trained_names(), *_also_learnt(part, changed)}
+            averaged = self._averaging.trained_names()
+            also = sorted({*_also_learnt(part, changed)} - {*averaged})
         return weights.Header(
             digest=digest[: events.DIGEST_CHARS],
             kind="kept",
@@ -113,7 +115,8 @@ class WriteAndTest(Conclusion):
             steps={self._site: step},
             has_diverged=has_diverged(context),
             is_global=bool(of_global),
-            averaged=tuple(sorted(averaged)),
+            averaged=tuple(averaged),
+            also_averaged=tuple(also),
             start=tuple(start),
         )
 

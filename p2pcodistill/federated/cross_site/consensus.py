@@ -38,7 +38,7 @@ def with_common_start(files: Mapping[str, WeightsFile]) -> list[str]:
     starts = {
         name: torch.tensor(file.header.start, dtype=torch.float32, device="cpu")
         for name, file in sorted(files.items())
-        if file.header.averaged
+        if file.header.averaged or file.header.also_averaged
     }
     groups = [[name for name in starts if is_same_start(start, starts[name])] for start in starts.values()]
     return max(groups, key=len, default=[])
@@ -49,7 +49,9 @@ def save_consensus(files: Mapping[str, WeightsFile], path: Path) -> WeightsFile:
     MalformedError."""
     members = tuple(sorted(files))
     first = files[members[0]]
-    trained = {name for file in files.values() for name in file.header.averaged}.intersection(first.names)
+    trained = {
+        name for file in files.values() for name in (*file.header.averaged, *file.header.also_averaged)
+    }.intersection(first.names)
     mean = {name: plain_mean(files[member].tensor(name) for member in members) for name in sorted(trained)}
     for name, tensor in mean.items():  # a member only vouches for what it has trained itself
         if not is_finite(tensor):

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 
 from p2pcodistill.core.distributed.shards import to_local
@@ -30,23 +30,23 @@ def watching(part: ModelPart) -> Iterator[set[bool]]:
     if part.is_sharded or (dynamo is not None and dynamo.counters["stats"]["unique_graphs"]):
         yield found
         return
-    own = _marks(each for each in part.module.parameters() if each.requires_grad)
+    weights = {id(each): each for each in part.module.parameters() if is_plain(each)}
+    dtypes = {key: each.dtype for key, each in weights.items() if each.requires_grad}
+    checksums = {checksum_of(weights[key]) for key in dtypes}
 
     def note(module: nn.Module, _: object) -> None:
-        if not torch.compiler.is_compiling() and id(module) not in seen:
-            seen.add(id(module))
-            with contextlib.suppress(RuntimeError):  # within `vmap`, no number can be read
-                found.update(mark in own for mark in _marks(module.parameters(recurse=False)))
-            if True in found:
-                handle.remove()
+        if torch.compiler.is_compiling() or id(module) in seen:
+            return
+        seen.add(id(module))
+        with contextlib.suppress(RuntimeError):  # within `vmap`, no number can be read
+            for each in module.parameters(recurse=False):
+                # Biases tell nothing, as some never move. Nor do frozen weights, into which adapters may be merged.
+                if is_plain(each) and each.ndim > 1 and (id(each) in dtypes or id(each) not in weights):
+                    is_cast = dtypes.get(id(each), each.dtype) != each.dtype
+                    found.add(is_cast or checksum_of(each) in checksums)
 
-    with register_module_forward_pre_hook(note) as handle:
+    with register_module_forward_pre_hook(note):
         yield found
-
-
-def _marks(weights: Iterable[Tensor]) -> set[tuple[int, int]]:
-    """Biases are left out, as some never move."""
-    return {(each.numel(), checksum_of(each)) for each in weights if is_plain(each) and each.ndim > 1}
 
 
 def scramble(part: ModelPart) -> None:

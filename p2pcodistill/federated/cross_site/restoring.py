@@ -38,6 +38,10 @@ class Backup:
         self._modules = [*map(_ModuleBackup, model.modules())]
         self._tensors = {name: _TensorBackup(each, id(each) in copied) for name, each in tensors.items()}
 
+    def outputs(self) -> dict[str, Any]:
+        """The data that the model itself has been given since, such as predictions, under names that were free or empty."""
+        return self._modules[0].outputs()
+
     def restore(self) -> list[str]:
         """Returns the names of the tensors that are not as they were."""
         reshard(self._model)
@@ -50,6 +54,7 @@ class Backup:
 class _ModuleBackup:
     def __init__(self, module: nn.Module) -> None:
         self._module, self._class, self._attributes = module, type(module), dict(vars(module))
+        self._members = {*module._parameters, *module._buffers, *module._modules}
         # Among these are its submodules, parameters, buffers and hooks.
         self._containers: list[tuple[Any, Any]] = [
             (each, copy.copy(each))
@@ -59,6 +64,17 @@ class _ModuleBackup:
         # A parametrization, such as weight norm, is a property of a class that only this module has.
         of_class = vars(self._class).items() if parametrize.is_parametrized(module) else ()
         self._properties = {name: each for name, each in of_class if isinstance(each, property)}
+
+    def outputs(self) -> dict[str, Any]:
+        was_empty = {id(None), *(id(container) for container, content in self._containers if not content)}
+        return {
+            name: copy.copy(value) if isinstance(value, list | dict | set) else value
+            for name, value in vars(self._module).items()
+            if id(self._attributes.get(name)) in was_empty
+            and not (
+                name.startswith("_") or name in self._members or callable(value) or isinstance(value, bool)
+            )
+        }
 
     def restore(self) -> None:
         object.__setattr__(self._module, "__class__", self._class)
@@ -79,7 +95,7 @@ class _TensorBackup:
     def _take_mark(self) -> tuple[Any, ...]:
         tensor = self._tensor
         writes = 0 if is_plain(tensor) or tensor.is_inference() else tensor._version
-        return tensor.dtype, tensor.shape, writes, checksum_of(tensor)
+        return tensor.dtype, tensor.shape, writes, checksum_of(tensor) if self._values is None else 0
 
     def restore(self) -> bool:
         tensor, values = self._tensor, self._values

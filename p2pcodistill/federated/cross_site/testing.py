@@ -115,8 +115,15 @@ class Tester:
 
     def __init__(self, test: Test | None, context: Context, kept: KeptModel, *, is_reported: bool) -> None:
         self.test, self._context, self._kept = test, context, kept
+        self._is_reported = is_reported
+        self.begin()
+
+    def begin(self) -> None:
+        """Forget the models that have been tested."""
         self.results: list[ModelTested] = []
-        self._reads_weights: bool | None = None if is_reported else True  # None until there has been a proof
+        self.outputs: dict[str, Any] = {}
+        """The data that `test` has stored on the site's own model, which the script may want to read."""
+        self._has_probed, self._is_withheld = not self._is_reported, False
 
     def score(
         self, kind: str, owner: str, digest: str, part: ModelPart, load: Callable[[], None] | None = None
@@ -124,29 +131,26 @@ class Tester:
         """On every rank: test `part`, with the weights that `load` gives it."""
         if self.test is None:
             return
-        if self._reads_weights is False:
-            self.skip(kind, owner, _INDEPENDENT)
-            return
         scores, has_run = self._call(part, load)
         if isinstance(scores, str):
             self.skip(kind, owner, scores)
             return
-        ties = [each for each in self.results if each.digest != digest and _are_same(scores, each)]
-        result = ModelTested(kind, owner, digest, scores[1], scores[0])
-        is_defined = not all(map(math.isnan, result.figures.values()))
-        if self._reads_weights is None and is_defined and True not in has_run and (has_run or ties):
-            self._reads_weights = not _are_same(self._call(part, lambda: scramble(part))[0], result)
-            if self._reads_weights:
-                self._call(part, load)  # what the function writes must not be of random weights
-        if (
-            load is None or self._reads_weights is not False
-        ):  # a script still gets what its function has returned
-            self.results.append(result)
-        if self._reads_weights is False:
-            for each in (*ties, result):
+        result, earlier = ModelTested(kind, owner, digest, scores[1], scores[0]), [*self.results]
+        self.results.append(result)  # a script gets what its function has returned, in any case
+        are_same = all(_are_same(scores, each) for each in earlier)
+        is_tie = any(each.digest != digest for each in earlier)
+        is_suspect = are_same and (has_run != [True] if is_tie else has_run == [False])
+        was_withheld = self._is_withheld
+        self._is_withheld &= are_same  # the first model may just be no better than random weights
+        if is_suspect and not (self._has_probed or all(map(math.isnan, result.figures.values()))):
+            self._has_probed = True
+            self._is_withheld = _are_same(self._call(part, lambda: scramble(part))[0], result)
+            self._call(part, load or (lambda: None))  # what the function writes must not be of random weights
+        for each in [result] if self._is_withheld == was_withheld else self.results:
+            if self._is_withheld:
                 self.skip(each.kind, each.owner, _INDEPENDENT)
-        else:
-            self._context.report(result)
+            else:
+                self._context.report(each)
 
     def _call(self, part: ModelPart, load: Callable[[], None] | None) -> tuple[Scores | str, list[bool]]:
         """What `test` returns on rank 0, or why it has failed, and what `watching` has found there."""
@@ -154,7 +158,7 @@ class Tester:
         context, result, has_run = self._context, None, set[bool]()
         error: Exception | None = None
         with (
-            self._restoring(part),
+            self._restoring(part) as backup,
             same_random_numbers(context.teachers.device),
             context.judge.asking("report"),
         ):
@@ -163,6 +167,8 @@ class Tester:
                     load()
                 with in_eval_mode(part.module), watching(part) as has_run:
                     returned = self.test(part.module)
+                if load is None:
+                    self.outputs = backup.outputs()
                 result = None if context.ranks.rank else read_result(returned)
             except (ConfigError, MalformedError) as caught:
                 error = caught
@@ -175,11 +181,11 @@ class Tester:
         return (figures, num_rows), found
 
     @contextlib.contextmanager
-    def _restoring(self, part: ModelPart) -> Iterator[None]:
+    def _restoring(self, part: ModelPart) -> Iterator[Backup]:
         backup = Backup(part, self._context.ranks.world_size)
         torch.clear_autocast_cache()  # within the script's autocast, it holds casts of other weights
         try:
-            yield
+            yield backup
         finally:
             torch.clear_autocast_cache()
             if lost := backup.restore():

@@ -7,12 +7,16 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.core.checkpoint.codec.scan import checksum_tensor
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.sharding import has_shards, reshard
-from p2pcodistill.core.teachers.updates import checksum
+from p2pcodistill.federated.results.weights import digest_of, whole_on_host
+
+_PRIME = 2**47 - 115
+"""Checksums below it can be added over the ranks."""
 
 
 def is_plain(tensor: Tensor) -> bool:
@@ -25,10 +29,13 @@ def is_plain(tensor: Tensor) -> bool:
 
 def checksum_of(tensor: Tensor) -> int:
     """Of this rank's part of a plain tensor; 0 for another one."""
-    if not is_plain(tensor):
+    if not (is_plain(tensor) and to_local(tensor).numel()):
         return 0
-    local = to_local(tensor).data
-    return int(checksum(torch.view_as_real(local.resolve_conj()) if local.is_complex() else local))
+    flat = to_local(tensor).data.as_subclass(Tensor).resolve_conj().contiguous().view(-1)
+    if isinstance(tensor, nn.Parameter):
+        return checksum_tensor(flat) % _PRIME
+    # That sum stays on the device, but misses some moves of equal numbers, as in a mask.
+    return int(digest_of([("", whole_on_host(flat))]), 16) % _PRIME
 
 
 class Changes:

@@ -32,8 +32,9 @@ _NUM_SAMPLED = 8
 
 def sample_of(tensor: Tensor) -> tuple[float, ...]:
     """A few numbers of a tensor; none if it is packed. If it is sharded, all ranks have to call this."""
-    is_packed = not is_plain(tensor) or hasattr(tensor, "quant_state")  # as by bitsandbytes
-    if is_packed or not (tensor.is_floating_point() and tensor.numel()):
+    # As by bitsandbytes, whose packing may differ between processors.
+    is_packed = hasattr(tensor, "quant_state") or (isinstance(tensor, nn.Parameter) and tensor.itemsize == 1)
+    if is_packed or not is_plain(tensor) or tensor.is_complex() or not tensor.numel():
         return ()
     places = torch.arange(_NUM_SAMPLED, device="cpu") * (tensor.numel() - 1) // (_NUM_SAMPLED - 1)
     return tuple(values_at(tensor.detach(), places).nan_to_num().tolist())
@@ -75,7 +76,9 @@ class KeptModel:
                 self._write(model, header, path)
         except NonFiniteError as error:
             context.report(WorkerWarned(f"training has diverged, so {path} was not written: {error}"))
-        except OSError as error:
+        except (OSError, RuntimeError, MemoryError) as error:
+            if has_shards(model) and not isinstance(error, OSError):
+                raise  # the other ranks are in a collective
             why = f"{path} was not written ({error}): correct that, or set group.saves_model = false"
             context.report(WorkerWarned(why))
         else:

@@ -85,13 +85,17 @@ def _open(path: Path, which: str) -> WeightsFile:
     if not (path.is_file() or (path / name).is_file()):
         raise RunFolderError(f"there is no {path / name}: give the run folder of a finished run {condition}")
     try:
-        return WeightsFile(path if path.is_file() else path / name)
+        file = WeightsFile(path if path.is_file() else path / name)
     except MalformedError as error:
         raise RunFolderError(f"{error}: give a file that a run has written, and that you may read") from None
+    if which != "kept" and file.header.kind not in ("", which):
+        raise RunFolderError(f"{file.path} is not the {which!r} model: give the run folder")
+    return file
 
 
 def _require_places(file: WeightsFile, sources: Mapping[str, str], own: Mapping[str, Tensor]) -> None:
-    if unknown := sources.keys() - own.keys():
+    frozen = (name for name, sample in file.header.unchanged.items() if sample)
+    if unknown := {*sources, *frozen} - own.keys():
         advice = _AS_AT_JOIN
         if inner := _prefix(sources, own):
             advice = f"pass its submodule {inner!r}"
@@ -105,7 +109,7 @@ def _require_places(file: WeightsFile, sources: Mapping[str, str], own: Mapping[
         if tensor.shape != saved.shape or not torch.can_cast(saved.dtype, tensor.dtype):
             raise ConfigError(
                 f"{name!r} is {saved.dtype} {[*saved.shape]} in {file.path}, and {tensor.dtype} {[*tensor.shape]} in the "
-                f"model: {_AS_AT_JOIN}"
+                f"model: {_AS_AT_JOIN}, and run a batch through it if its buffers grow"
             )
 
 

@@ -50,6 +50,8 @@ class Header(StrictModel, extra="ignore"):
     """Of the consensus: whose weights it holds."""
     averaged: tuple[str, ...] = ()
     """The tensors that the site has trained; none if its weights are not for the consensus."""
+    also_averaged: tuple[str, ...] = ()
+    """Its complex weights and moving averages. They are apart, since 0.8.0 would drop imaginary parts."""
     start: tuple[float, ...] = ()
     """As `Start.describe` gives it."""
     marks: tuple[str, ...] = ()

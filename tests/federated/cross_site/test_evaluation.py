@@ -266,6 +266,18 @@ def test_a_test_that_reaches_the_model_by_itself_leaves_no_trace(tmp_path, habit
     assert score(model.eval())[0]["size"] == a.cells["a"]
 
 
+def test_what_a_test_stores_on_the_model_is_that_of_the_kept_weights(tmp_path):
+    def test(model):
+        model.outputs.append(size := score(model)[0]["size"].item())
+        model.last, model.is_fused = size, True
+        return score(model)
+
+    a = Member(tmp_path, "a", test=test).train()
+    a.model.outputs = []
+    end(a, Member(tmp_path, "b").train())
+    assert a.model.outputs == [a.model.last] == [a.cells["a"]] and not hasattr(a.model, "is_fused")
+
+
 def test_frozen_weights_that_the_host_had_no_room_for_are_named_with_the_file(tmp_path, monkeypatch):
     monkeypatch.setattr(restoring, "spare_bytes", lambda: 0)
     member = Member(
@@ -282,9 +294,11 @@ def test_frozen_weights_that_the_host_had_no_room_for_are_named_with_the_file(tm
         ("copy", 3, True),
         ("cast copy", 5, True),
         ("tie", 3, True),
-        ("average", 2, False),
-        ("checkpoint", 2, False),
-        ("cached", 3, False),
+        ("average", 5, False),
+        ("checkpoint", 5, False),
+        ("cached", 5, False),
+        ("cast", 3, True),
+        ("useless own model", 5, True),
     ],
 )
 def test_figures_that_are_not_of_the_given_weights_are_not_shown(
@@ -294,6 +308,10 @@ def test_figures_that_are_not_of_the_given_weights_are_not_shown(
         calls.append(habit)
         if habit == "checkpoint":
             model.load_state_dict(other.state_dict())
+        if habit == "cast":
+            model.double()
+        if habit == "useless own model" and len(calls) <= 3:
+            return score(other)
         scored = {"copy": copy.deepcopy(model), "cast copy": copy.deepcopy(model).double(), "average": other}
         figures = None if habit == "cached" else score(scored.get(habit, model))
         return ({"size": 1.0}, 8) if habit in ("tie", "cached") else figures

@@ -108,7 +108,7 @@ def test_missing_and_damaged_files_are_named(tmp_path):
         load_weights(build(), tmp_path)
 
 
-@pytest.mark.parametrize("mishap", ["diverged", "No space", "room", "memory"])
+@pytest.mark.parametrize("mishap", ["diverged", "No space", "room", "memory", "device"])
 def test_a_mishap_leaves_the_earlier_file_and_lets_the_script_go_on(tmp_path, monkeypatch, mishap):
     def fail(_tensors, path, _metadata):
         path.write_bytes(b"half")
@@ -119,6 +119,7 @@ def test_a_mishap_leaves_the_earlier_file_and_lets_the_script_go_on(tmp_path, mo
     patches = {
         "No space": (weights, "save_file", fail),
         "room": (shutil, "disk_usage", lambda _: SimpleNamespace(free=150)),
+        "device": (weights, "whole_on_host", lambda each: each.to("no device")),
         "memory": (kept, "spare_bytes", lambda: 0),
     }
     if mishap in patches:
@@ -135,3 +136,20 @@ def test_the_last_figure_is_that_of_the_file_whatever_the_script_loads_later(tmp
     site.codistiller.log(val_loss=0.3)
     site.codistiller.close()
     assert site.said(Evaluated)[-1].val_loss == 0.5 and "after finish()" in site.said(WorkerWarned)[-1].why
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bool])
+def test_a_large_mask_whose_entries_have_only_moved_is_in_the_file(tmp_path, dtype):
+    model, other = build(), build()
+    for each in (model, other):
+        each.register_buffer("mask", torch.eye(512).to(dtype))
+    site = Site(tmp_path, model).train()
+    model.mask.copy_(model.mask.flip(1))
+    site.finish()
+    assert load_weights(other, tmp_path).mask.equal(model.mask)
+
+
+def test_updates_after_the_file_are_told(tmp_path):
+    site = Site(tmp_path).train().finish().train(3.0)
+    site.codistiller.close()
+    assert "lacks the updates" in site.said(WorkerWarned)[-1].why
