@@ -198,7 +198,11 @@ class Constants:
             return False
         # Any change counts for running statistics, and where too few updates have been seen.
         earlier = [member.origin.empty.buffers, *([self._after_first] if self._updates.count > 1 else [])]
-        return any(_are_equal(member.own.buffers[name], each[name]) for each in earlier)
+        if not any(_are_equal(member.own.buffers[name], each[name]) for each in earlier):
+            return False
+        # A site whose intervals were all dropped has published no change, so its present statistics have to tell.
+        now = self._present([name]).get(name) if is_statistic else None
+        return now is None or any(now.allclose(each[name].to(now)) for each in earlier)
 
     def tell_of_frozen(self) -> None:
         """Once the model is the final one: say if other members have changed what is frozen here."""
