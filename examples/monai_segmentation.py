@@ -25,7 +25,7 @@ import p2pcodistill
 
 NUM_CLASSES = 11  # the background, and ten digits
 parser = argparse.ArgumentParser()
-parser.add_argument("--epochs", type=int, default=60)
+parser.add_argument("--epochs", type=int, default=30)
 parser.add_argument("--load", metavar="RUN_FOLDER")
 args = parser.parse_args()
 site = p2pcodistill.site()
@@ -55,9 +55,9 @@ def validate(model):
     return criterion(model(held_out["image"]), held_out["label"])
 
 
-def test(model):
-    found = one_hot(model(unseen["image"]).argmax(1, keepdim=True), NUM_CLASSES)
-    dice = compute_dice(found, one_hot(unseen["label"], NUM_CLASSES), include_background=False)
+def test(model):  # plain tensors are far quicker to score
+    found = one_hot(model(unseen["image"].as_tensor()).argmax(1, keepdim=True), NUM_CLASSES)
+    dice = compute_dice(found, one_hot(unseen["label"].as_tensor(), NUM_CLASSES), include_background=False)
     return {"dice": dice.nanmean().item()}, len(found)
 
 

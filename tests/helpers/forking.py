@@ -57,9 +57,14 @@ FORKING = {
         "tests/training/tasks/text_classification/test_stored_run.py",
         "tests/transformers/test_head.py",
     ],
+    "frameworks": ["tests/integration/test_results.py"],
 }
 """For each server, how the ids of its tests begin."""
-_IMPORTED = {"torch": [], "transformers": ["peft", "transformers.trainer", "bitsandbytes"]}
+_IMPORTED = {
+    "torch": [],
+    "transformers": ["peft", "transformers.trainer", "bitsandbytes"],
+    "frameworks": ["peft", "transformers.trainer", "bitsandbytes", "lightning", "monai"],
+}
 """What each server adds. PEFT loads bitsandbytes with its first adapter."""
 _RUNNING = "TESTS_RUNNING_FORK_SERVER_"
 """Followed by a server's name: its folder. The workers of xdist inherit these variables."""
