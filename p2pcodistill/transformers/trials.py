@@ -21,7 +21,7 @@ def on_trial(trainer: Any) -> Iterator[None]:
         stack.enter_context(_replaced(trainer.callback_handler, callbacks=[]))
         stack.enter_context(_replaced(trainer.state, log_history=[*trainer.state.log_history]))
         # The evaluators of sentence-transformers write into the model's card and into files by themselves.
-        if (card := getattr(trainer.model, "model_card_data", None)) is not None:
+        if hasattr(card := getattr(trainer.model, "model_card_data", None), "training_logs"):
             stack.enter_context(_replaced(card, eval_results_dict={}, training_logs=[]))
             for evaluator in _with_parts(getattr(trainer, "evaluator", None)):
                 stack.enter_context(_replaced(evaluator, write_csv=False, write_predictions=False))
