@@ -6,10 +6,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 from helpers import forking
 from helpers.living import survivors
-from helpers.patience import GENEROUS_S
+from helpers.patience import GENEROUS_S, processor_times
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="nothing is forked elsewhere")
 SCRIPT = """
@@ -53,3 +54,9 @@ def test_the_listed_tests_exist() -> None:
         for test in tests:
             file, _, name = test.partition("::")
             assert f"def {name}" in (Path(__file__).parents[1] / file).read_text(), test
+
+
+def test_a_wait_sees_the_work_of_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    ((variable, folder),) = forking.environment().items()
+    monkeypatch.setenv(variable, folder)
+    assert any(folder in psutil.Process(pid).cmdline() for pid in processor_times())

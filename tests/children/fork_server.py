@@ -66,6 +66,11 @@ def working_pid(pid: int) -> int:
     return pid
 
 
+def server_pids() -> list[int]:
+    """That of the server which forks for this process, if there is one."""
+    return [int(Path(os.environ[VARIABLE], "pid").read_text())] if VARIABLE in os.environ else []
+
+
 def _serve(listener: socket.socket, modules: list[str]) -> dict:
     """Answer requests until standard input closes. Only a fork returns, with its request."""
     # Python 3.12 warns of the idle pools of threads that libraries start when they are imported.
@@ -140,8 +145,8 @@ if __name__ == "__main__":
     _listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     _listener.bind(f"{sys.argv[1]}/socket")
     _listener.listen(64)
-    if (
-        os.fork()
-    ):  # the server is no descendant of the tests, which look for processes that they have left behind
+    # The server is no descendant of the tests, which look for processes that they have left behind.
+    if _pid := os.fork():
+        Path(sys.argv[1], "pid").write_text(str(_pid))
         os._exit(0)
     _run(_serve(_listener, sys.argv[2:]))

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import psutil
-from children.fork_server import working_pid
+from children.fork_server import server_pids, working_pid
 
 GENEROUS_S = 150.0
 LIMIT_S = 8 * GENEROUS_S
@@ -25,9 +25,10 @@ _BUSY_SHARE = 0.03
 def processor_times() -> dict[int, float]:
     """The processor seconds of each process that this one has started, or that works for it as a fork."""
     times = {}
-    for child in psutil.Process().children(recursive=True):
+    children = [child.pid for child in psutil.Process().children(recursive=True)]
+    for pid in children + server_pids():  # before its first fork, the server imports for them
         with contextlib.suppress(psutil.NoSuchProcess, FileNotFoundError, ValueError):
-            worker = psutil.Process(working_pid(child.pid))
+            worker = psutil.Process(working_pid(pid))
             times[worker.pid] = sum(worker.cpu_times()[:2])
     return times
 
