@@ -428,7 +428,7 @@ def reported(codistilled: float, averaged: float, teaching: list[Any], *argument
         for place in node_files(job, RUN):
             teachers = [] if job.arm.kind == "alone" else teaching
             write_events(place, teachers + events(losses[job.arm.name], batch=place.site))
-            (place.run_folder / "mine.pt").touch()
+            (place.run_folder / "kept-model.safetensors").touch()
     report(scenario, RUN, stream := io.StringIO())
     return stream.getvalue()
 
@@ -475,7 +475,7 @@ def test_the_best_way_is_named_and_programs_get_one_verdict_for_each_site() -> N
         '[codistillation]: averaging_share = "auto"',
         "--average",
         "b taught site 0",
-        "saved:   runs/latest/averaged-seed0/0/mine.pt",
+        "saved:   runs/latest/averaged-seed0/0/kept-model.safetensors",
     ):
         assert told in output
     assert "match alone" not in output, "one loss is no curve"
