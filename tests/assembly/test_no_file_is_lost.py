@@ -119,6 +119,11 @@ def test_no_draw_changes_a_model(home, monkeypatch, seed):
     assert {*answers} == {"done", "refused"}
 
 
+def in_library(code: str) -> str:
+    """The same code, as an installed package runs it."""
+    return f"exec(compile({code!r}, '/site-packages/tool.py', 'exec'), dict(os=os, __name__='tool'))"
+
+
 def play(originals, name, code, launches=()):
     site = originals.started_in / "runs" / name
     with folders.own_folder(site, originals.started_in, site.parent, originals.roots) as own:
@@ -153,8 +158,10 @@ def test_a_run_replaces_its_own_files_and_not_those_of_another(home, code):
         "open('scores.csv', 'a').write('1')",
         "open('train_log.txt', 'w').write('1')",
         "logging.basicConfig(filename='told', filemode='w'); logging.error('1')",
-        "open('.settings', 'w').write('1')",
-        "os.environ['HF_HOME'] = 'hub'; os.makedirs('hub', exist_ok=True); open('hub/main', 'w').write('1')",
+        in_library("open('.settings', 'w').write('1')"),
+        in_library(
+            "os.environ['HF_HOME'] = 'hub'; os.makedirs('hub', exist_ok=True); open('hub/main', 'w').write('1')"
+        ),
         "import filelock; filelock.FileLock('busy').acquire()",
         "folder = tempfile.mkdtemp(dir='.'); os.system(f'echo > {folder}/a.pt'); shutil.rmtree(folder)",
     ],

@@ -261,3 +261,22 @@ def test_a_large_database_is_opened_as_a_copy(project: Path) -> None:
     before = file.read_bytes()
     complaints, own, _ = run(project, "import sqlite3; sqlite3.connect('rows.db').execute('drop table rows')")
     assert not complaints and "rows.db" in own and file.read_bytes() == before
+
+
+@pytest.mark.parametrize("name", ["log_reg.json", ".lab/model.json", "best", "latest"])
+def test_what_only_resembles_a_log_or_a_cache_stays_as_does_a_link_to_a_model(
+    project: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    path = project.parent / "home" / name
+    path.parent.mkdir(parents=True)
+    if path.suffix:
+        path.write_text("{}")
+    else:
+        path.symlink_to(project.parent / "elsewhere" / ("old.ckpt" if name == "best" else ""))
+    monkeypatch.setenv("HOME", str(project.parent / "home"))
+    said, before = (
+        "Path('new').touch(); os.replace('new', Path.home() / os.environ['NAME'])",
+        path.lstat().st_ino,
+    )
+    monkeypatch.setenv("NAME", name)
+    assert "site().folder" in run(project, said)[0] and path.lstat().st_ino == before

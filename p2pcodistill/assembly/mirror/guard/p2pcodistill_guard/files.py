@@ -16,7 +16,7 @@ CACHES = {".cache", "__pycache__"}
 _WEIGHTS = re.compile(rb'PK\x03\x04.*/data\.pkl|\x80\x02\x8a\x0a|.{4}\0{4}\{"|\x89HDF|GGUF', re.DOTALL)
 """The two formats of `torch.save`, safetensors, HDF5 and GGUF."""
 _OBJECTS = re.compile(rb"\x80[\x02-\x05]|PK\x03\x04|\x93NUMPY")
-_LOG_NAME = re.compile(r"(?<![a-z])logs?(?![a-z])|\.(out|err)$", re.IGNORECASE)
+_LOG_NAME = re.compile(r"(?<![a-z])logs?([^a-z]|rank)*(\.[a-z]+)?$|\.(out|err)$", re.IGNORECASE)
 _CACHE_VARIABLE = re.compile(r"\w+_(CACHE(_DIR|_HOME)?|CONFIG_(DIR|HOME))|(HF|TORCH)_HOME|MPLCONFIGDIR")
 _AT_FDCWD, _STATX_BTIME = -100, 0x800
 _STATX = struct.Struct("=I76xqI164x")

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Literal, TypeAlias
 
 from . import callers
-from .files import MAX_COPIED_BYTES, content_of, has_changed, is_in_cache, is_log
+from .files import CACHES, MAX_COPIED_BYTES, content_of, has_changed, is_in_cache, is_log
 from .journal import LIBRARY
 from .run import Run, real
 
@@ -55,9 +55,14 @@ def before_making(run: Run, path: Path) -> None:
 
 def before_removal(run: Run, path: Path, change: Change = "remove") -> None:
     """A file or a whole folder is about to lose the name `path`."""
-    if not (run.holds(path.parent) or path.is_symlink()):
-        for file in _files_at(path):
-            _require_allowed(run, file, change)
+    if run.holds(path.parent):
+        return
+    for file in _files_at(path):
+        _require_allowed(run, file, change)
+    # A link such as `best.pt` is the name by which the user loads a model.
+    is_kept_link = path.is_symlink() and not (run.holds(path) or callers.is_caching())
+    if is_kept_link and any(is_others_model(run, file) for file in _files_at(real(path))):
+        raise GuardPermissionError(refusal(path))
 
 
 def before_move(run: Run, source: Path, target: Path) -> None:
@@ -107,7 +112,15 @@ def _is_allowed(run: Run, path: Path, change: Change) -> bool:
     if writer == LIBRARY or is_in_cache(file, run.project):
         if content == "weights":
             return callers.is_caching() or (writer == LIBRARY and run.is_new(file))
-        return content == "text" or callers.is_caching() or not callers.is_script()
+        is_scratch = content == "text" and (
+            writer is not None or is_log(file) or not CACHES.isdisjoint(file.parts)
+        )
+        return (
+            is_scratch
+            or (content, change) == ("text", "append")
+            or callers.is_caching()
+            or not callers.is_script()
+        )
     if content in ("weights", "objects"):
         return callers.is_caching() and content == "objects" and not run.is_of_project(path)
     is_of_a_run = writer is not None or has_changed(file, run.launches)
