@@ -17,7 +17,7 @@ def kept_lines(folder: Path, state: SiteState) -> Iterator[str]:
         path = Path(state.kept_model.path)
         yield from _named("The kept model is in", path, path.parent, "kept")
         if state.kept_model.has_changed:
-            yield "p2pcodistill: finish() has changed the weights; files saved before it lack that."
+            yield "p2pcodistill: finish() changed the weights; any file saved before lacks that."
     if state.consensus is not None:
         yield from _named("The consensus model is in", Path(state.consensus.path), folder, "consensus")
 

@@ -80,7 +80,7 @@ class CrossSiteStatus(CoreState):
     def tests_in_words(self) -> Iterator[str]:
         """A line for each model but those of other members, which are left to the table."""
         yield from (cross_site_news(cell) for cell in self.tested.values() if cell.kind != MEMBER)
-        yield from map(cross_site_news, filter(None, (self.kept_model, self.consensus)))
+        yield from (cross_site_news(each) for each in (self.kept_model, self.consensus) if each is not None)
 
 
 def model_in_words(kind: str, owner: str) -> str:
