@@ -6,6 +6,7 @@
   group.log          output of the ranks
   group.json         what the node told its ranks at the last launch
   group-error.txt    why a rank ended, if only the user can fix it; group-error-machine.txt: if the machine failed
+  initial-weights.frame  what training has started from, until it has finished
   job-finished       there from the end of a job's training until its node ends in order
   lock               locked (flock) while a node is running
   link               symbolic link to the private folder with the node's socket, while a node is running
@@ -42,6 +43,7 @@ from typing import IO, Any
 from p2pcodistill.core.files.atomic import sync, write_durably
 from p2pcodistill.errors import DataError, DeviceError, FolderInUseError, MachineError, RunFolderError
 
+START_FILE = "initial-weights.frame"
 ASIDE_FOLDER = "set-aside"
 BASELINE_FOLDER = "baseline"
 CONFIG_FILE = "config.json"

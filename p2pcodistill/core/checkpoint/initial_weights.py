@@ -26,6 +26,7 @@ relative to the weights, is lower unless weights hardly move."""
 MAX_AVERAGED_HIDDEN_SHARE = 0.035
 """The same if weights are averaged: what copies lack would pull all sites back to their start. With as much rounding on top,
 they hold 95%."""
+_NEAR_SHARE = 0.25
 _TOLERANCE = 1e-4
 """Processors differ in the last bits of random numbers, and frames round."""
 _LAST_MARK = 0xA5
@@ -80,7 +81,7 @@ class Start:
     def mark(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
         """`snapshot`, which also tells what it started from, and whether training has ended. Students' copies will hold
         nearly all of the change since the start, because their weights may be averaged."""
-        told = _telling_last(self.describe(), is_last)
+        told = telling_last(self.describe(), is_last)
         return replace(
             snapshot,
             tensors=snapshot.tensors
@@ -109,6 +110,19 @@ class Start:
         )
         return math.sqrt(squares / max(1, sum(map(torch.numel, tensors.values()))))
 
+    def is_near(self, state: Snapshot) -> bool:
+        """On every rank: whether the parameters of `state` have moved by a small share of their size."""
+        sizes = {name: each.numel() for name, each in state.tensors.items() if name in self._samples}
+        squares = sum(float(self._samples[name].square().mean()) * size for name, size in sizes.items())
+        return self.distance_to(state, sizes) < _NEAR_SHARE * math.sqrt(squares / max(1, sum(sizes.values())))
+
+    def is_sampled_from(self, tensor_of: Callable[[str], Tensor]) -> bool:
+        """Whether these whole tensors have the values that are known of the start."""
+        return all(
+            torch.equal(samples, _sample(Snapshot(0, {name: tensor_of(name)}, {}))[name])
+            for name, samples in self._samples.items()
+        )
+
     def state_dict(self) -> dict[str, Any]:
         """Plain tensors, for a training checkpoint."""
         return {"samples": dict(self._samples), "adopted": self._adopted, "joined": self._joined}
@@ -136,7 +150,8 @@ def tells_last(told: Tensor | None) -> bool:
     return int(told[-1:].view(torch.int32)) & 0xFF == _LAST_MARK
 
 
-def _telling_last(told: Tensor, is_last: bool) -> Tensor:
+def telling_last(told: Tensor, is_last: bool) -> Tensor:
+    """The same tensor called `START`, of which `tells_last` says this."""
     if (
         tells_last(told) == is_last or told.dtype != torch.float32 or not told.any()
     ):  # zeros have no tolerance

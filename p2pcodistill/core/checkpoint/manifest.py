@@ -13,7 +13,8 @@ received, never a re-encoding of it.
 `codec` is words with spaces between them. The first names the encoding, for people. A further word may be a `Part`;
 `stride=STEPS` if so many steps number the frames of one step of training; or `copies=STEP` if the frame only repeats what
 the origin's chain holds at that step of the same incarnation. `log=VERSIONS` marks a frame of a `log`, of which
-a peer that is too far behind is given so many versions. Words that a release does not know mean nothing.
+a peer that is too far behind is given so many versions. `start=BYTES` marks a keyframe of the origin's initial weights,
+whose footer and tail have that size. Words that a release does not know mean nothing.
 
 This module is part of the byte plane: it does not know what is inside a frame, and imports neither torch nor numpy.
 """
@@ -67,6 +68,7 @@ _NUM_FIELDS = 13
 _MAX_NAMES_BYTES = 8 * MAX_NAME_CHARS + 32
 _COPIES = re.compile(r" copies=([0-9]{1,19})(?: |$)")
 _LOG = re.compile(r" log=([1-9][0-9]{0,3})(?: |$)")
+_START = re.compile(r" start=([1-9][0-9]{0,5})(?: |$)")
 _STRIDE = re.compile(r" stride=([1-9][0-9]{0,5})(?: |$)")
 
 
@@ -97,6 +99,12 @@ def codec_words(
 def log_length_of(codec: str) -> int:
     """How many versions the tail of a log has; 0 if a frame with this `codec` is not part of one."""
     found = _LOG.search(codec)
+    return 0 if found is None else int(found[1])
+
+
+def start_footer_bytes_of(codec: str) -> int:
+    """The size of the footer and tail of a frame with initial weights; 0 for any other frame."""
+    found = _START.search(codec)
     return 0 if found is None else int(found[1])
 
 
@@ -184,6 +192,11 @@ class Manifest:
     def log_length(self) -> int:
         """See `log_length_of`."""
         return log_length_of(self.codec)
+
+    @property
+    def start_footer_bytes(self) -> int:
+        """See `start_footer_bytes_of`."""
+        return start_footer_bytes_of(self.codec)
 
     @property
     def copied(self) -> Version | None:

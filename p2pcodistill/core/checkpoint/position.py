@@ -31,11 +31,16 @@ class Position(NamedTuple):
     """The usual time between two exchanges."""
     is_last: bool
 
+    def to_tensor(self) -> Tensor:
+        """The tensor `METADATA`."""
+        return torch.tensor([*_LAYOUT.pack(_MAGIC, *self)], dtype=torch.uint8, device="cpu")
+
     def add_to(self, snapshot: Snapshot) -> Snapshot:
         """The same snapshot, which also tells this position."""
-        note = torch.tensor([*_LAYOUT.pack(_MAGIC, *self)], dtype=torch.uint8, device="cpu")
         return replace(
-            snapshot, tensors=snapshot.tensors | {METADATA: note}, buffers=snapshot.buffers | {METADATA}
+            snapshot,
+            tensors=snapshot.tensors | {METADATA: self.to_tensor()},
+            buffers=snapshot.buffers | {METADATA},
         )
 
     @classmethod

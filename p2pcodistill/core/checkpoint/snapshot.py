@@ -190,6 +190,7 @@ class Snapshot:
     format_version: int | None = None
     fits_links: bool = True
     is_draft: bool = False
+    is_last: bool = False
 
     def wait(self) -> None:
         """Wait until the tensors have their values."""

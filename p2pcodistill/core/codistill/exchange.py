@@ -15,6 +15,7 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.series.base import Series
 from p2pcodistill.core.series.teachers import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
@@ -104,6 +105,21 @@ class PacedExchange(Protocol):
 
     def links(self) -> Links:
         """Rank 0, once it has called `tell_pace`, if only with no bytes."""
+
+
+@runtime_checkable
+class StartExchange(Protocol):
+    """An exchange over which common initial weights need not travel."""
+
+    start_path: Path | None
+    """Where rank 0 keeps them; None: in memory."""
+
+    def hold_start(self, start: StartFrame | None) -> None:
+        """Rank 0: the teachers' initial weights are compared with these. The first call counts."""
+
+    def begin_with(self, start: StartFrame, *, is_awaited: bool) -> None:
+        """Rank 0, before anything is published: the first checkpoint travels as a change of `start`. If it `is_awaited`,
+        it has a single update, and students stand still for it."""
 
 
 @runtime_checkable

@@ -130,7 +130,10 @@ class Publisher:
 
     def _marked(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
         """Sites that wait begin with an exchange after one update, and stand still for its keyframes."""
-        start, snapshot = self._start, replace(snapshot, is_draft=snapshot.step == 1 and not is_last)
+        start, snapshot = (
+            self._start,
+            replace(snapshot, is_draft=snapshot.step == 1 and not is_last, is_last=is_last),
+        )
         return start.mark(snapshot, is_last=is_last) if self._tells_start else start.limit_error(snapshot)
 
     def _placed(self, snapshot: Snapshot) -> Snapshot:
@@ -258,6 +261,6 @@ class FragmentPublisher(Publisher):
             if name not in self._layout.owners
         }
         record = self._placed(self._marked(replace(state, tensors=empty), is_last=is_last)).tensors
-        skipped = self._publish_series(TeacherSeries(self._encoder, state.step, record))
+        skipped = self._publish_series(TeacherSeries(self._encoder, state.step, record, is_last=is_last))
         self._skipped_step = _NO_STEP if skipped is None else skipped
         self._own.drop(self._skipped_step)

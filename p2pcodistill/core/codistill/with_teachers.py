@@ -18,6 +18,7 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.deliveries import Deliveries
 from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
+from p2pcodistill.core.codistill.kept_start import KeptStart
 from p2pcodistill.core.codistill.master_weights import watch_optimizers
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.publishing import FragmentPublisher, Publisher
@@ -105,6 +106,13 @@ class WithTeachers(Collaboration):
         self.start = Start(bank.student.read())
         """The weights that the student began with."""
         self.start.take_over(context.ranks.broadcast)
+        self.kept_start = KeptStart(
+            bank.student,
+            self.start,
+            self._exchange,
+            context.ranks,
+            is_useful=not has_stand_in and (self._has_students or bool(names)),
+        )
         tells_start = not has_stand_in and (self._published == "trained" or mixes_weights)
         self._make_publisher(context.ranks, tells_start=tells_start)
         self._optimizers = (
@@ -249,6 +257,7 @@ class WithTeachers(Collaboration):
         if may_publish := self._may_publish(step):
             self._bank.student.check_frozen()
         if self._publisher is not None:
+            self.kept_start.before_publishing(step, is_declined=not may_publish)
             self._publisher.position = self._run_clock.position(step, is_last=is_last)
             self._publisher.publish(step, is_last=is_last, is_declined=not may_publish)
 
@@ -283,9 +292,12 @@ class WithTeachers(Collaboration):
         if has_changed:
             self.start.move_to(self._bank.student.read())
             self.start.take_over(self._ranks.broadcast)
+            self.kept_start.save()
+        self.kept_start.settle()
 
     def start_from_teacher(self, step: int, *, last_step: int) -> int | None:
         """Give the student a teacher's weights, if there are any yet. Returns the step to count on from."""
+        self.kept_start.settle()
         self.rounds.run(step)
         self.stop_vote.poll()
         expired = self.rounds.expired
@@ -336,6 +348,7 @@ class WithTeachers(Collaboration):
             for strategy in self._strategies:
                 strategy.before_last_publish(step)
         self._publisher.position = self._run_clock.position(step, is_last=is_last)
+        self.kept_start.before_publishing(step)
         self._publisher.publish_at_end(step, is_last=is_last)
         return time.perf_counter() - start_s
 
@@ -346,6 +359,7 @@ class WithTeachers(Collaboration):
     def close(self) -> None:
         """Report the teachers that this site has left far behind. Their length is known once they have finished."""
         at_end, self._at_end = self._at_end, None
+        self.kept_start.close(has_finished=at_end is not None and not self.stop_requested)
         if at_end is None or self._config.wait_s or self.stop_requested:
             return
         (step, then), behind = at_end, {}
@@ -397,6 +411,7 @@ class WithTeachers(Collaboration):
         if (start := state.get("start")) is not None and (told := state.get("told_start", {})) is not None:
             self.start.load_state_dict(start | told)
             self.has_start = True
+            self.kept_start.settle(is_resumed=True)
         if teachers:
             self.rounds.find_teachers(state["num_steps"])
         self.rounds.restart(state["num_steps"])

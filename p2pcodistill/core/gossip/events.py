@@ -62,10 +62,13 @@ class FramePublished:
 
 @dataclass(frozen=True, slots=True)
 class FetchBegun:
-    """The store is ready for the frame of a `BeginFetch`. `present` are the verified chunks that it already holds."""
+    """The store is ready for the frame of a `BeginFetch`. `present` are the verified chunks that it already holds.
+
+    If `only` some chunks are wanted, the download pauses once it has these, until this event comes again."""
 
     frame_id: str
     present: frozenset[int]
+    only: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

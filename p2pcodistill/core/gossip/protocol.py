@@ -142,7 +142,7 @@ class Gossip:
         self._ready, self._revoked = self._sessions.ready, self._sessions.revoked
         self._retired: set[str] = set()  # those of the revoked whose frames still travel
         self._withholding = Withholding(self.statements, self._ready)
-        self.pacing = Pacing(role, self._transfers.is_fetching, lambda peer: self._ready[peer].is_suspect)
+        self.pacing = Pacing(role, self._is_fetching, lambda peer: self._ready[peer].is_suspect)
         """Callers only read it."""
         is_student = frozenset(role.students)
         students = [member for member in members if member in is_student]
@@ -229,6 +229,13 @@ class Gossip:
         """The newest frame that `origin` has announced."""
         return self._announcements.newest.get(origin)
 
+    def _is_fetching(self, teacher: str) -> bool:
+        """A download that waits for ranks which have yet to start must not put off the teacher's exchanges."""
+        if not self._transfers.is_fetching(teacher):
+            return False
+        download = self._transfers.plan(teacher).download
+        return self.pacing.own is not None or download is None or not download.is_paused
+
     def _is_done(self, member: str) -> bool:
         return self._finishing.statement_of(member) is not None or member in self._revoked
 
@@ -264,8 +271,8 @@ class Gossip:
 
     def _handle(self, event: events.Event, now_s: float) -> list[Action]:
         match event:
-            case events.FetchBegun(frame_id, present):
-                self._transfers.begin(frame_id, present)
+            case events.FetchBegun(frame_id, present, only):
+                self._transfers.begin(frame_id, present, only)
             case events.FrameStored(frame_id, held):
                 download = self._transfers.downloads.get(frame_id)
                 if download is not None and download.origin == self._site:

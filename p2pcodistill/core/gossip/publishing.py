@@ -269,7 +269,8 @@ class Publishing:
             return [keyframe] if (keyframe := next(keyframes, None)) else None
         # A new keyframe would be a lossless one of the reference, whatever this chain began with.
         num_fresh_bytes = max(newest.manifest.num_fp16_bytes, self._keyframe_bytes or 0)
-        is_cheap = len(path) == 1 or sum(signed.num_bytes for signed in path) <= num_fresh_bytes
+        fetched = [signed for signed in path if not signed.manifest.start_footer_bytes]  # most have the start
+        is_cheap = len(fetched) <= 1 or sum(signed.num_bytes for signed in fetched) <= num_fresh_bytes
         return path if is_cheap else None
 
     # --- incarnations, and the end of training -----------------------------------------------------------------------

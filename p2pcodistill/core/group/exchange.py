@@ -31,6 +31,7 @@ from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
+from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.codistill.exchange import NO_VERSION, Inbox, Links
 from p2pcodistill.core.config.site import CoreSpec, LaunchSpec
 from p2pcodistill.core.distributed import preemption
@@ -52,6 +53,7 @@ from p2pcodistill.core.group.link_messages import (
     PaceTold,
     ServiceAnswer,
     ServiceRequest,
+    StartWanted,
     Stepping,
     StopRequested,
     TeachersFinished,
@@ -61,6 +63,7 @@ from p2pcodistill.core.group.link_messages import (
 )
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
+from p2pcodistill.core.runfolder import START_FILE
 from p2pcodistill.core.series.base import Series
 from p2pcodistill.core.series.teachers import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
@@ -97,6 +100,8 @@ class RankExchange:
     """The `Exchange` of one rank, real or in virtual time. Whoever connects it to a node calls `greet`, and then `obey`
     from any thread. Only rank 0 has a `sender`."""
 
+    start_path: Path | None = None
+    """See `StartExchange`."""
     folder: Path | None = None
     """See `MemberExchange`."""
 
@@ -215,6 +220,15 @@ class RankExchange:
         """See `Exchange`."""
         self._receiver.forget(teacher)
 
+    def hold_start(self, start: StartFrame | None) -> None:
+        """See `StartExchange`."""
+        self._receiver.hold_start(start)
+
+    def begin_with(self, start: StartFrame, *, is_awaited: bool) -> None:
+        """See `StartExchange`."""
+        if self._sender is not None:
+            self._sender.begin_with(start, is_awaited=is_awaited)
+
     def cut_oversized(self) -> None:
         """See `SeriesExchange`."""
         if self._sender is not None:
@@ -279,6 +293,8 @@ class RankExchange:
                 self._sender.want_keyframe()
             case CopyWanted():
                 self._receiver.copy(order)
+            case StartWanted():
+                self._receiver.guess_start(order)
             case OwnFramesRecovered():
                 self._has_recovered = True
             case RunFinished():
@@ -354,6 +370,7 @@ class GroupExchange(RankExchange):
             self._link = node.link
             self._frame_broadcast = FrameBroadcast(node.group, node.link, max_frame_bytes)
         self.folder = self._outbox
+        self.start_path = (self._outbox.parent if isinstance(node, LaunchSpec) else self._outbox) / START_FILE
         send = self._link.send if self._link else None
         receiver = FrameReceiver(
             self._outbox,

@@ -20,6 +20,7 @@ from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes, Record
 from p2pcodistill.errors import MalformedError
 
 Plain: TypeAlias = str | bytes | int | None
+GUESS = "guess"
 MAX_LINK_MESSAGE_BYTES = 12 << 20
 """Room for a welcome with the longest chains of all members of a global model."""
 
@@ -49,7 +50,7 @@ class FrameReady:
 @dataclass(frozen=True, slots=True)
 class ReferenceReady:
     """rank -> node: the ranks have written a teacher's checkpoint to the outbox as a keyframe: to replace a long chain, or
-    because of a `CopyWanted`."""
+    because of a `CopyWanted`. With the `codec` `GUESS`, it is no frame, but the answer to a `StartWanted`."""
 
     path: str
     origin: str
@@ -214,6 +215,18 @@ class LinksKnown:
     fetching: tuple[str, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class StartWanted:
+    """node -> rank, repeated until it is answered: the frame with this `step` and `footer` has initial weights of `origin`.
+    See `node.starts`. `asked_s` tells a new question from a repeated one."""
+
+    origin: str
+    incarnation: int
+    step: int
+    footer: bytes
+    asked_s: float
+
+
 _FirstRankMessage: TypeAlias = (
     Joined | FrameReady | ReferenceReady | ChainBroken | EventHappened | Stepping | Left | ServiceRequest
 )
@@ -231,7 +244,7 @@ _FirstNodeOrder: TypeAlias = (
     | OwnFramesRecovered
     | CopyWanted
 )
-NodeOrder: TypeAlias = _FirstNodeOrder | RunFinished | LinksKnown
+NodeOrder: TypeAlias = _FirstNodeOrder | RunFinished | LinksKnown | StartWanted
 """What the node sends after its welcome."""
 NodeMessage: TypeAlias = Welcome | NodeOrder
 _TYPES: tuple[type[Any], ...] = (
@@ -242,6 +255,7 @@ _TYPES: tuple[type[Any], ...] = (
     RunFinished,
     PaceTold,
     LinksKnown,
+    StartWanted,
 )
 """New types go last, since a job and its node may be of different releases."""
 _PLAIN_TYPES: dict[str, tuple[type, ...]] = {

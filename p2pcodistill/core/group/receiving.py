@@ -27,8 +27,9 @@ from p2pcodistill.core.checkpoint.follower import ChainFollower, Follower
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Schema
+from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.distributed.shards import Cut
-from p2pcodistill.core.group.link_messages import ChainBroken, CopyWanted, ReferenceReady
+from p2pcodistill.core.group.link_messages import GUESS, ChainBroken, CopyWanted, ReferenceReady, StartWanted
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
 from p2pcodistill.core.series.teachers import TeacherFollower, TeacherFragments
 from p2pcodistill.errors import (
@@ -151,6 +152,8 @@ class FrameReceiver:
         self.teacher_fragments: TeacherFragments | None = None
         """For the teachers that travel as series."""
         self._own_source = own_source or self._source
+        self._start: Future[StartFrame | None] = Future()
+        self._starts_wanted: dict[str, StartWanted] = {}
         # Only the decoding thread changes these.
         self._followers: dict[str, Follower] = {}
         self._wanted: dict[str, CopyWanted] = {}
@@ -206,6 +209,30 @@ class FrameReceiver:
             self._copy_if_due(wanted.origin)
 
         self._thread.put(note)
+
+    def hold_start(self, start: StartFrame | None) -> None:
+        """See `StartExchange`."""
+        if not self._start.done():
+            self._start.set_result(start)
+
+    def guess_start(self, wanted: StartWanted) -> None:
+        """Answer once, as soon as the site's own start is settled."""
+        if self._starts_wanted.get(wanted.origin) != wanted:
+            self._starts_wanted[wanted.origin] = wanted
+            self._start.add_done_callback(lambda _: self._thread.put(lambda: self._write_guess(wanted)))
+
+    def _write_guess(self, wanted: StartWanted) -> None:
+        origin, version = wanted.origin, (wanted.incarnation, wanted.step)
+        if self._send is None or self._thread.is_closed or self._starts_wanted[origin] != wanted:
+            return
+        path = self._outbox / f"{origin}-{wanted.incarnation}-{wanted.step}.guess"
+        with contextlib.suppress(OSError):  # the node fetches the frame once it has lost patience
+            with self._machine.create(path) as file:
+                with contextlib.suppress(RefusedError):  # that is reported when the frame is decoded
+                    if (start := self._start.result()) is not None:
+                        start.imitate(wanted.footer, file, max_bytes=self._max_frame_bytes)
+                file.write(b"\0")  # a job cannot hand over an empty file
+            self._send(ReferenceReady(str(path), origin, *version, GUESS, b"", 0))
 
     def close(self) -> None:
         """Finish what is being decoded and end the thread. Safe to call twice."""

@@ -22,6 +22,7 @@ from p2pcodistill.core.checkpoint.codec.rate import LinkBudget
 from p2pcodistill.core.checkpoint.follower import EarlierChain
 from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group.link_messages import EventHappened, FrameReady, FrameTaken
 from p2pcodistill.core.group.log_sending import LogSender
@@ -72,6 +73,7 @@ class FrameSender:
         self._earlier: EarlierChain | None = None  # until the first frame is encoded
         self._on_trial: Series | None = None  # until the node has taken that frame
         self._has_begun_again = False
+        self._start_frame: StartFrame | None = None  # until the first frame is encoded
         self._thread = machine.start_thread("p2pcodistill-send")
         self.log = LogSender(outbox, send, machine, self._thread)
         """For a site that publishes a log instead."""
@@ -80,7 +82,7 @@ class FrameSender:
         """Encode `checkpoint` as soon as the node has taken the previous frame, unless a newer one comes first. Returns
         the number of the one that is skipped, if any."""
         if isinstance(checkpoint, Snapshot):
-            checkpoint = WholeSeries(self.whole, checkpoint.step, checkpoint)
+            checkpoint = WholeSeries(self.whole, checkpoint.step, checkpoint, is_last=checkpoint.is_last)
         if self._thread.is_closed:
             return checkpoint.number
         with self._lock:
@@ -110,6 +112,15 @@ class FrameSender:
             self._earlier = None if self._has_begun_again else earlier
 
         self._thread.put(note)
+
+    def begin_with(self, start: StartFrame, *, is_awaited: bool) -> None:
+        """See `StartExchange`. Delta frames of a set coarseness could not carry many updates at once."""
+        config = self._config
+        follows = config.delta in ("adaptive", "lossless") and config.delta_budget_bytes is None
+        if config.delta != "off" and config.keyframe != "int8" and (follows or is_awaited):
+            self._start_frame = start
+            if is_awaited:
+                self._budget.begin_blind(start.num_weights)
 
     def want_keyframe(self) -> None:
         """Send a keyframe of the current reference, because a student has no other way to it."""
@@ -209,7 +220,8 @@ class FrameSender:
         self._series = series = self.whole.cut_if_oversized(self._series)
         self._encoder = series.encoder
         self._resume(series)
-        frames = self._encoder.frames(series, self._config, self._budget.num_bytes)
+        self._encoder.start, self._start_frame = self._start_frame, None
+        frames = self._encoder.frames(series, self._config, self._budget.take(is_last=series.is_last))
         if series.is_kept:
             self._kept = series
         return frames
@@ -255,7 +267,7 @@ class FrameSender:
         self._earlier, self._on_trial, self._has_begun_again = None, None, True
         self._answered.set()
         with self._lock:
-            self._waiting = self._waiting or self._kept
+            self._waiting = self._waiting or self._series or self._kept
         if self._waiting is not None:
             self._restart()
             self._encode_next()

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pcodistill.core.checkpoint.manifest import SignedManifest, Version, digest_chunk
+from p2pcodistill.core.checkpoint.store.store import AnyStore
 from p2pcodistill.core.gossip.events import FetchBegun
 from p2pcodistill.core.group.link_messages import CopyWanted, ReferenceReady
 from p2pcodistill.core.node.world import World
@@ -57,7 +58,7 @@ class Copies:
         asked = self._asked.pop((ready.origin, Version(ready.incarnation, ready.step)), None)
         if asked is None:
             return False
-        stored = await self._world.aside(self._store_matching, asked.signed, source)
+        stored = await self._world.aside(store_matching, self._world.store, asked.signed, source)
         await self._feed(FetchBegun(asked.signed.frame_id, stored.union(asked.begun.present)))
         return True
 
@@ -68,17 +69,19 @@ class Copies:
         self._given_up |= {key[0]: self._asked[key].signed.manifest.copied for key in overdue}
         return [self._asked.pop(key).begun for key in overdue]
 
-    def _store_matching(self, signed: SignedManifest, source: Path | bytes) -> frozenset[int]:
-        manifest, store, stored = signed.manifest, self._world.store, set()
-        # The download may have been abandoned, or the disk be full. Fetching the rest deals with both.
-        with (
-            contextlib.suppress(KeyError, OSError),
-            source.open("rb") if isinstance(source, Path) else io.BytesIO(source) as file,
-        ):
-            for index, digest in enumerate(manifest.chunk_digests):
-                data = file.read(length := manifest.chunk_range(index)[1])
-                if len(data) == length and digest_chunk(data) == digest:
-                    store.put_chunk(signed.frame_id, index, data)
-                    stored.add(index)
-        store.medium.discard(source)
-        return frozenset(stored)
+
+def store_matching(store: AnyStore, signed: SignedManifest, source: Path | bytes) -> frozenset[int]:
+    """Store and return the chunks of `source` that have the signed hashes, and discard it."""
+    manifest, stored = signed.manifest, set()
+    # The download may have been abandoned, or the disk be full. Fetching the rest deals with both.
+    with (
+        contextlib.suppress(KeyError, OSError),
+        source.open("rb") if isinstance(source, Path) else io.BytesIO(source) as file,
+    ):
+        for index, digest in enumerate(manifest.chunk_digests):
+            data = file.read(length := manifest.chunk_range(index)[1])
+            if len(data) == length and digest_chunk(data) == digest:
+                store.put_chunk(signed.frame_id, index, data)
+                stored.add(index)
+    store.medium.discard(source)
+    return frozenset(stored)

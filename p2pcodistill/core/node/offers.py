@@ -45,9 +45,9 @@ class Offers:
                 self._ages.hear({teacher: offer.version})
 
     def extend(self, teacher: str) -> Offer | None:
-        """Put the stored chain of `teacher` on offer; None if there is none."""
+        """Put the stored chain of `teacher` on offer; None if there is none, or if it only has initial weights."""
         chain = self._store.chain(teacher)
-        if not chain:
+        if not chain or chain[-1].signed.manifest.start_footer_bytes:
             return None
         if chain[-1].log_length:
             chain = self._needed(teacher, chain)

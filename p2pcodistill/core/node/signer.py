@@ -30,18 +30,21 @@ from p2pcodistill.core.checkpoint.log import CHECKPOINT
 from p2pcodistill.core.checkpoint.manifest import (
     DEFAULT_CHUNK_BYTES,
     MAX_CREDIBLE_INCARNATION,
+    MIN_CHUNK_BYTES,
     Manifest,
     Part,
     SignedManifest,
     Version,
     digest_chunks,
     log_length_of,
+    start_footer_bytes_of,
     verify_manifest,
 )
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.core.gossip.role import Role
-from p2pcodistill.core.group.link_messages import FrameReady, FrameTaken, ReferenceReady
+from p2pcodistill.core.group.link_messages import GUESS, FrameReady, FrameTaken, ReferenceReady
 from p2pcodistill.core.node.copies import Copies
+from p2pcodistill.core.node.starts import Starts
 from p2pcodistill.core.node.world import World
 from p2pcodistill.core.runfolder import is_full_disk
 from p2pcodistill.core.telemetry.node_events import FramePublished, Refused
@@ -77,10 +80,11 @@ class Signer:
         announce: Callable[[SignedManifest], Awaitable[None]],
         chunk_bytes: Callable[[int], int],
         copies: Copies | None = None,
+        starts: Starts | None = None,
         keep_checkpoint: Callable[[Manifest, Path | bytes], Awaitable[None]] | None = None,
     ) -> None:
         self._keep_checkpoint = keep_checkpoint
-        self._copies = copies
+        self._copies, self._starts = copies, starts
         self._role, self._world, self._store = role, world, world.store
         self._gossip_lock, self._announce, self._chunk_bytes = gossip_lock, announce, chunk_bytes
         self._waiting: deque[tuple[FrameReady | ReferenceReady, Path]] = deque()
@@ -137,6 +141,9 @@ class Signer:
         """Publish or refuse one frame, and tell rank 0 which. The one before must have been taken."""
         launch = self._launch
         try:
+            if self._starts and isinstance(ready, ReferenceReady) and ready.codec == GUESS:
+                await self._starts.take(ready, source)
+                return
             if self._copies and isinstance(ready, ReferenceReady) and await self._copies.take(ready, source):
                 return
             frame = await self._hash(ready, source)
@@ -199,6 +206,8 @@ class Signer:
             name = Path(ready.path).name
             raise MalformedError(f"the ranks announced {name}, which is not in the outbox") from None
         chunk_bytes = self._chunk_bytes(num_bytes)
+        if start_footer_bytes_of(ready.codec):  # a chunk travels if any of it differs
+            chunk_bytes = min(chunk_bytes, max(MIN_CHUNK_BYTES, num_bytes // _MAX_SMALL_CHUNKS))
         if ready.codec.startswith(CHECKPOINT):
             chunk_bytes = PIECE_BYTES
         elif Part.FRAGMENT in ready.codec.split(" "):  # the manifests of a long chain have a cap

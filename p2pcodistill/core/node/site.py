@@ -53,6 +53,7 @@ from p2pcodistill.core.node.link_meter import LinkMeter, Measurements
 from p2pcodistill.core.node.offers import Offers
 from p2pcodistill.core.node.service import Service
 from p2pcodistill.core.node.signer import Signer
+from p2pcodistill.core.node.starts import Starts
 from p2pcodistill.core.node.uploads import Uploads
 from p2pcodistill.core.node.world import Work, World
 from p2pcodistill.core.runfolder import FULL_DISK, is_full_disk
@@ -143,6 +144,7 @@ class Site:
         )
         self.measurements = Measurements(world, self._links)
         self._copies = Copies(world, self.feed)
+        self._starts = Starts(world, self.feed)
         self.signer = Signer(
             role,
             world,
@@ -150,6 +152,7 @@ class Site:
             announce=self._announce,
             chunk_bytes=self._chunk_bytes,
             copies=self._copies,
+            starts=self._starts,
             keep_checkpoint=self._keep_checkpoint,
         )
         self._finished_teachers: tuple[str, ...] = ()
@@ -218,6 +221,8 @@ class Site:
             if (rate_bytes_per_s := self.measurements.tick(now_s)) is not None:
                 await self.world.ranks.send(LinksMeasured(rate_bytes_per_s))
             finished = self.gossip.finished_teachers
+            for begun in await self._starts.tick(finished):
+                await self.feed_locked(begun)
             if finished or self._finished_teachers:
                 self._finished_teachers = finished
                 await self.world.ranks.send(TeachersFinished(finished))
@@ -361,6 +366,7 @@ class Site:
                 if signed.part is not Part.FRAGMENT and (offer := self.offers.extend(signed.manifest.origin)):
                     await world.ranks.send(FrameOffered(offer))
             case gossip.AbandonFrame(frame_id):
+                self._starts.abandon(frame_id)
                 await world.aside(store.abandon, frame_id)  # it may wait for the disk
             case gossip.PinSchema(origin, schema_hash):
                 await world.aside(store.pin_schema, origin, schema_hash)
@@ -408,11 +414,15 @@ class Site:
             if isinstance(action, gossip.StoreChunk):
                 store.put_chunk(frame_id, action.index, action.data)
                 self._flush_store(frame_id, len(action.data))
+                await self._starts.note_chunk(frame_id)
                 return []
             if isinstance(action, gossip.BeginFetch):
                 self._require_room(action.signed.manifest.origin)
                 begun = gossip.FetchBegun(frame_id, await aside(store.begin, action.signed))
-                is_read = self.offers.has(action.signed.manifest.origin)
+                manifest = action.signed.manifest
+                if manifest.start_footer_bytes and manifest.origin in self.role.teachers:
+                    return [await self._starts.begin(action.signed, begun)]
+                is_read = self.offers.has(manifest.origin)
                 return [] if is_read and await self._copies.ask(action.signed, begun) else [begun]
             with contextlib.suppress(ValueError):  # a chunk is missing, for which there was no room
                 stored = await aside(store.complete, frame_id)
@@ -468,6 +478,8 @@ class Site:
             newest = self.gossip.newest_of(event.origin)
             stride, part = (1, Part.WHOLE) if newest is None else (newest.manifest.stride, newest.part)
             self.world.report(event if stride == 1 else replace(event, step=event.step // stride))
+            if newest is not None and newest.manifest.start_footer_bytes:
+                return  # the ranks will not be offered it
             if known := self.offers.hear(event.origin, Version(event.incarnation, event.step), stride, part):
                 await self.world.ranks.send(known)
             return

@@ -12,7 +12,7 @@ import functools
 import io
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, BinaryIO, ClassVar, Generic, TypeAlias, TypeVar
 
 import torch
@@ -25,6 +25,7 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import EarlierChain, Follower
 from p2pcodistill.core.checkpoint.manifest import Part, Version, codec_words
 from p2pcodistill.core.checkpoint.snapshot import START, Snapshot
+from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.rpc import RankRpc
@@ -57,6 +58,8 @@ class Series:
 
     encoder: ChainEncoder[Any]
     number: int
+    is_last: bool = field(default=False, kw_only=True)
+    """Whether a teacher's training ends with it."""
     is_kept: ClassVar[bool] = True
     """Whether the sender keeps it, to publish it again for a node that has lost its frames."""
 
@@ -88,6 +91,8 @@ class ChainEncoder(ABC, Generic[S]):
 
     stride = 1
     """See `Manifest.stride`."""
+    start: StartFrame | None = None
+    """What a teacher's chain begins with, if the next series is its first."""
 
     def last_step(self, number: int) -> int:
         """The step of the frame that ends the version with this `number`."""

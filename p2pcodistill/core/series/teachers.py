@@ -31,6 +31,7 @@ from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.core.checkpoint.fragments import cut_teacher, is_always_cut, owners_of
 from p2pcodistill.core.checkpoint.snapshot import METADATA, Schema, Snapshot, dtype_name
+from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.rpc import RankRpc
@@ -156,21 +157,34 @@ class OwnFragments:
 
     def encode(self, step: int, index: int, frame_step: int, limit_bytes: int | None) -> Encoded:
         """The next frame of a fragment. `limit_bytes` is for all fragments together."""
-        layout, encoder, held = self._layout, self._encoders[index], self._snapshots[step]
+        layout, encoder, snapshot = (
+            self._layout,
+            self._encoders[index],
+            self._fragment(step, index, frame_step),
+        )
+        if limit_bytes is not None:
+            encoder.limit(math.ceil(limit_bytes * layout.sizes[index] / sum(layout.sizes)))
+        with self._stream.beside_training(snapshot.tensors):
+            return into_bytes(functools.partial(encoder.encode, snapshot))
+
+    def encode_start(self, step: int, index: int, start: bytes) -> Encoded:
+        """Before that: the keyframe of a fragment's `start`, which is a `StartFrame.part`."""
+        encoder, first = self._encoders[index], self._fragment(step, index, index)
+        with self._stream.beside_training(first.tensors):
+            return into_bytes(functools.partial(encoder.encode_start, first, index, StartFrame(start).before))
+
+    def _fragment(self, step: int, index: int, frame_step: int) -> Snapshot:
+        layout, held = self._layout, self._snapshots[step]
         tensors = {name: held.tensors[name] for name in layout.fragments[index]}
         snapshot = Snapshot(step, tensors, dict(layout.schema_of(index).aliases), self._buffers)
         limited = held if self._limit_error is None else self._limit_error(snapshot)
-        snapshot = replace(
+        return replace(
             snapshot,
             step=frame_step,
             tolerances=limited.tolerances,
             is_draft=limited.is_draft,
             format_version=RAW_CODES_VERSION,  # whoever reads series also reads this version
         )
-        if limit_bytes is not None:
-            encoder.limit(math.ceil(limit_bytes * layout.sizes[index] / sum(layout.sizes)))
-        with self._stream.beside_training(tensors):
-            return into_bytes(functools.partial(encoder.encode, snapshot))
 
     def copy(self, index: int, step: int) -> Encoded:
         """See `copy_of`."""
@@ -228,6 +242,8 @@ class TeacherEncoder(FragmentEncoder["TeacherSeries"]):
             rpc.each(own.restart, config)
             chain.restart()
             self._record = FrameEncoder(config)
+            if self.start is not None:
+                yield from self._encode_start(self.start, series, self._record)
         elif chain.is_long:
             yield from self.copy()
         yield from chain.fragments(
@@ -241,6 +257,20 @@ class TeacherEncoder(FragmentEncoder["TeacherSeries"]):
         rpc.each(own.drop, step)
         self._sent_step = step
         yield chain.record(encoded, self._num_fp16_bytes)
+
+    def _encode_start(
+        self, start: StartFrame, first: TeacherSeries, encoder: FrameEncoder
+    ) -> Iterator[Encoded]:
+        """The version with the number 0. Rank 0 hands out one fragment at a time."""
+        own, chain = self._own, self.chain
+        for i, names in enumerate(self._layout.fragments):
+            yield from chain.fragments(
+                {i: functools.partial(own.encode_start, first.number, i, start.part(names))}
+            )
+        tensors = {name: start.before(name, tensor) for name, tensor in first.record.items()}
+        record = record_of(chain.record_step(0), tensors, self._rpc.each(own.checksums))
+        write = functools.partial(encoder.encode_start, record, record.step, lambda _name, tensor: tensor)
+        yield chain.record(into_bytes(write), self._num_fp16_bytes)
 
     def copy(self) -> Iterator[Encoded]:
         """See `FragmentEncoder`."""
@@ -283,7 +313,7 @@ class SnapshotCutter:
         record = {
             name: each.cpu() for name, each in snapshot.tensors.items() if name not in self._layout.owners
         }
-        return TeacherSeries(self._encoder, snapshot.step, record)
+        return TeacherSeries(self._encoder, snapshot.step, record, is_last=snapshot.is_last)
 
 
 # --- receiving -------------------------------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from p2pcodistill.core.checkpoint.follower import EarlierChain
 from p2pcodistill.core.checkpoint.fragments import max_whole_bytes
 from p2pcodistill.core.checkpoint.manifest import codec_words
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.series.base import ChainEncoder, PendingFrame, Series
 from p2pcodistill.core.series.teachers import SnapshotCutter
@@ -74,6 +75,8 @@ class SnapshotEncoder(ChainEncoder[WholeSeries]):
         """See `ChainEncoder`."""
         if limit_bytes is not None:
             self._encoder.limit(limit_bytes if series.snapshot.fits_links else None)
+        if self.start is not None:
+            yield PendingFrame(0, functools.partial(self._write_start, self.start, series.snapshot))
         yield PendingFrame(series.step, functools.partial(self._write_snapshot, series.snapshot))
 
     def restart(self) -> None:
@@ -109,6 +112,10 @@ class SnapshotEncoder(ChainEncoder[WholeSeries]):
         if self._encoder.num_deltas >= MAX_PASSED_ON_DELTAS + _SPARE_DELTAS:
             self.restart()
         return None
+
+    def _write_start(self, start: StartFrame, first: Snapshot, sink: BinaryIO) -> EncodedFrame:
+        with self._stream.beside_training(first.tensors):
+            return self._encoder.encode_start(first, 0, start.before, sink)
 
     def _write_snapshot(self, snapshot: Snapshot, sink: BinaryIO) -> EncodedFrame:
         with self._stream.beside_training(snapshot.tensors):

@@ -27,6 +27,7 @@ from p2pcodistill.core.group.link_messages import (
     PaceTold,
     ReferenceReady,
     ServiceRequest,
+    StartWanted,
     VersionKnown,
 )
 from p2pcodistill.core.node.site import TICK_S, Site
@@ -247,7 +248,9 @@ class VirtualNode:
 
     async def send(self, message: NodeOrder) -> None:
         """See `world.RankZero`."""
-        if isinstance(message, KeyframeWanted | CopyWanted):  # the ranks answer once the node is free
+        if isinstance(
+            message, KeyframeWanted | CopyWanted | StartWanted
+        ):  # the ranks answer once the node is free
             self._clock.call_later(0.0, self._order, message, self.num_starts)
         else:
             self.ranks.obey(message)

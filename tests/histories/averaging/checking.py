@@ -42,6 +42,7 @@ def notes(play: Play) -> set[str]:
     found |= {"gave up" for event in events if event.name == "wait-ended" and event.given_up}
     found |= {"inherited as a latecomer" for each in play.launches if each.training and each.first_mark}
     found |= {"second training" for launch in play.launches if launch.training}
+    found |= {f"large starts: {len({*play.history.bodies})}" for _ in play.history.bodies}
     found |= {"thin link" for _ in play.history.thin} | {"member of 0.7.0" for _ in play.history.unpaced}
     return found | {"refused" for _ in play.errors} | {"member of 0.6.0" for _ in play.history.old}
 
@@ -50,6 +51,9 @@ def _weights(play: Play, launch: Launch) -> _Failures:
     # The manual states this limit: a site of which a peer knows nothing learns from it, as a latecomer does.
     if launch.training and launch.first_mark > 0 and launch.site not in play.strangers:
         yield "crossed", f"holds {launch.first_mark:.2g} updates of the first training"
+    for _, event in launch.events:
+        if event.name == "teacher-refused" or (event.name == "teacher-swapped" and not event.teacher_step):
+            yield "start", f"has been offered a wrong or an untrained model: {event}"
     if launch.num_untold_moves:
         yield "untold", f"has had its weights changed {launch.num_untold_moves} times without an event"
     for checkpoint, count in Counter(launch.counted).items():

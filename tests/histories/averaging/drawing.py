@@ -56,6 +56,8 @@ class History(NamedTuple):
     frame_s: float = 0.0
     unpaced: str = ""
     """The member that neither tells its pace nor sends receipts, as in 0.7.0. It waits for checkpoints."""
+    bodies: tuple[int, ...] = ()
+    """For each site, the seed of a large frozen tensor, with which chains begin at step 0. Thin links could not carry it."""
 
     @property
     def names(self) -> str:
@@ -87,7 +89,7 @@ def draw(seed: int) -> History:
         for name in names
         if name != old and rng.random() < 0.7
     ]
-    return History(
+    history = History(
         sites,
         tuple(sorted(faults, key=lambda fault: fault.at)),
         graph=rng.choice(_GRAPHS[len(names)]),
@@ -102,6 +104,9 @@ def draw(seed: int) -> History:
         frame_s=rng.choice([0.3, 0.6, 1.2]),
         unpaced=rng.choice(names) if rng.random() < 0.25 else "",
     )
+    if history.thin or rng.random() < 0.5:
+        return history
+    return history._replace(bodies=tuple(rng.choice([0, 0, 0, 1, 2]) for _ in names))
 
 
 def _ratios(rng: random.Random, number: int) -> list[float]:

@@ -21,6 +21,7 @@ from histories.injecting import Injector, without_needless_work
 
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.position import Pace
+from p2pcodistill.core.codistill.kept_start import MIN_WEIGHTS
 from p2pcodistill.core.gossip.messages import PACING_VERSION, Terms
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import SecondTrainingError, UserError
@@ -37,7 +38,16 @@ _INPUTS, _TARGETS = torch.eye(3), torch.arange(3)
 _TAKING = ("weights-averaged", "weights-adopted")
 _LINKING = ("peer-connected", "peer-disconnected")
 _NEWS = ("version-announced", "teacher-swapped")
-_TOLD = (*_TAKING, *_LINKING, *_NEWS, "teachers-awaited", "wait-ended", "final-mean-tried", "worker-warned")
+_TOLD = (
+    "teacher-refused",
+    *_TAKING,
+    *_LINKING,
+    *_NEWS,
+    "teachers-awaited",
+    "wait-ended",
+    "final-mean-tried",
+    "worker-warned",
+)
 
 
 class Hold(NamedTuple):
@@ -78,6 +88,14 @@ def _make_model(seed: int) -> torch.nn.Linear:
     return model
 
 
+@functools.cache
+def _body(seed: int) -> torch.Tensor:
+    """Exact in fp16. Seeds differ in a single number, which no sample of the start shows."""
+    body = torch.randn(MIN_WEIGHTS, generator=torch.Generator().manual_seed(0)).half().float()
+    body[20_001] = seed
+    return body
+
+
 class _Script:
     """It makes noisy steps towards an optimum of its own, so a mean is sometimes better and sometimes worse."""
 
@@ -89,6 +107,10 @@ class _Script:
         self._optimum = (2 * np.eye(3) + 0.2 * self._rng.normal(size=(3, 3))).astype(np.float32)
         self._model = _make_model(number * play.history.has_own_seeds)
         self._weight, self._marks = (each.detach().numpy() for each in self._model.parameters())
+        if play.history.bodies:
+            self._model.body = torch.nn.Parameter(
+                _body(play.history.bodies[number]).clone(), requires_grad=False
+            )
         is_old = launch.site == play.history.old
         self._site = join(
             self._model, validate=self._validate, weight=1, num_steps=None if is_old else self._plan.num_steps

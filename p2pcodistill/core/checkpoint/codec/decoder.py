@@ -206,6 +206,14 @@ def _decode_keyframe(view: memoryview, header: FrameHeader, threads: Threads) ->
     return Reference(header.step, tensors, dtypes, header.aliases, checksum)
 
 
+def decode_tensor(entry: TensorEntry, pieces: Sequence[memoryview]) -> Tensor:
+    """One tensor of a keyframe, without the frame's checksum. Raises RefusedError."""
+    tensor = empty_tensor(entry.shape, entry.wire_dtype)
+    for _, fill in _filling_jobs(entry, pieces, tensor):
+        fill()
+    return tensor
+
+
 def _filling_jobs(entry: TensorEntry, pieces: Sequence[memoryview], tensor: Tensor) -> Iterator[Job[int]]:
     """The jobs that fill a new tensor and check it. Their results add up to its checksum."""
     num_pieces, size = (

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import BinaryIO
 
@@ -65,7 +65,7 @@ from p2pcodistill.core.checkpoint.codec.scan import (
     scan_each,
 )
 from p2pcodistill.core.checkpoint.codec.threads import Threads
-from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.snapshot import DRAFT_ROUNDING, Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 
 _KEYFRAME_DTYPES = {
@@ -74,6 +74,7 @@ _KEYFRAME_DTYPES = {
     "fp32": torch.float32,
     "int8": torch.float16,
 }
+_DRAFT_STEPS = 100
 _LARGEST_CODED = 1e15  # squares of larger numbers exceed the range of fp32
 _LARGEST = {dtype: float(torch.finfo(dtype).max) for dtype in CODABLE_DTYPES}
 
@@ -188,6 +189,36 @@ class FrameEncoder:
             self._reference = reference
             self._num_delta_bytes += frame.num_bytes
             self.num_deltas += 1
+        return frame
+
+    def encode_start(
+        self, first: Snapshot, step: int, before: Callable[[str, Tensor], Tensor], sink: BinaryIO
+    ) -> EncodedFrame:
+        """Begin a chain with what each tensor of its `first` snapshot was `before` training, in the precision that this
+        snapshot needs. Raises like `encode`."""
+        first.wait()
+        self._reference, tensors = None, {}
+        require_finite(first.tensors)
+        for name, tensor in first.tensors.items():
+            start = before(name, tensor)
+            largest = largest_magnitude(name, start)
+            dtype = self._choose_wire_dtype(first, name, largest)
+            may_round = (
+                first.is_draft and self._config.keyframe != "fp32" and largest <= _LARGEST[torch.float16]
+            )
+            if (
+                may_round
+                and dtype == torch.float32
+                and is_codable(first, name)
+                and _outgrows_draft(start, tensor)
+            ):
+                start = start.half()
+            tensors[name] = empty_tensor(tensor.shape, dtype, tensor.device).copy_(start.to(dtype))
+        dtypes = {name: tensor.dtype for name, tensor in first.tensors.items()}
+        reference = Reference(step, tensors, dtypes, first.aliases, checksum_tensors(tensors.values()))
+        frame = encode_reference_keyframe(reference, sink, is_start=True)
+        self._reference = reference
+        self._begin_chain(frame)
         return frame
 
     def encode_keyframe_of_reference(self, sink: BinaryIO, step: int | None = None) -> EncodedFrame | None:
@@ -464,15 +495,27 @@ def _is_too_coarse(snapshot: Snapshot, name: str, dtype: torch.dtype) -> bool:
     return rounding_rms > tolerance
 
 
-def encode_reference_keyframe(reference: Reference, sink: BinaryIO) -> EncodedFrame:
+def _outgrows_draft(start: Tensor, tensor: Tensor) -> bool:
+    """Whether `_DRAFT_STEPS` updates like the first would move most weights further than a draft rounds them. Otherwise,
+    as with the rare words of an embedding, later frames would carry more rounding than learning."""
+    places = sample_places(start.numel(), MIN_SAMPLES)
+    old, new = (each.view(-1)[places.to(each.device)].cpu() for each in (start, tensor))
+    return bool((_DRAFT_STEPS * (new - old).abs() > DRAFT_ROUNDING * old.abs()).float().mean() > 0.5)
+
+
+def encode_reference_keyframe(
+    reference: Reference, sink: BinaryIO, *, is_start: bool = False
+) -> EncodedFrame:
     """Write a reference as a keyframe, bit for bit."""
     writer = FrameWriter(sink)
     entries = [_entry(name, reference.dtypes[name], wire, EXACT) for name, wire in reference.tensors.items()]
     write_entries(
         writer, entries, [*map(exact_jobs, reference.tensors.values())], _threads_for(reference.tensors)
     )
+    num_body_bytes = writer.num_bytes
     writer.finish(reference.step, None, reference.checksum, reference.aliases)
-    return _describe(writer, reference, None, "reference+blosc2")
+    word = f" start={writer.num_bytes - num_body_bytes}" if is_start else ""
+    return _describe(writer, reference, None, f"reference+blosc2{word}")
 
 
 def is_codable(snapshot: Snapshot, name: str) -> bool:

@@ -142,21 +142,27 @@ def read_header(frame: memoryview, *, max_bytes: int) -> FrameHeader:
             f"a frame has format version {version}; this version of p2pcodistill reads {FORMAT_VERSION} and "
             f"{RAW_CODES_VERSION}"
         )
-    num_footer_bytes, magic = _TAIL.unpack_from(frame, len(frame) - _TAIL.size)
+    header = read_footer(frame[_HEAD.size :], max_bytes=max_bytes)
+    num_footer_bytes, _ = _TAIL.unpack(frame[-_TAIL.size :])
+    num_body_bytes = len(frame) - _HEAD.size - _TAIL.size - num_footer_bytes
+    if num_body_bytes != sum(entry.num_wire_bytes for entry in header.entries):
+        raise MalformedError("a frame's body is not as long as its footer says")
+    return replace(header, version=version)
+
+
+def read_footer(end: memoryview, *, max_bytes: int) -> FrameHeader:
+    """Like `read_header`, from the `end` of a frame alone."""
+    num_footer_bytes, magic = _TAIL.unpack(end[-_TAIL.size :]) if len(end) >= _TAIL.size else (0, b"")
     if magic != MAGIC:
         raise MalformedError("a frame is cut off")
     if num_footer_bytes > MAX_FOOTER_BYTES:
         raise OversizedError(
             f"a frame's footer of {num_footer_bytes} bytes is over the cap of {MAX_FOOTER_BYTES}"
         )
-    num_body_bytes = len(frame) - _HEAD.size - _TAIL.size - num_footer_bytes
-    if num_body_bytes < 0:
+    if num_footer_bytes > len(end) - _TAIL.size:
         raise MalformedError("a frame's footer is longer than the frame")
-    footer = bytes(frame[len(frame) - _TAIL.size - num_footer_bytes : len(frame) - _TAIL.size])
-    header = _parse_footer(_decompress_footer(footer), max_bytes=max_bytes)
-    if num_body_bytes != sum(entry.num_wire_bytes for entry in header.entries):
-        raise MalformedError("a frame's body is not as long as its footer says")
-    return replace(header, version=version)
+    footer = bytes(end[-_TAIL.size - num_footer_bytes : -_TAIL.size])
+    return _parse_footer(_decompress_footer(footer), max_bytes=max_bytes)
 
 
 def read_pieces(frame: memoryview, header: FrameHeader) -> Iterator[tuple[Bundle, list[memoryview]]]:

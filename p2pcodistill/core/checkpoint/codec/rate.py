@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import math
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -40,6 +41,9 @@ _MIN_INTERVAL_S = 1.0
 _LINK_SHARE = 0.8
 """The share of the links' capacity for delta frames. The rest is for control messages, and for keyframes to students that
 have fallen behind."""
+_NUM_BLIND_FRAMES = 4
+"""So many frames after a start stay small while the links' rate is unknown. A fast link may never show its rate."""
+_MIN_BLIND_BYTES, _MAX_AWAITED_BYTES = 1 << 16, 1 << 20
 
 
 class LinkBudget:
@@ -52,6 +56,24 @@ class LinkBudget:
         """If snapshots wait for the links: the seconds that a frame may take, and the bytes that it may have in any case."""
         self._published_s: float | None = None
         self._intervals_s: list[float] = []
+        self._blind_bytes: list[int] = []
+
+    def begin_blind(self, num_weights: int) -> None:
+        """No keyframe will measure the links, so the next frames get half a bit a weight. Sites stand still for the
+        first, which has a single update."""
+        num_bytes = max(num_weights // 16, _MIN_BLIND_BYTES)
+        self._blind_bytes = [
+            min(num_bytes, _MAX_AWAITED_BYTES),
+            *[num_bytes] * (_NUM_BLIND_FRAMES - 1),
+            sys.maxsize,
+        ]
+
+    def take(self, *, is_last: bool) -> int | None:
+        """The budget for the next frame; None leaves it as it was. No later frame makes up for the last of training."""
+        blind_bytes = self._blind_bytes.pop(0) if self._blind_bytes else None
+        if (num_bytes := self.num_bytes) is not None or blind_bytes is None:
+            return num_bytes
+        return sys.maxsize if is_last else blind_bytes
 
     def publish(self, now_s: float) -> None:
         """Note that a snapshot has been handed over."""

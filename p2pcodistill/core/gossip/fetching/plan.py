@@ -116,6 +116,8 @@ class Download:
     """The chunks that have arrived."""
     wanted: int = 0
     """The chunks that have neither arrived nor are under way."""
+    only: int = 0
+    """The chunks after which it pauses, if any."""
     asked_of: dict[int, str] = field(default_factory=dict)
     """The chunks that are under way, and which peer each was last asked of."""
     late_of: dict[str, None] = field(default_factory=dict)
@@ -141,12 +143,18 @@ class Download:
         """Whether any chunk has arrived or is under way."""
         return bool(self.held or self.asked_of)
 
-    def begin(self, present: Collection[int]) -> None:
+    @property
+    def is_paused(self) -> bool:
+        """Whether it has to `begin` again."""
+        return bool(self.only) and not self.only & ~self.held
+
+    def begin(self, present: Collection[int], only: Collection[int] = ()) -> None:
         """The store is ready, and already holds the chunks `present`."""
-        self.is_begun = True
+        self.only = sum(1 << index for index in only)
         for index in present:
             self.held |= 1 << index
-        self.wanted = self.all_chunks & ~self.held
+        self.wanted = (self.only or self.all_chunks) & ~self.held
+        self.is_begun = not self.is_paused
 
     def held_by(self, peers: Collection[str]) -> int:
         """The chunks that any of these sources holds."""
@@ -199,6 +207,7 @@ class Download:
         self.held |= 1 << chunk.index
         self.wanted &= ~(1 << chunk.index)
         self.asked_of.pop(chunk.index, None)
+        self.is_begun = not self.is_paused
         return True
 
 

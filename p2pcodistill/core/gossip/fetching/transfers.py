@@ -305,11 +305,11 @@ class Transfers:
 
     # --- downloads ---------------------------------------------------------------------------------------------------
 
-    def begin(self, frame_id: str, present: Collection[int]) -> None:
-        """The store is ready for a frame, and already holds the chunks `present` of it."""
+    def begin(self, frame_id: str, present: Collection[int], only: Collection[int] = ()) -> None:
+        """The store is ready for a frame, and already holds the chunks `present` of it. See `FetchBegun`."""
         download = self.downloads.get(frame_id)
         if download is not None and not download.is_begun:
-            download.begin(present)
+            download.begin(present, only)
             self._detour(download.origin).begin(download)
             self._unreviewed[download.origin] = None
             self._moved[download.origin] = None

@@ -19,7 +19,7 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.telemetry import training_events
 from p2pcodistill.federated.sums.asking import SumAnswered, SumAsked
 
-OF_VERSION_8 = [
+OF_VERSION_9 = [
     "Attach version token host pid num_ranks",
     "TurnedAway why",
     "Attached spec",
@@ -53,6 +53,7 @@ OF_VERSION_8 = [
     "RunFinished why new_run is_complete refused_step",
     "PaceTold data",
     "LinksKnown paces students lacking fetching",
+    "StartWanted origin incarnation step footer asked_s",
 ]
 
 
@@ -64,7 +65,7 @@ def test_other_messages_need_another_version():
         " ".join([kind.__name__, *(field.name for field in dataclasses.fields(kind))])
         for kind in (carried.get(kind, kind) for kind in kinds)
     ]
-    assert (JOB_LINK_VERSION, messages) == (8, OF_VERSION_8)
+    assert (JOB_LINK_VERSION, messages) == (9, OF_VERSION_9)
 
 
 def test_other_events_of_training_need_another_version():
@@ -76,7 +77,7 @@ def test_other_events_of_training_need_another_version():
         for field in dataclasses.fields(kind)
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
-        8,
+        9,
         "7e074cccf8b3558a",
     )
 

@@ -1,0 +1,110 @@
+"""All of a site's initial weights, as an exact keyframe that never leaves the site.
+
+A chain may begin with a keyframe of these weights, so that its first checkpoint is a delta frame. A student with the same
+weights writes the bytes of that keyframe itself, and only fetches the chunks whose hashes differ: see `node.starts`.
+"""
+
+from __future__ import annotations
+
+import io
+import mmap
+from collections.abc import Iterable
+from typing import BinaryIO
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.codec.decoder import decode_tensor
+from p2pcodistill.core.checkpoint.codec.entries import EXACT, TensorEntry
+from p2pcodistill.core.checkpoint.codec.frames import FrameWriter, read_footer, read_header, read_pieces
+from p2pcodistill.core.checkpoint.codec.pieces import exact_jobs
+from p2pcodistill.core.checkpoint.codec.reference import checksum_tensors, combine_checksums
+from p2pcodistill.core.checkpoint.initial_weights import telling_last
+from p2pcodistill.core.checkpoint.manifest import MAX_COUNTER
+from p2pcodistill.core.checkpoint.position import Position
+from p2pcodistill.core.checkpoint.snapshot import METADATA, START
+from p2pcodistill.errors import OversizedError
+
+
+def write_start(tensors: Iterable[tuple[str, Tensor]], sink: BinaryIO) -> None:
+    """Write what `StartFrame` reads, with one tensor on the host at a time. Raises RefusedError and OSError."""
+    writer, checksums = FrameWriter(sink), []
+    for name, own in tensors:
+        tensor = own.cpu().contiguous()
+        for piece in _pieces_of(tensor):
+            writer.add_piece(piece)
+        writer.end_tensor(name, tensor.dtype, tensor.dtype, tensor.shape, EXACT)
+        checksums.append(checksum_tensors([tensor]))
+    writer.finish(0, None, combine_checksums(checksums), {})
+
+
+def _pieces_of(tensor: Tensor) -> list[bytes]:
+    return [piece for _, job in exact_jobs(tensor) for piece in job()]
+
+
+class StartFrame:
+    """Reads the `frame` of `write_start` one tensor at a time, on any thread. All methods raise RefusedError."""
+
+    def __init__(self, frame: bytes | mmap.mmap) -> None:
+        self._frame = frame
+        self._header = read_header(memoryview(frame), max_bytes=MAX_COUNTER)
+        bundles = read_pieces(memoryview(frame), self._header)
+        self._entries = {bundle.whole.name: (bundle.whole, pieces) for bundle, pieces in bundles}
+
+    @property
+    def num_weights(self) -> int:
+        """The numbers in all tensors."""
+        return sum(entry.num_elements for entry in self._header.entries)
+
+    def is_intact(self) -> bool:
+        """Whether the tensors have their checksum."""
+        checksums = (checksum_tensors([self.tensor(name)]) for name in self._entries)
+        return combine_checksums(checksums) == self._header.checksum
+
+    def has(self, name: str, like: Tensor | TensorEntry) -> bool:
+        """Whether there is a tensor with this name, dtype and shape."""
+        entry, _ = self._entries.get(name, (None, None))
+        return entry is not None and (entry.dtype, entry.shape) == (like.dtype, tuple(like.shape))
+
+    def tensor(self, name: str) -> Tensor:
+        """A new tensor on the host."""
+        tensor = decode_tensor(*self._entries[name])
+        if isinstance(
+            self._frame, mmap.mmap
+        ):  # or all that has been read would count as this process's memory
+            self._frame.madvise(mmap.MADV_DONTNEED)
+        return tensor
+
+    def part(self, names: Iterable[str]) -> bytes:
+        """A frame of some tensors, for the rank that owns them."""
+        write_start(((name, self.tensor(name)) for name in names), frame := io.BytesIO())
+        return frame.getvalue()
+
+    def before(self, name: str, tensor: Tensor) -> Tensor:
+        """What this `tensor` of a snapshot was at step 0. Releases up to 0.8.0 load that step like any other."""
+        if name == START:
+            return telling_last(tensor.cpu(), is_last=False)
+        if name == METADATA and (position := Position.read_from(tensor)):
+            return Position(0.0, position.interval, is_last=False).to_tensor()
+        return self.tensor(name) if self.has(name, tensor) else tensor
+
+    def imitate(self, footer: bytes, sink: BinaryIO, *, max_bytes: int) -> None:
+        """Write a guess at the keyframe that ends with this `footer`: own pieces where they have the sizes that it
+        lists, and zeros elsewhere. Only the origin's hashes tell where the guess is right."""
+        entries = read_footer(memoryview(footer), max_bytes=max_bytes).entries
+        if sum(entry.num_wire_bytes for entry in entries) > max_bytes:
+            raise OversizedError(f"a frame's pieces are over the cap of {max_bytes} bytes")
+        writer = FrameWriter(sink)
+        for entry in entries:
+            for piece in self._guess(entry):
+                writer.add_piece(piece)
+
+    def _guess(self, entry: TensorEntry) -> Iterable[bytes]:
+        if self.has(entry.name, entry):
+            tensor = self.tensor(entry.name)
+            may_be_draft = entry.wire_dtype == torch.float32
+            for dtype in (entry.wire_dtype, torch.float16) if may_be_draft else (entry.wire_dtype,):
+                pieces = _pieces_of(tensor.to(dtype).to(entry.wire_dtype))
+                if tuple(map(len, pieces)) == entry.pieces:
+                    return pieces
+        return map(bytes, entry.pieces)

@@ -1,0 +1,128 @@
+"""Rank 0 keeps the student's initial weights on its disk, so that they need not travel: see `checkpoint.start_frame`."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import logging
+import mmap
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
+from p2pcodistill.core.codistill.exchange import Exchange, StartExchange
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.shards import full_tensor
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.errors import RefusedError
+
+MIN_WEIGHTS = 1 << 16
+"""The keyframe of a smaller model has so few chunks that next to none could be spared."""
+_SPARE_MODELS = 8
+"""The disk must have room for so many. The store and the training checkpoints matter more."""
+
+_logger = logging.getLogger("p2pcodistill")
+
+
+class KeptStart:
+    """The weights of `student` of which `start` has samples, if they are of any use. All ranks make the same calls.
+
+    Until it is known whether training resumes, they lie beside the file of an earlier launch."""
+
+    def __init__(
+        self, student: ModelPart, start: Start, exchange: Exchange, ranks: Ranks, *, is_useful: bool
+    ) -> None:
+        self._student, self._start, self._ranks = student, start, ranks
+        self._exchange = exchange if isinstance(exchange, StartExchange) else None
+        is_large = sum(each.numel() for each in student.read().tensors.values()) >= MIN_WEIGHTS
+        self._is_used = is_useful and is_large and self._exchange is not None
+        self._path = (
+            self._exchange.start_path if self._exchange and self._is_used and not ranks.rank else None
+        )
+        self._has_published = False
+        self.frame: StartFrame | None = None
+        """Only rank 0 has it."""
+        self.save()
+        if not self._is_used:
+            self.settle()
+
+    def save(self) -> None:
+        """Take the student's present weights."""
+        if not self._is_used:
+            return
+        own = self._student.read().tensors
+        tensors = ((name, full_tensor(each)) for name, each in own.items())
+        self.frame = None
+        try:
+            if not self._ranks.rank:
+                self.frame = self._write(tensors, sum(each.numel() * each.itemsize for each in own.values()))
+        except (OSError, RefusedError) as error:
+            _logger.warning("the initial weights cannot be kept, so they will travel: %s", error)
+            self.close(has_finished=False)
+        for _ in tensors:  # all ranks gather all tensors
+            pass
+
+    def _write(self, tensors: Iterator[tuple[str, Tensor]], num_bytes: int) -> StartFrame:
+        if self._path is None:
+            write_start(tensors, frame := io.BytesIO())
+            return StartFrame(frame.getvalue())
+        staged = self._path.with_suffix(".new")
+        staged.unlink(missing_ok=True)  # a mapped file must not change
+        if shutil.disk_usage(staged.parent).free < _SPARE_MODELS * num_bytes:
+            raise OSError(f"that takes {_SPARE_MODELS * num_bytes:,} free bytes in {staged.parent}")
+        with staged.open("wb") as file:
+            write_start(tensors, file)
+        return _open(staged)
+
+    def settle(self, *, is_resumed: bool = False) -> None:
+        """The script has loaded what it begins with, so the node need not wait any longer with the teachers' starts."""
+        with contextlib.suppress(OSError, ValueError, RefusedError):
+            if self._path is not None and (not is_resumed or self._is_start(self.frame)):
+                self._path.with_suffix(".new").replace(self._path)
+            elif (
+                self._path is not None
+                and self._is_start(earlier := _open(self._path))
+                and earlier.is_intact()
+            ):
+                self.frame = earlier
+        self.close(has_finished=False)
+        if self._exchange is not None:
+            self._exchange.hold_start(self.frame)
+
+    def _is_start(self, frame: StartFrame | None) -> bool:
+        """It is not if the site has resumed without its file, or has adopted a neighbour's start."""
+        with contextlib.suppress(RefusedError):
+            return (
+                frame is not None
+                and all(frame.has(*each) for each in self._student.read().tensors.items())
+                and self._start.is_sampled_from(frame.tensor)
+            )
+        return False
+
+    def before_publishing(self, step: int, *, is_declined: bool = False) -> None:
+        """On the ranks that publish: let the first chain of this launch begin with the start, unless the student has left
+        that far behind. Then the change would cost much of a keyframe, on top of one for students with another start."""
+        if self._has_published or self._exchange is None or not self._is_used:
+            return
+        if self._ranks.broadcast_object(is_declined) if self._student.is_sharded else is_declined:
+            return
+        self._has_published = True
+        if step and self._start.is_near(self._student.read()) and self.frame and self._is_start(self.frame):
+            self._exchange.begin_with(self.frame, is_awaited=step == 1)
+
+    def close(self, *, has_finished: bool) -> None:
+        """Remove the files that no later launch needs. The `frame` can still be read."""
+        with contextlib.suppress(OSError):
+            if self._path is not None:
+                self._path.with_suffix(".new").unlink(missing_ok=True)
+                if has_finished:
+                    self._path.unlink()
+
+
+def _open(path: Path) -> StartFrame:
+    with path.open("rb") as file:
+        return StartFrame(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))

@@ -1,0 +1,138 @@
+"""The file with a site's initial weights, the keyframe that is made of it, and a student's guess at that keyframe."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import struct
+import zlib
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import nn
+
+from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.codec.rate import LinkBudget
+from p2pcodistill.core.checkpoint.initial_weights import Start, tells_last
+from p2pcodistill.core.checkpoint.manifest import start_footer_bytes_of
+from p2pcodistill.core.checkpoint.position import Position
+from p2pcodistill.core.checkpoint.snapshot import METADATA, START, take_snapshot
+from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
+from p2pcodistill.core.codistill.kept_start import KeptStart
+from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.errors import RefusedError
+
+MAX_BYTES = 1 << 20
+
+
+@dataclass
+class Launch:
+    """It is its own exchange."""
+
+    start_path: Path
+    moved: float = 0.0
+    resumed: Any = None
+    begun: StartFrame | None = None
+
+    def __post_init__(self) -> None:
+        torch.manual_seed(0)
+        self.model = nn.Linear(256, 256).requires_grad_(False)
+        self.model.weight += self.moved
+        part = ModelPart.of(self.model, "all")
+        self.start = Start(part.read())
+        self.kept = KeptStart(part, self.start, self, Ranks(), is_useful=True)
+        if self.resumed is not None:
+            self.start.load_state_dict(self.resumed.start.state_dict())
+        self.kept.settle(is_resumed=self.resumed is not None)
+        self.kept.before_publishing(5)
+
+    def hold_start(self, start: StartFrame | None) -> None:
+        self.held = start
+
+    def begin_with(self, start: StartFrame, *, is_awaited: bool) -> None:
+        self.begun = start
+
+
+def test_the_start_outlasts_a_restart_and_goes_at_the_end(tmp_path: Path) -> None:
+    first = Launch(path := tmp_path / "start.frame")
+    second = Launch(path, 1e-3, first)
+    assert second.held is second.begun and torch.equal(second.begun.tensor("weight"), first.model.weight)
+    assert Launch(path, 1.0, first).begun is None, "it has moved too far"
+    second.kept.close(has_finished=True)
+    assert not [*tmp_path.iterdir()]
+    assert Launch(path, 1e-3, first).begun is None and Launch(path, 0.0, first).begun is not None
+
+
+def test_a_new_training_does_not_send_the_start_of_the_last(tmp_path: Path) -> None:
+    Launch(path := tmp_path / "start.frame")
+    second = Launch(path, 1e-3)
+    assert torch.equal(second.begun.tensor("weight"), second.model.weight)
+
+
+@pytest.mark.parametrize(
+    "damage", [lambda _: b"", lambda data: data[:-9], lambda data: data[:999] + b"no" + data[1001:]]
+)
+def test_a_damaged_file_is_not_used(tmp_path: Path, damage: Any) -> None:
+    first = Launch(path := tmp_path / "start.frame")
+    path.write_bytes(damage(path.read_bytes()))
+    assert Launch(path, 1e-3, first).begun is None
+
+
+def test_training_goes_on_without_a_file(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    assert Launch(tmp_path / "missing/start.frame").held is None and "will travel" in caplog.text
+
+
+def _keyframe(moved: float, dtype: torch.dtype = torch.float32) -> tuple[StartFrame, bytes, bytes]:
+    """A start, and the body and the footer of its keyframe."""
+    torch.manual_seed(0)
+    model = nn.Linear(64, 64, dtype=dtype).requires_grad_(False)
+    write_start(model.state_dict().items(), file := io.BytesIO())
+    own, start = StartFrame(file.getvalue()), Start(take_snapshot(model, 0))
+    model.weight += moved
+    first = Position(1.0, 0.5, True).add_to(start.mark(take_snapshot(model, 1), is_last=True))
+    encoded = FrameEncoder(FramesConfig()).encode_start(
+        replace(first, is_draft=True), 0, own.before, sink := io.BytesIO()
+    )
+    size = start_footer_bytes_of(encoded.codec)
+    return own, sink.getvalue()[:-size], sink.getvalue()[-size:]
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
+@pytest.mark.parametrize("moved", [1e-8, 1e-5, 1e-2], ids=["exact", "draft", "fp16"])
+def test_a_guess_is_right_in_any_precision(moved: float, dtype: torch.dtype) -> None:
+    own, body, footer = _keyframe(moved, dtype)
+    own.imitate(footer, guess := io.BytesIO(), max_bytes=MAX_BYTES)
+    assert guess.getvalue()[:-200] == body[:-200], "all but what the origin tells of itself"
+
+
+def test_older_releases_cannot_take_the_start_for_the_last_weights() -> None:
+    _, body, footer = _keyframe(1e-3)
+    tensors = decode_frame(body + footer, None, max_bytes=MAX_BYTES).tensors
+    assert not tells_last(tensors[START]) and Position.read_from(tensors[METADATA]) == (0, 0.5, False)
+
+
+@given(st.integers(0, 200), st.binary(max_size=6), st.integers(0, 3))
+def test_any_footer_is_refused_or_gives_a_bounded_guess(place: int, junk: bytes, num_replaced: int) -> None:
+    own, _, footer = _keyframe(1e-3)
+    plain = zlib.decompress(footer[:-8])
+    packed = zlib.compress(plain[:place] + junk + plain[place + num_replaced :])
+    for end in (junk, footer[place:], packed + struct.pack("<I4s", len(packed), b"P2PF")):
+        guess = io.BytesIO()
+        with contextlib.suppress(RefusedError):
+            own.imitate(end, guess, max_bytes=MAX_BYTES)
+        assert guess.tell() <= MAX_BYTES + 8
+
+
+def test_frames_stay_small_for_a_while_unless_training_ends() -> None:
+    budget = LinkBudget()
+    budget.begin_blind(32 << 20)
+    limits = [budget.take(is_last=index == 2) >> 20 for index in range(5)]
+    assert [min(each, 999) for each in limits] == [1, 2, 999, 2, 999]
