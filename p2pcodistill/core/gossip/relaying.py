@@ -431,7 +431,7 @@ class Sharing:
             incarnation=signed.version.incarnation,
             step=signed.version.step // signed.manifest.stride,
             kind=signed.manifest.kind,
-            num_bytes=signed.num_bytes,
+            num_bytes=signed.num_bytes - download.num_spared_bytes,
             num_resent_bytes=download.num_resent_bytes,
             duration_s=now_s - download.started_s,
         )

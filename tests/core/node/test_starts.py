@@ -94,6 +94,7 @@ def fetched(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
             held = scripts[student].site.context.teachers.teachers[teacher].part.module
             for ours, theirs in zip(held.parameters(), scripts[teacher].model.parameters(), strict=True):
                 torch.testing.assert_close(ours.float(), theirs, atol=0.1, rtol=0)
+        assert sum(each.num_bytes for each in events["frame-fetched"]) <= num_bytes.total()
         return num_bytes["b"] / FP16_BYTES
 
     return run

@@ -106,6 +106,8 @@ class Download:
     is_begun: bool = False
     is_completing: bool = False
     num_resent_bytes: int = 0
+    num_spared_bytes: int = 0
+    """What the site has made itself during a pause."""
     num_of_origin: int = 0
     """How many chunks came from the origin itself."""
     leads_further: bool = False
@@ -150,6 +152,9 @@ class Download:
 
     def begin(self, present: Collection[int], only: Collection[int] = ()) -> None:
         """The store is ready, and already holds the chunks `present`."""
+        if self.is_paused:
+            made = (index for index in present if not self.held >> index & 1)
+            self.num_spared_bytes = sum(self.frame.signed.manifest.chunk_range(index)[1] for index in made)
         self.only = sum(1 << index for index in only)
         for index in present:
             self.held |= 1 << index
