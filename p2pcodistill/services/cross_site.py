@@ -1,7 +1,8 @@
 """The service by which the weights that each site has kept reach all members with `cross_site`, and no others.
 
 A member signs the hash of its file. Every site fetches each file from a peer that holds it, and then serves it in turn. The
-files travel in pieces, as the start of a global model does. They are no frames, since those are rounded.
+files travel in pieces, as the start of a global model does. If a member also offers a `change`, that is fetched first,
+and of its file only what the ranks cannot rebuild.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip import withholding
 from p2pcodistill.core.gossip.codec import send
-from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES, PieceRequests
+from p2pcodistill.core.gossip.fetching.pieces import PieceRequests
 from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece
 from p2pcodistill.core.gossip.protocol import DEFAULT_STALL_TIMEOUT_S
 from p2pcodistill.core.gossip.statements import Topic
@@ -33,11 +34,12 @@ from p2pcodistill.core.telemetry.node_events import (
 )
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import MalformedError, NoRoomError, RefusedError
-from p2pcodistill.federated.cross_site.download import FileDownload
+from p2pcodistill.federated.cross_site.download import FileDownload, read_piece
 from p2pcodistill.federated.cross_site.folder import (
     Arrivals,
     CrossSiteFolder,
     KeptFile,
+    Offer,
     read_note,
     write_note,
 )
@@ -67,6 +69,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         self._connected_s: dict[str, float] = {}
         self._without: set[str] = set()  # peers that have turned out to lack `cross_site`
         self._here: dict[str, KeptFile] = {}  # the members' files that are on the disk
+        self._changes: dict[str, KeptFile] = {}  # and their changes
         self._served: set[tuple[str, str]] = set()
         self._downloads: dict[str, FileDownload] = {}  # by peer
         self._retries: dict[tuple[str, str], tuple[float, float]] = {}  # by peer and hash: time and pause
@@ -133,7 +136,9 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         await self._compare_consensus()
         await self._fetch(now_s)
         arrivals = Arrivals(
-            hashes={name: file.hash for name, file in self._here.items()}, awaited=tuple(self._awaited(now_s))
+            hashes={name: file.hash for name, file in self._here.items()},
+            awaited=tuple(self._awaited(now_s)),
+            changes=self._to_rebuild(),
         )
         if arrivals != self._arrivals:
             await self.site.world.aside(write_note, self._folder.arrivals, arrivals)
@@ -178,12 +183,15 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
 
     def _take_offer(self, state: SiteState) -> None:
         """Kept weights are withdrawn if the site trains again, and its ranks no longer offer them."""
-        offer = read_note(self._folder.offer, KeptFile)
+        offer = read_note(self._folder.offer, Offer)
         is_training = state.state == "training" and self.site.world.ranks.is_heard
         if offer is not None:
-            self._own = self._own.model_copy(update={"kept": offer, "has_ended": False})
+            kept = KeptFile(hash=offer.hash, num_bytes=offer.num_bytes, step=offer.step)
+            self._own = self._own.model_copy(
+                update={"kept": kept, "change": offer.change, "has_ended": False}
+            )
         elif is_training or (self._config.only_tests and self.site.world.ranks.is_heard):
-            self._own = self._own.model_copy(update={"kept": None, "has_ended": False})
+            self._own = self._own.model_copy(update={"kept": None, "change": None, "has_ended": False})
 
     def _offered(self) -> dict[str, KeptFile]:
         standings = self._standings.of | {self._name: self._own}
@@ -192,6 +200,32 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
     def _find_files(self) -> None:
         offered = self._offered().items()
         self._here = {name: each for name, each in offered if self._folder.file_of(name, each.hash).exists()}
+        self._changes = {
+            name: change
+            for name, _ in offered
+            if (change := self._change_of(name)) and self._path_of(name, change).exists()
+        }
+
+    def _change_of(self, member: str) -> KeptFile | None:
+        return (self._own if member == self._name else self._standings.of.get(member, Standing())).change
+
+    def _path_of(self, member: str, file: KeptFile) -> Path:
+        return self._folder.file_of(
+            member, file.hash, "change" if file == self._change_of(member) else "safetensors"
+        )
+
+    def _may_rebuild(self, member: str, file: KeptFile) -> bool:
+        """Whether there are ranks that have a start, and have yet to try it. They do once they have offered their own."""
+        if self._config.only_tests or not self.site.world.ranks.is_heard or member in self._here:
+            return False
+        return not self._folder.file_of(member, file.hash, "json").exists()
+
+    def _to_rebuild(self) -> dict[str, tuple[str, str]]:
+        return {
+            name: (file.hash, self._changes[name].hash)
+            for name, file in self._offered().items()
+            if name in self._changes and self._may_rebuild(name, file)
+        }
 
     def _takes_part(self, peer: str) -> bool:
         """Whether `peer` has subscribed in this session. A statement alone may be from before it dropped the flag."""
@@ -209,6 +243,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         near = () if self._config.only_tests else (*state.neighbours, *self._testing)
         update: dict[str, object] = {
             "holds": tuple(sorted({file.hash for file in self._here.values()})),
+            "changes": tuple(sorted({file.hash for file in self._changes.values()})),
             "expects": tuple(name for name in near if name not in self._without),
             "consensus": state.consensus.digest if state.consensus else "",
         }
@@ -271,25 +306,23 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         return []
 
     async def _serve(self, peer: str, body_id: str, index: int) -> None:
-        member = next((name for name in self._owners(body_id) if self._may_have(peer, name)), None)
+        owners = self._owners(body_id)
+        member = next((name for name in owners if self._may_have(peer, name)), None)
         if member is None:
             return
         if (peer, body_id) not in self._served:
             self._served.add((peer, body_id))
-            await self.site.report(KeptWeightsServed(peer, member, self._here[member].num_bytes))
+            await self.site.report(KeptWeightsServed(peer, member, owners[member].num_bytes))
         self.site.uploads.serve(peer, body_id, index, self._read_piece)
 
-    def _owners(self, body_id: str) -> list[str]:
-        return [member for member, file in self._here.items() if MARK.hex() + file.hash == body_id]
+    def _owners(self, body_id: str) -> dict[str, KeptFile]:
+        held = *self._here.items(), *self._changes.items()
+        return {member: file for member, file in held if MARK.hex() + file.hash == body_id}
 
     def _read_piece(self, body_id: str, index: int) -> bytes:
-        for member in self._owners(body_id):
-            with (
-                contextlib.suppress(OSError),
-                self._folder.file_of(member, self._here[member].hash).open("rb") as file,
-            ):
-                file.seek(index * PIECE_BYTES)
-                return file.read(PIECE_BYTES)
+        for member, file in self._owners(body_id).items():
+            with contextlib.suppress(OSError):
+                return read_piece(self._path_of(member, file), index)
         return b""
 
     # --- fetching ----------------------------------------------------------------------------------------------------
@@ -298,28 +331,38 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         """Ask each idle peer for a file that it holds."""
         offered, stalled = self._offered(), self._requests.cancel_stalled(now_s)
         for peer, download in list(self._downloads.items()):
-            if peer in stalled or offered.get(download.member) != download.file:
+            if peer in stalled or download.file not in (
+                offered.get(download.member),
+                self._change_of(download.member),
+            ):
                 self._retry_later(peer, download.file)
         for member in self._lacking():
             fetched = [each.member for each in self._downloads.values()]
             if member not in offered or member in fetched or (fetched and self._config.global_model):
                 continue
-            file = offered[member]
-            holders = [
-                peer
-                for peer, standing in self._standings.of.items()
-                if file.hash in standing.holds
-                and peer not in self._downloads
-                and self._takes_part(peer)
-                and self._retries.get((peer, file.hash), (now_s, 0.0))[0] <= now_s
-            ]
-            if holders:
+            file, change = offered[member], self._change_of(member)
+            if change is not None and self._may_rebuild(member, file):
+                if member in self._changes:
+                    continue
+                file = change if self._holders(change, now_s) else file
+            if holders := [peer for peer in self._holders(file, now_s) if peer not in self._downloads]:
                 await self._begin(member if member in holders else holders[0], member, file)
+
+    def _holders(self, file: KeptFile, now_s: float) -> list[str]:
+        return [
+            peer
+            for peer, standing in self._standings.of.items()
+            if file.hash in (*standing.holds, *standing.changes)
+            and self._takes_part(peer)
+            and self._retries.get((peer, file.hash), (now_s, 0.0))[0] <= now_s
+        ]
 
     async def _begin(self, peer: str, member: str, file: KeptFile) -> None:
         try:
-            self._folder.remove_others(member, file.hash)
-            path = self._folder.file_of(member, file.hash)
+            self._folder.remove_others(member, self._offered()[member], self._change_of(member))
+            path = self._path_of(member, file)
+            if path.exists():  # the ranks have just rebuilt it
+                return
             self._downloads[peer] = FileDownload(member, file, path, self.site.world.store.room_bytes)
         except (RefusedError, OSError) as error:
             await self._refuse(peer, member, file, error)

@@ -28,7 +28,9 @@ from p2pcodistill.federated.cross_site.events import ConsensusSaved
 from p2pcodistill.federated.cross_site.folder import (
     Arrivals,
     CrossSiteFolder,
+    Guess,
     KeptFile,
+    Offer,
     read_note,
     write_note,
 )
@@ -150,6 +152,37 @@ async def test_nobody_passes_weights_on_to_a_member_that_their_owner_has_revoked
     await lima.ask(oslo, berlin)
     await run(*labs, seconds=2)
     assert len(lima.pieces) == 2 * 2
+
+
+@pytest.mark.parametrize(
+    ("rebuilt", "is_right", "num_fetched"),
+    [((0, 1, 3), True, 1), ((), True, 4), ((0, 1, 2, 3), False, 1 + 4), (None, True, 4)],
+    ids=["own-head", "other-start", "false-digests", "ranks-gone"],
+)
+async def test_after_a_change_only_the_pieces_travel_that_were_not_rebuilt(
+    labs, rebuilt, is_right, num_fetched
+):
+    berlin, tokyo, oslo, _ = labs
+    await begin(labs, offering=[])
+    berlin.offer(9)
+    change, path = berlin.kept, berlin.folder.file_of("berlin", berlin.kept.hash)
+    path.rename(path.with_suffix(".change"))
+    berlin.offer(4 * PIECE_BYTES)
+    write_note(berlin.folder.offer, Offer(**berlin.kept.model_dump(), change=change))
+    await run(*labs, seconds=12)
+    for lab in (tokyo, oslo):
+        assert read_note(lab.folder.arrivals, Arrivals).changes == {"berlin": (berlin.kept.hash, change.hash)}
+        assert len(lab.pieces) == 1 and "berlin" in lab.told[1]
+    if rebuilt is None:
+        tokyo.ranks.is_heard = False
+    else:
+        data = berlin.folder.file_of("berlin", berlin.kept.hash).read_bytes()
+        tokyo.folder.file_of("berlin", berlin.kept.hash, "guess").write_bytes(
+            data if is_right else data[::-1]
+        )
+        write_note(tokyo.folder.file_of("berlin", berlin.kept.hash, "json"), Guess(pieces=rebuilt))
+    await run(*labs, seconds=12)
+    assert tokyo.told[0] == {"berlin"} and len(tokyo.pieces) == 1 + num_fetched
 
 
 async def test_a_member_that_never_starts_is_given_up_by_all(labs):

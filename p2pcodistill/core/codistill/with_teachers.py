@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.initial_weights import Start, tells_last
 from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.deliveries import Deliveries
 from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
@@ -106,7 +107,7 @@ class WithTeachers(Collaboration):
         self.start = Start(bank.student.read())
         """The weights that the student began with."""
         self.start.take_over(context.ranks.broadcast)
-        self.kept_start = KeptStart(
+        self._kept_start = KeptStart(
             bank.student,
             self.start,
             self._exchange,
@@ -160,6 +161,11 @@ class WithTeachers(Collaboration):
             )
         if rpc.world_size > 1:
             ranks.barrier()  # rank 0 may call the others from now on
+
+    @property
+    def start_frame(self) -> StartFrame | None:
+        """See `Link`."""
+        return self._kept_start.frame
 
     @property
     def run_clock(self) -> RunClock:
@@ -257,7 +263,7 @@ class WithTeachers(Collaboration):
         if may_publish := self._may_publish(step):
             self._bank.student.check_frozen()
         if self._publisher is not None:
-            self.kept_start.before_publishing(step, is_declined=not may_publish)
+            self._kept_start.before_publishing(step, is_declined=not may_publish)
             self._publisher.position = self._run_clock.position(step, is_last=is_last)
             self._publisher.publish(step, is_last=is_last, is_declined=not may_publish)
 
@@ -292,12 +298,12 @@ class WithTeachers(Collaboration):
         if has_changed:
             self.start.move_to(self._bank.student.read())
             self.start.take_over(self._ranks.broadcast)
-            self.kept_start.save()
-        self.kept_start.settle()
+            self._kept_start.save()
+        self._kept_start.settle()
 
     def start_from_teacher(self, step: int, *, last_step: int) -> int | None:
         """Give the student a teacher's weights, if there are any yet. Returns the step to count on from."""
-        self.kept_start.settle()
+        self._kept_start.settle()
         self.rounds.run(step)
         self.stop_vote.poll()
         expired = self.rounds.expired
@@ -348,7 +354,7 @@ class WithTeachers(Collaboration):
             for strategy in self._strategies:
                 strategy.before_last_publish(step)
         self._publisher.position = self._run_clock.position(step, is_last=is_last)
-        self.kept_start.before_publishing(step)
+        self._kept_start.before_publishing(step)
         self._publisher.publish_at_end(step, is_last=is_last)
         return time.perf_counter() - start_s
 
@@ -359,7 +365,7 @@ class WithTeachers(Collaboration):
     def close(self) -> None:
         """Report the teachers that this site has left far behind. Their length is known once they have finished."""
         at_end, self._at_end = self._at_end, None
-        self.kept_start.close(has_finished=at_end is not None and not self.stop_requested)
+        self._kept_start.close(has_finished=at_end is not None and not self.stop_requested)
         if at_end is None or self._config.wait_s or self.stop_requested:
             return
         (step, then), behind = at_end, {}
@@ -411,7 +417,7 @@ class WithTeachers(Collaboration):
         if (start := state.get("start")) is not None and (told := state.get("told_start", {})) is not None:
             self.start.load_state_dict(start | told)
             self.has_start = True
-            self.kept_start.settle(is_resumed=True)
+            self._kept_start.settle(is_resumed=True)
         if teachers:
             self.rounds.find_teachers(state["num_steps"])
         self.rounds.restart(state["num_steps"])

@@ -24,6 +24,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.ranks import Ranks as Ranks
 from p2pcodistill.core.strategies.optimizers import Optimizers
@@ -57,6 +58,10 @@ class Link(Protocol):
     @property
     def start(self) -> Start:
         """The weights that the student began with."""
+
+    @property
+    def start_frame(self) -> StartFrame | None:
+        """On rank 0: all of those weights, if the site has kept them."""
 
     @property
     def run_clock(self) -> RunClock:

@@ -1,10 +1,12 @@
 """A member's kept weights on their way to this site's disk.
 
 Pieces are appended in order, so the length of the file says where to resume, with any peer and after any restart.
+Those that the ranks have rebuilt from a `change` are copied instead of fetched.
 """
 
 from __future__ import annotations
 
+import itertools
 import math
 import shutil
 from pathlib import Path
@@ -12,12 +14,19 @@ from pathlib import Path
 from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES, piece_bytes
 from p2pcodistill.errors import ChecksumError, NoRoomError, OversizedError
-from p2pcodistill.federated.cross_site.folder import KeptFile
+from p2pcodistill.federated.cross_site.folder import Guess, KeptFile, read_note
 from p2pcodistill.federated.global_model.checkpoints.download import MAX_PIECES_AHEAD
 from p2pcodistill.federated.global_model.checkpoints.store import digest_of_file
 
 _SPARE_MODELS = 4
 """Room that downloads leave on the disk: for the site's two own files, the consensus, and what its script saves."""
+
+
+def read_piece(path: Path, index: int) -> bytes:
+    """Raises OSError."""
+    with path.open("rb") as file:
+        file.seek(index * PIECE_BYTES)
+        return file.read(PIECE_BYTES)
 
 
 class FileDownload:
@@ -37,10 +46,20 @@ class FileDownload:
         self._num_pieces = math.ceil(file.num_bytes / PIECE_BYTES)
         self._num_written = min(num_held_bytes // PIECE_BYTES, self._num_pieces - 1)
         self._early: dict[int, bytes] = {}
+        self._guess = path.with_suffix(".guess")
+        guess = read_note(path.with_suffix(".json"), Guess) if self._guess.exists() else None
+        self._rebuilt = {*range(self._num_written, self._num_pieces)}.intersection(
+            guess.pieces if guess else ()
+        )
+        if not self.wanted():  # only a piece that arrives ends a download
+            self._rebuilt.remove(self._num_written)
 
     def wanted(self) -> list[int]:
         """The pieces that may be asked for now."""
-        near = range(self._num_written, self._num_pieces)[:MAX_PIECES_AHEAD]
+        lacking = (
+            index for index in range(self._num_written, self._num_pieces) if index not in self._rebuilt
+        )
+        near = itertools.islice(lacking, MAX_PIECES_AHEAD)
         return [index for index in near if index not in self._early]
 
     def put(self, index: int, data: bytes) -> bool:
@@ -50,11 +69,14 @@ class FileDownload:
         self._early[index] = data
         with self._partial.open("ab") as partial:
             partial.truncate(self._num_written * PIECE_BYTES)
-            while self._num_written in self._early:
-                partial.write(self._early.pop(self._num_written))
+            while self._num_written in self._early or self._num_written in self._rebuilt:
+                partial.write(
+                    self._early.pop(self._num_written, b"") or read_piece(self._guess, self._num_written)
+                )
                 self._num_written += 1
         if self._num_written < self._num_pieces:
             return False
+        self._guess.unlink(missing_ok=True)
         if digest_of_file(self._partial) != self.file.hash:
             self._partial.unlink()
             raise ChecksumError(f"they do not match the hash that {self.member} has signed")

@@ -11,9 +11,11 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
 
 from torch import Tensor
 
+from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.copying import copy_into
 from p2pcodistill.core.teachers.part import ModelPart
@@ -21,12 +23,15 @@ from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import MalformedError, NonFiniteError, RefusedError, SchemaMismatchError
 from p2pcodistill.federated.cross_site import events
+from p2pcodistill.federated.cross_site.change import rebuild, save_with_change
 from p2pcodistill.federated.cross_site.consensus import save_consensus, with_common_start
 from p2pcodistill.federated.cross_site.folder import (
     Arrivals,
     CrossSiteFolder,
     CrossSiteSpec,
+    Guess,
     KeptFile,
+    Offer,
     read_note,
     write_note,
 )
@@ -58,7 +63,7 @@ class CrossSite:
         self._architectures = [self._part, *unlike]
         self._folder = CrossSiteFolder(spec.run_folder)
         self.only_tests = site not in spec.members
-        offer = None if self._ranks.rank else read_note(self._folder.offer, KeptFile)
+        offer = None if self._ranks.rank else read_note(self._folder.offer, Offer)
         self._offered_step = None if offer is None else offer.step
         self._has_diverged: dict[str, bool] = {}  # by the hash of a member's file
 
@@ -77,7 +82,7 @@ class CrossSite:
 
     def _offered_digest(self, step: int) -> str | None:
         """On rank 0: that of the weights which an interrupted ending has sent after this step."""
-        offer = None if self._ranks.rank else read_note(self._folder.offer, KeptFile)
+        offer = None if self._ranks.rank else read_note(self._folder.offer, Offer)
         with contextlib.suppress(RefusedError):
             if offer is not None and offer.step == step:
                 return self._open(self._site, offer.hash).header.digest
@@ -122,15 +127,28 @@ class CrossSite:
         try:
             if not header.has_diverged:
                 weights.save(*of_whole, folder.kept)
-            weights.save(sent, header, staged := folder.path / "offered.safetensors")
-            file = KeptFile(hash=digest_of_file(staged), num_bytes=staged.stat().st_size, step=step)
-            staged.replace(folder.file_of(self._site, file.hash))
-            write_note(folder.offer, file)
+            staged, staged_change = folder.path / "offered.safetensors", folder.path / "offered.change"
+            start, change = self._context.link and self._context.link.start_frame, None
+            if start and save_with_change(
+                sent, header, start, self._part.parameters(), staged, staged_change
+            ):
+                change = self._file(staged_change, step)
+            else:
+                weights.save(sent, header, staged)
+            file = self._file(staged, step)
+            write_note(folder.offer, Offer(**file.model_dump(), change=change))
             self._offered_step = step
-            folder.remove_others(self._site, file.hash)
+            folder.remove_others(self._site, file, change)
         except OSError as error:
             self._warn(f"this site takes no part in cross_site, as it cannot save its weights: {error}")
             self._withdraw()
+
+    def _file(self, staged: Path, step: int) -> KeptFile:
+        """Put a file of this site among the members'."""
+        sync(staged)
+        file = KeptFile(hash=digest_of_file(staged), num_bytes=staged.stat().st_size, step=step)
+        staged.replace(self._folder.file_of(self._site, file.hash, staged.suffix[1:]))
+        return file
 
     def note_update(self, step: int) -> None:
         """A site that trains beyond the weights that it has offered will keep others."""
@@ -158,7 +176,7 @@ class CrossSite:
     def evaluate(self, changed: Collection[str] = (), *, expects_consensus: bool) -> Iterator[None]:
         """Yields while the members' weights are awaited. Then saves the consensus, and tests all models. Of the
         site's `changed` tensors, those are named that the consensus lacks."""
-        offer = None if self._ranks.rank else read_note(self._folder.offer, KeptFile)
+        offer = None if self._ranks.rank else read_note(self._folder.offer, Offer)
         if not (self.only_tests or self._ranks.broadcast_object(offer is not None)):
             return
         told: tuple[str, ...] = ()
@@ -166,6 +184,8 @@ class CrossSite:
             arrivals = None if self._ranks.rank else read_note(self._folder.arrivals, Arrivals)
             if arrivals and offer and arrivals.hashes.get(self._site) != offer.hash:
                 arrivals = None  # the node has yet to see the offer
+            for member, hashes in arrivals.changes.items() if arrivals else ():
+                self._rebuild(member, *hashes)
             if arrivals and arrivals.awaited != told:
                 self._context.report(events.KeptWeightsAwaited([*(told := arrivals.awaited)]))
             if self._ranks.broadcast_object(arrivals is not None and not arrivals.awaited):
@@ -192,6 +212,20 @@ class CrossSite:
                 self._score(events.MEMBER, name, files.get(name), self._architectures[places[name]])
             elif name != self._site:
                 self._tester.skip(events.MEMBER, name, reasons.get(name, _NOT_ARRIVED))
+
+    def _rebuild(self, member: str, file_hash: str, change_hash: str) -> None:
+        """Once: make what can be made of a member's change. The node fetches the rest, which is all if anything fails."""
+        path = self._folder.file_of(member, file_hash)
+        guess, note, pieces = path.with_suffix(".guess"), path.with_suffix(".json"), []
+        if note.exists():
+            return
+        with contextlib.suppress(RefusedError, OSError):
+            if start := self._context.link and self._context.link.start_frame:
+                pieces = rebuild(self._folder.file_of(member, change_hash, "change"), start, guess)
+                if digest_of_file(guess) == file_hash:
+                    guess.replace(path)
+        with contextlib.suppress(OSError):
+            write_note(note, Guess(pieces=tuple(pieces)))
 
     def _sort(self, hashes: dict[str, str]) -> tuple[dict[str, WeightsFile], dict[str, int], dict[str, str]]:
         """By member: the usable files, which of the architectures each fits, and why the other files are of no use."""

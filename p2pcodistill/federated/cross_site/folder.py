@@ -5,6 +5,8 @@
   cross-site/
     kept.safetensors               this site's model, with its local tensors; it never leaves the site
     members/NAME.HASH.safetensors  what travels of each member's model
+    members/NAME.HASH.change       the same as a change of its start, under a hash of its own
+    members/NAME.HASH.guess        what rank 0 has rebuilt from that, unless all of it is right; .json lists the right pieces
     offer.json                     from rank 0: the file to send. It goes when the workers end in order, or train beyond it.
     arrivals.json                  from the node: the members' files that are here, and who is awaited
 """
@@ -40,11 +42,25 @@ class KeptFile(StrictModel):
     step: NonNegativeInt
 
 
+class Offer(KeptFile):
+    """That file, and the `change` from which members can rebuild it, if any."""
+
+    change: KeptFile | None = None
+
+
+class Guess(StrictModel):
+    """The pieces of a member's file that rank 0 has rebuilt."""
+
+    pieces: tuple[NonNegativeInt, ...] = ()
+
+
 class Arrivals(StrictModel):
     """The hash of each member's file that is here, this site's included, and the members whose files may still come."""
 
     hashes: dict[str, FileHash]
     awaited: tuple[str, ...]
+    changes: dict[str, tuple[FileHash, FileHash]] = Field(default_factory=dict)
+    """The files that rank 0 is to rebuild: the hash of each, and that of its change."""
 
 
 class CrossSiteFolder:
@@ -58,15 +74,15 @@ class CrossSiteFolder:
         self.offer = self.path / "offer.json"
         self.arrivals = self.path / "arrivals.json"
 
-    def file_of(self, member: str, file_hash: str) -> Path:
+    def file_of(self, member: str, file_hash: str, kind: str = "safetensors") -> Path:
         """Where these weights of `member` are, once they have been verified."""
-        return self.members / f"{member}.{file_hash}.safetensors"
+        return self.members / f"{member}.{file_hash}.{kind}"
 
-    def remove_others(self, member: str, file_hash: str) -> None:
-        """Remove the files and downloads of `member` that have another hash."""
+    def remove_others(self, member: str, *files: KeptFile | None) -> None:
+        """Remove the files and downloads of `member` but for these."""
         for path in self.members.glob("*.*.*"):
             name, found, _ = path.name.rsplit(".", 2)
-            if name == member and found != file_hash:
+            if name == member and found not in [each.hash for each in files if each]:
                 path.unlink(missing_ok=True)
 
 
@@ -80,4 +96,4 @@ def read_note(path: Path, kind: type[Model]) -> Model | None:
 
 def write_note(path: Path, note: StrictModel) -> None:
     """Raises OSError."""
-    write_durably(path, note.model_dump_json().encode())
+    write_durably(path, note.model_dump_json(exclude_defaults=True).encode())

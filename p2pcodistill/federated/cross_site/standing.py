@@ -25,6 +25,10 @@ class Standing(StrictModel, extra="ignore"):
     kept: KeptFile | None = None
     holds: Annotated[tuple[FileHash, ...], Field(max_length=MAX_MEMBERS)] = ()
     """The files that its peers can fetch there."""
+    change: KeptFile | None = None
+    """From which members with the same start can rebuild the `kept` file."""
+    changes: Annotated[tuple[FileHash, ...], Field(max_length=MAX_MEMBERS)] = ()
+    """The changes that its peers can fetch there."""
     expects: Annotated[tuple[str, ...], Field(max_length=MAX_MEMBERS)] = ()
     """Its neighbours and the members that only test, but for those that have turned out to lack `cross_site`."""
     consensus: Annotated[str, Field(pattern=f"^[0-9a-f]{{0,{DIGEST_CHARS}}}$")] = ""
@@ -38,7 +42,7 @@ class Standing(StrictModel, extra="ignore"):
     @property
     def transfers(self) -> object:
         """What changes while any file is on its way to the member."""
-        return self.kept, self.holds, self.num_fetched
+        return self.kept, self.holds, self.changes, self.num_fetched
 
     @classmethod
     def decode(cls, body: bytes) -> Standing:
