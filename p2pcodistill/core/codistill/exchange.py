@@ -117,9 +117,9 @@ class StartExchange(Protocol):
     def hold_start(self, start: StartFrame | None) -> None:
         """Rank 0: the teachers' initial weights are compared with these. The first call counts."""
 
-    def begin_with(self, start: StartFrame, *, is_awaited: bool) -> None:
+    def begin_with(self, start: StartFrame, run_steps: float, *, is_awaited: bool) -> None:
         """Rank 0, before anything is published: the first checkpoint travels as a change of `start`. If it `is_awaited`,
-        it has a single update, and students stand still for it."""
+        it has a single update, and students stand still for it. `run_steps` is the length of the run."""
 
 
 @runtime_checkable

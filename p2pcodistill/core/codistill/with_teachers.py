@@ -263,7 +263,9 @@ class WithTeachers(Collaboration):
         if may_publish := self._may_publish(step):
             self._bank.student.check_frozen()
         if self._publisher is not None:
-            self._kept_start.before_publishing(step, is_declined=not may_publish)
+            self._kept_start.before_publishing(
+                step, self._run_clock.length(step), is_declined=not may_publish
+            )
             self._publisher.position = self._run_clock.position(step, is_last=is_last)
             self._publisher.publish(step, is_last=is_last, is_declined=not may_publish)
 
@@ -354,7 +356,7 @@ class WithTeachers(Collaboration):
             for strategy in self._strategies:
                 strategy.before_last_publish(step)
         self._publisher.position = self._run_clock.position(step, is_last=is_last)
-        self._kept_start.before_publishing(step)
+        self._kept_start.before_publishing(step, self._run_clock.length(step))
         self._publisher.publish_at_end(step, is_last=is_last)
         return time.perf_counter() - start_s
 

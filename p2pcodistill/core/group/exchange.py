@@ -224,10 +224,10 @@ class RankExchange:
         """See `StartExchange`."""
         self._receiver.hold_start(start)
 
-    def begin_with(self, start: StartFrame, *, is_awaited: bool) -> None:
+    def begin_with(self, start: StartFrame, run_steps: float, *, is_awaited: bool) -> None:
         """See `StartExchange`."""
         if self._sender is not None:
-            self._sender.begin_with(start, is_awaited=is_awaited)
+            self._sender.begin_with(start, run_steps, is_awaited=is_awaited)
 
     def cut_oversized(self) -> None:
         """See `SeriesExchange`."""

@@ -113,14 +113,14 @@ class FrameSender:
 
         self._thread.put(note)
 
-    def begin_with(self, start: StartFrame, *, is_awaited: bool) -> None:
+    def begin_with(self, start: StartFrame, run_steps: float, *, is_awaited: bool) -> None:
         """See `StartExchange`. Delta frames of a set coarseness could not carry many updates at once."""
         config = self._config
         follows = config.delta in ("adaptive", "lossless") and config.delta_budget_bytes is None
         if config.delta != "off" and config.keyframe != "int8" and (follows or is_awaited):
             self._start_frame = start
             if is_awaited:
-                self._budget.begin_blind(start.num_weights)
+                self._budget.begin_blind(start.num_weights, run_steps)
 
     def want_keyframe(self) -> None:
         """Send a keyframe of the current reference, because a student has no other way to it."""

@@ -52,12 +52,12 @@ class Launch:
         if self.resumed is not None:
             self.start.load_state_dict(self.resumed.start.state_dict())
         self.kept.settle(is_resumed=self.resumed is not None)
-        self.kept.before_publishing(5)
+        self.kept.before_publishing(5, 100)
 
     def hold_start(self, start: StartFrame | None) -> None:
         self.held = start
 
-    def begin_with(self, start: StartFrame, *, is_awaited: bool) -> None:
+    def begin_with(self, start: StartFrame, run_steps: float, *, is_awaited: bool) -> None:
         self.begun = start
 
 
@@ -133,6 +133,8 @@ def test_any_footer_is_refused_or_gives_a_bounded_guess(place: int, junk: bytes,
 
 def test_frames_stay_small_for_a_while_unless_training_ends() -> None:
     budget = LinkBudget()
-    budget.begin_blind(32 << 20)
+    budget.begin_blind(32 << 20, 1000)
     limits = [budget.take(is_last=index == 2) >> 20 for index in range(5)]
     assert [min(each, 999) for each in limits] == [1, 2, 999, 2, 999]
+    budget.begin_blind(32 << 20, 10)
+    assert budget.take(is_last=False) == 1 << 20 and budget.take(is_last=False) > 1 << 40

@@ -41,8 +41,9 @@ _MIN_INTERVAL_S = 1.0
 _LINK_SHARE = 0.8
 """The share of the links' capacity for delta frames. The rest is for control messages, and for keyframes to students that
 have fallen behind."""
-_NUM_BLIND_FRAMES = 4
-"""So many frames after a start stay small while the links' rate is unknown. A fast link may never show its rate."""
+_MAX_BLIND_FRAMES, _STEPS_PER_BLIND_FRAME = 4, 25
+"""So many frames after a start stay small while the links' rate is unknown. A fast link may never show its rate.
+A mean with such a frame undoes steps, so a short run has fewer."""
 _MIN_BLIND_BYTES, _MAX_AWAITED_BYTES = 1 << 16, 1 << 20
 
 
@@ -58,13 +59,14 @@ class LinkBudget:
         self._intervals_s: list[float] = []
         self._blind_bytes: list[int] = []
 
-    def begin_blind(self, num_weights: int) -> None:
+    def begin_blind(self, num_weights: int, run_steps: float) -> None:
         """No keyframe will measure the links, so the next frames get half a bit a weight. Sites stand still for the
         first, which has a single update."""
         num_bytes = max(num_weights // 16, _MIN_BLIND_BYTES)
+        num_frames = int(min(_MAX_BLIND_FRAMES, run_steps / _STEPS_PER_BLIND_FRAME))
         self._blind_bytes = [
             min(num_bytes, _MAX_AWAITED_BYTES),
-            *[num_bytes] * (_NUM_BLIND_FRAMES - 1),
+            *[num_bytes] * (num_frames - 1),
             sys.maxsize,
         ]
 
