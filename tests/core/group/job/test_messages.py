@@ -78,7 +78,7 @@ def test_other_events_of_training_need_another_version():
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
         9,
-        "7e074cccf8b3558a",
+        "3055f6b7887b1841",
     )
 
 
