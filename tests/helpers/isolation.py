@@ -18,6 +18,7 @@ import pytest
 _KEPT = re.compile(
     r"PATH|(DY)?LD_\w+|PYTHON(PATH|HOME|NOUSERSITE)|USER|LOGNAME"  # without these, programs may not start
     r"|(PYTEST|TESTS|COVERAGE)_\w+|PY_COLORS|CI|DRILL_SEED"  # meant for the tests
+    r"|HF_ENDPOINT|HF_HUB_(\w+_TIMEOUT|DISABLE_XET)|SSL_CERT_\w+|\w+_CA_BUNDLE"  # some slow tests download a model
     r"|OPENBLAS_(CORETYPE|L2_SIZE)|NVPL_\w+|ATEN_CPU_CAPABILITY|ONEDNN_MAX_CPU_ISA|MKL_ENABLE_INSTRUCTIONS"  # kernels
 )
 _FIXED = {
@@ -25,7 +26,7 @@ _FIXED = {
     "TZ": "UTC",
     "OMP_NUM_THREADS": "1",  # several processes share the cores
     "CUDA_VISIBLE_DEVICES": "",  # tests expect exact numbers, and may have more ranks than a machine has GPUs
-    "HF_HUB_OFFLINE": "1",
+    "HF_UPDATE_DOWNLOAD_COUNTS": "0",  # or datasets would report each local file that it loads
     "GIT_CONFIG_NOSYSTEM": "1",
 }
 _SHORT_AND_PLAIN = re.compile(r"[a-zA-Z0-9_/-]{1,16}")

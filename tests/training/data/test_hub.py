@@ -59,11 +59,7 @@ def test_a_split_is_loaded(folder: Path, streaming: bool, split: str, lines: lis
     assert isinstance(dataset, datasets.IterableDataset) == streaming
 
 
-def test_what_cannot_be_loaded_is_named_in_one_line(
-    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", False)  # or it would not look at the name
-    monkeypatch.setattr(datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", False)
+def test_what_cannot_be_loaded_is_named_in_one_line(folder: Path, tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     for source in (
         HubSource(str(folder), None, "no-such-split"),
