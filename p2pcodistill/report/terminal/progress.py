@@ -106,6 +106,8 @@ def _role(teacher: TeacherState) -> str:
         return "has expired"
     if teacher.has_written and not teacher.is_ruined:
         return "only writes text"
+    if teacher.is_waiting and not teacher.is_ruined:
+        return "waits (burn-in)"
     return "has yet to be measured" if teacher.is_unmeasured else "is of no help for now"
 
 

@@ -78,7 +78,8 @@ def test_a_restart_changes_nothing(step: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("num_steps", "words"), [(60, "teachers wait"), (200, "teachers wait"), (300, "in 100 of")]
+    ("num_steps", "words"),
+    [(60, "teachers wait"), (200, "teachers wait"), (300, "100 of 100 steps from step 200 on")],
 )
 def test_the_node_says_that_teachers_have_waited_and_calls_it_no_fault(num_steps: int, words: str) -> None:
     state = SiteState()

@@ -141,10 +141,11 @@ class TeacherState:
         self.weights.append((step, weight))
 
     def mean_weight(self, last_step: int) -> float:
-        """The mean of its `weights` over the steps up to `last_step`. It must have any."""
-        ends = [*(step for step, _ in self.weights[1:]), max(last_step, self.weights[-1][0] + 1)]
-        total = sum(weight * (end - step) for (step, weight), end in zip(self.weights, ends, strict=True))
-        return total / (ends[-1] - self.weights[0][0])
+        """The mean of its `weights` over the steps from the end of its wait to `last_step`. It must have any."""
+        weights = [fit for fit in self.weights if fit[0] >= self.wait_end] or self.weights
+        ends = [*(step for step, _ in weights[1:]), max(last_step, weights[-1][0] + 1)]
+        total = sum(weight * (end - step) for (step, weight), end in zip(weights, ends, strict=True))
+        return total / (ends[-1] - weights[0][0])
 
     @property
     def resting(self) -> str | None:
@@ -340,7 +341,11 @@ class TeacherTracker:
 
     def num_usable_steps(self, teacher: TeacherState) -> int:
         """How many steps after burn-in it might have taught in, from the first time that it came into use."""
-        return 0 if teacher.first_step is None else self._steps_after_burn_in(teacher.first_step)
+        return (
+            0
+            if teacher.first_step is None
+            else self._steps_after_burn_in(max(teacher.first_step, teacher.wait_end))
+        )
 
     def _steps_after_burn_in(self, since: int) -> int:
         return max(0, self.step - max(since, self.burn_in_steps))
