@@ -263,9 +263,7 @@ class WithTeachers(Collaboration):
         if may_publish := self._may_publish(step):
             self._bank.student.check_frozen()
         if self._publisher is not None:
-            self._kept_start.before_publishing(
-                step, self._run_clock.length(step), is_declined=not may_publish
-            )
+            self._offer_start(step, is_declined=not may_publish)
             self._publisher.position = self._run_clock.position(step, is_last=is_last)
             self._publisher.publish(step, is_last=is_last, is_declined=not may_publish)
 
@@ -282,6 +280,12 @@ class WithTeachers(Collaboration):
         if self._run_clock.is_put_off and self._deliveries.is_complete:
             self._publish(step, is_last=False)
         self._is_held = self._waiting.poll(step, self._waiting.behind(step))
+
+    def _offer_start(self, step: int, *, is_declined: bool = False) -> None:
+        """Without early exchanges, a few coarse frames could be most of the run's, so only the first may be one."""
+        if self._config.shares_start:
+            run_steps = self._run_clock.length(step) if self._config.exchanges_early else 0
+            self._kept_start.before_publishing(step, run_steps, is_declined=is_declined)
 
     def _may_publish(self, step: int) -> bool:
         """Ask every strategy, even after one has declined. One that forgets to answer does not decline."""
@@ -356,7 +360,7 @@ class WithTeachers(Collaboration):
             for strategy in self._strategies:
                 strategy.before_last_publish(step)
         self._publisher.position = self._run_clock.position(step, is_last=is_last)
-        self._kept_start.before_publishing(step, self._run_clock.length(step))
+        self._offer_start(step)
         self._publisher.publish_at_end(step, is_last=is_last)
         return time.perf_counter() - start_s
 

@@ -163,6 +163,12 @@ class CodistillationConfig(StrictModel):
         )
 
     @property
+    def shares_start(self) -> bool:
+        """Whether the file has agreed that neighbours see the initial weights, which may be private: it sends those of
+        the very first steps, or fixes a share, which presumes a common start."""
+        return (self.exchanges_early and not self.burn_in_steps) or self.averaging_share not in (0, "auto")
+
+    @property
     def fixed_weight(self) -> float:
         """The weight of the distillation loss while none has been fitted."""
         return 1.0 if self.weight == "fitted" else self.weight

@@ -129,8 +129,11 @@ class CrossSite:
                 weights.save(*of_whole, folder.kept)
             staged, staged_change = folder.path / "offered.safetensors", folder.path / "offered.change"
             start, change = self._context.link and self._context.link.start_frame, None
-            if start and save_with_change(
-                sent, header, start, self._part.parameters(), staged, staged_change
+            # The weights minus their change would give the start away.
+            if (
+                start
+                and self._context.config.shares_start
+                and save_with_change(sent, header, start, self._part.parameters(), staged, staged_change)
             ):
                 change = self._file(staged_change, step)
             else:

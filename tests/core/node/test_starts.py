@@ -119,8 +119,10 @@ def test_that_holds_for_fellow_students_that_average(fetched: Any) -> None:
     assert fetched(names="abc", averaging_share="auto") < 0.25
 
 
-def test_and_after_a_burn_in(fetched: Any) -> None:
-    assert fetched(wait_s=0.0, burn_in_steps=2, exchange_interval_steps=2) < 0.1
+def test_after_a_burn_in_the_start_is_only_offered_if_the_file_presumes_a_common_one(fetched: Any) -> None:
+    keys = {"wait_s": 0.0, "burn_in_steps": 2, "exchange_interval_steps": 2}
+    assert fetched(**keys, averaging_share=0.5) < 0.1
+    assert fetched(**keys) > 0.8
 
 
 @pytest.mark.parametrize("kind", ["join", "replace"])
