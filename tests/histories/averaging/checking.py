@@ -68,9 +68,11 @@ def _is_last(play: Play, teacher: str, _incarnation: int, step: int) -> bool:
 
 def _slack_s(play: Play) -> float:
     """A site has to look three times: to find a checkpoint, to load it, and to see that time is up. That checkpoint needs
-    an announcement, a request and an answer, and may need a keyframe."""
+    an announcement, a request and an answer, and may need a keyframe. A start adds three round trips: for the path, the
+    footer, and the chunks that differ."""
     history = play.history
-    return 3 * POLL_S + 5 * history.latency_ms / 1000 + 2 * history.frame_s * bool(history.thin)
+    num_trips = 5 + 6 * bool(history.bodies)
+    return 3 * POLL_S + num_trips * history.latency_ms / 1000 + 2 * history.frame_s * bool(history.thin)
 
 
 def _old_waits(play: Play, launch: Launch) -> _Failures:
