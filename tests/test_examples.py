@@ -161,6 +161,7 @@ def test_every_example_is_tested() -> None:
     )
     tested = {*LOADED, *elsewhere, *included, "branches", "docstrings", "fedprox", "nanogpt", "segmentation"}
     tested |= {"architectures"}  # in benchmarks/test_random_jobs.py
+    tested |= {"monai_segmentation"}  # in integration/test_results.py
     tested |= {"own_heads"}  # in core/teachers/test_local_gain.py
     tested |= {"cifar10", "speakers"}  # in benchmarks/test_photos.py and test_natural_sites.py
     assert {path.stem for path in EXAMPLES.glob("[!_]*.py")} == tested

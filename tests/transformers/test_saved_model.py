@@ -201,7 +201,7 @@ def test_a_site_is_told_if_lightning_keeps_other_weights_than_the_final_mean(
     assert sites.is_warned_of(".ckpt")
 
 
-def test_a_best_checkpoint_that_needs_pickle_is_reported_without_being_read(
+def test_a_best_checkpoint_that_needs_pickle_is_not_read_and_the_figure_is_of_what_is_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -209,8 +209,8 @@ def test_a_best_checkpoint_that_needs_pickle_is_reported_without_being_read(
     )
     sites = Sites("codistil", tmp_path, monkeypatch)
     saved = sites.lightning(stops_early=True)
-    assert sites.told("evaluated")[-1].val_loss == pytest.approx(loss_of(saved))
-    assert sites.is_warned_of("last weights")
+    assert sites.told("evaluated")[-1].val_loss == pytest.approx(sites.afterwards[0])
+    assert sites.afterwards[0] > loss_of(saved) and sites.is_warned_of("last weights")
 
 
 def test_the_best_checkpoint_by_another_metric_is_not_replaced(

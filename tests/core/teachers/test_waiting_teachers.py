@@ -45,7 +45,8 @@ class Student:
     def train(self, end: int) -> "Student":
         for step in range(self.site.num_steps, end):
             self.model.weight.data = (1 - abs(step - self.turn) / 400) * torch.eye(2)
-            if self.site.loss(self.model(ROWS), ROWS, LABELS) > 0:
+            if (term := self.site.loss(self.model(ROWS), ROWS, LABELS)) > 0:
+                term.backward()
                 self.taught.append(step)
             self.site.step()
             if self.validation == "logged" and step % 10 == 0:
