@@ -15,7 +15,7 @@ import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Literal, get_args, get_origin
+from typing import Any, Literal, NamedTuple, get_args, get_origin
 
 import p2pcodistill
 from p2pcodistill.assembly import config
@@ -96,12 +96,7 @@ FUNCTIONS = {
 }
 """What scripts call, with its module. These are parsed, not imported: that would take torch, transformers and Lightning."""
 CORE_CODISTILLER = "p2pcodistill.core.codistill.codistiller"
-FOR_INTEGRATIONS = {
-    *("counts_tokens", "distils", "exchanging", "finished_teachers", "has_teachers", "hears_stop", "is_held"),
-    *("logit_shift", "may_take_final_mean", "num_running_teachers", "poll", "report", "set_outputs"),
-    "votes_to_stop",
-}
-"""Members of the codistiller that no training script needs. Only the Python reference lists them."""
+PYTHON_REFERENCE = "docs/reference/python.md"
 _REFERENCE_MARK = "<!-- `make docs` writes what follows from the code. -->\n"
 _INCLUDED = re.compile(
     r"^(<!-- (examples/\S+)(?: (\w+))? -->\n```python\n).*?^```$", re.MULTILINE | re.DOTALL
@@ -197,8 +192,27 @@ def _tables_of_flags(parser: argparse.ArgumentParser, first_in: dict[str, str]) 
     yield from _once(rows, f"[`{parser.prog.partition(' ')[2]}`](#{parser.prog.replace(' ', '-')})", first_in)
 
 
+class Entry(NamedTuple):
+    """What the Python reference shows of a function or class."""
+
+    members: list[str] | None
+    """None if the entry has no list, so that all members of a class would be shown."""
+    has_constructor: bool
+
+
+def reference_entries() -> dict[str, Entry]:
+    """The entries of the Python reference, by their paths."""
+    page = (ROOT / PYTHON_REFERENCE).read_text(encoding="utf-8")
+    entries = {}
+    for path, options in re.findall(r"^::: (\S+)\n((?: .*\n)*)", page, re.MULTILINE):
+        listed = re.search(r" members: \[(.*?)\]", options, re.DOTALL)
+        members = re.findall(r"\w+", listed[1]) if listed else None
+        entries[path] = Entry(members, "merge_init_into_class: false" not in options)
+    return entries
+
+
 def _table_of_functions() -> Iterator[str]:
-    """A row for each of `FUNCTIONS`; for the codistiller, which only `join` creates, one for each public member."""
+    """A row for each of `FUNCTIONS`; for the codistiller, which only `join` creates, one for each listed member."""
     yield "\n## Functions\n\n| name | what it does |\n|---|---|\n"
     for name, module in FUNCTIONS.items():
         found = _parsed(name.rpartition(".")[2], module)
@@ -209,10 +223,10 @@ def _table_of_functions() -> Iterator[str]:
             member.name: member
             for member in (*_parsed("CoreCodistiller", CORE_CODISTILLER).body, *found.body)
             if isinstance(member, ast.FunctionDef)
-            and not member.name.startswith("_")
-            and member.name not in FOR_INTEGRATIONS
         }
-        yield from (_row_of_function(f"codistiller.{key}", member) for key, member in members.items())
+        for key in reference_entries()["p2pcodistill.Codistiller"].members or ():
+            if key in members:
+                yield _row_of_function(f"codistiller.{key}", members[key])
 
 
 def _parsed(name: str, module: str) -> ast.FunctionDef | ast.ClassDef:

@@ -46,37 +46,6 @@ class Codistiller(CoreCodistiller):
     Memory: one copy of the model per teacher, smaller with a lower `teacher_precision`; with `published_average_decay`, one
     for the average on rank 0. On the host, the exchange also keeps the fp16 reference of each chain. The ranks share
     those of a large model among them.
-
-    Args:
-        model: The student, or the part of it that travels.
-        config: When and how it learns from its teachers.
-        exchange: The connection to the node; None for a student on its own.
-        teachers: A table for each exchange interval, used in turn, that maps each neighbour that teaches then to its
-            positive weight. There is a single table if the graph never changes, and none without teachers.
-        num_students: The neighbours that learn from this student. If there are none, it publishes nothing.
-        forward: As for `join`.
-        criterion: As for `join`.
-        validate: As for `join`.
-        outputs: As for `join`.
-        class_axis: As for `join`.
-        clock: Monotonic seconds, for the age of teachers and the time of steps.
-        process_group: A gloo group of all ranks. By default, one is created if there is more than one rank.
-        snapshots_on_device: Whether what is published stays on the model's device, as with `frames.device`.
-        run: The name of the run that the teachers' versions belong to.
-        published: As for `join`.
-        shared: The predictions on shared examples, if these travel in place of weights.
-        teacher_models: As for `join`.
-        make_teacher: As for `join`.
-        write: As for `join`.
-        strategies: Called after those that `config` and `shared` select.
-        sleep: None if nothing here may wait, as in virtual time: the caller has to `poll` while the student `is_held`.
-        collaboration: How the site works with the others; by default, it learns from `teachers`.
-        progress: Knows the length of the site's own training; by default, none is known.
-        optimizer: As for `join`.
-        own_model_share: That key of `[global_model]`.
-        sums: What masked sums need; None without the table `[sums]`.
-        testing: What is done with the kept model; None without `test` and `cross_site`.
-        result: Where the kept model is written; None for nowhere.
     """
 
     def __init__(
@@ -111,6 +80,39 @@ class Codistiller(CoreCodistiller):
         testing: Testing | None = None,
         result: ResultSpec | None = None,
     ) -> None:
+        """For `join` and simulations, and not for scripts.
+
+        Args:
+            model: The student, or the part of it that travels.
+            config: When and how it learns from its teachers.
+            exchange: The connection to the node; None for a student on its own.
+            teachers: A table for each exchange interval, used in turn, that maps each neighbour that teaches then to its
+                positive weight. There is a single table if the graph never changes, and none without teachers.
+            num_students: The neighbours that learn from this student. If there are none, it publishes nothing.
+            forward: As for `join`.
+            criterion: As for `join`.
+            validate: As for `join`.
+            outputs: As for `join`.
+            class_axis: As for `join`.
+            clock: Monotonic seconds, for the age of teachers and the time of steps.
+            process_group: A gloo group of all ranks. By default, one is created if there is more than one rank.
+            snapshots_on_device: Whether what is published stays on the model's device, as with `frames.device`.
+            run: The name of the run that the teachers' versions belong to.
+            published: As for `join`.
+            shared: The predictions on shared examples, if these travel in place of weights.
+            teacher_models: As for `join`.
+            make_teacher: As for `join`.
+            write: As for `join`.
+            strategies: Called after those that `config` and `shared` select.
+            sleep: None if nothing here may wait, as in virtual time: the caller has to `poll` while the student `is_held`.
+            collaboration: How the site works with the others; by default, it learns from `teachers`.
+            progress: Knows the length of the site's own training; by default, none is known.
+            optimizer: As for `join`.
+            own_model_share: That key of `[global_model]`.
+            sums: What masked sums need; None without the table `[sums]`.
+            testing: What is done with the kept model; None without `test` and `cross_site`.
+            result: Where the kept model is written; None for nowhere.
+        """
         self._testing, self._result_spec = testing, result
         self._global = collaboration if isinstance(collaboration, GlobalModel) else None
         super().__init__(

@@ -131,6 +131,7 @@ class Context:
     model: nn.Module
     """The student, without wrappers such as DDP."""
     config: CodistillationConfig
+    """The site's table `[codistillation]`."""
     schedule: Sequence[Mapping[str, float]]
     """The teachers and their weights, in one table for each exchange interval. Empty without teachers."""
     teachers: TeacherBank
@@ -140,6 +141,7 @@ class Context:
     """Asks the site's validation about the student's present weights."""
     limits: Limits
     ranks: Ranks
+    """The site's ranks, and the collectives by which they agree."""
     link: Link | None
     """None for a student on its own."""
     clock: Callable[[], float]
@@ -198,7 +200,7 @@ class Strategy:
     """
 
     tries_weights = False
-    """Whether it mixes the teachers' weights into the student's. Frames are then more exact and tell the student's start,
+    """Whether it mixes the teachers' parameters into the student's. Frames are then more exact and tell the student's start,
     and there is a spare model for the gate to try weights in."""
     stand_in: StandIn | None = None
     """What travels, if not the student's weights."""
