@@ -35,7 +35,7 @@ def collate(rows):
     return dict(batch), torch.tensor([label for _, label in rows])
 
 
-def validate(model):  # the teachers get the weights that make this loss the lowest
+def validate(model):  # the distillation weights minimise this loss
     batch, labels = collate(held_out)
     return torch.nn.functional.cross_entropy(model(**batch).logits.float(), labels)
 

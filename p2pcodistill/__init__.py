@@ -1,12 +1,15 @@
 """Peer-to-peer codistillation and federated learning for PyTorch and Hugging Face.
 
-Sites train together without a server, and without pooling their data. They end with one global model, or learn from each
-other's predictions (codistillation) and weights (averaging). A training loop takes four more lines:
+Sites train together without a server, and without pooling their data. They learn from each other's predictions
+(codistillation), also average their weights, or train one global model. The site's file or the flags of its node decide,
+so a training loop takes the same four lines for all three:
 
-    codistiller = p2pcodistill.join(model)
-    loss = criterion(logits, targets) + codistiller.loss(logits, inputs)
-    codistiller.step()
-    codistiller.finish()
+    codistiller = p2pcodistill.join(model, validate=validate, num_steps=1000)
+    loss = criterion(logits, targets) + codistiller.loss(logits, inputs, targets)  # for each batch
+    codistiller.step()  # after each update
+    codistiller.finish()  # after the last
+
+Under a node, `finish` writes the site's model into the run folder, from which `load_weights` loads it.
 
 Importing the package is cheap: each name is only imported when it is first used.
 

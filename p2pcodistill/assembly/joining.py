@@ -117,9 +117,9 @@ def join(
         forward: `forward(model, inputs, state) -> (logits, state)` runs a model as a teacher. The default is
             `model(inputs)`, or `model(*inputs)` for a tuple. The model may return a loss beside its logits.
         criterion: `criterion(logits, targets)`, a scalar, is the loss by which the gate compares teachers with the student,
-            if you pass targets to `Codistiller.loss`. Without `validate`, the teachers' weights minimise it, too. The
+            if you pass targets to `Codistiller.loss`. Without `validate`, distillation weights minimise it, too. The
             default is the usual one for the `outputs`.
-        validate: `validate(model)` returns the site's own validation loss, which the teachers' weights then minimise.
+        validate: `validate(model)` returns the site's own validation loss, which the distillation weights then minimise.
             `Codistiller.step` calls it on every rank, in eval mode and without gradients, for about a tenth of the training
             time. It gets the model without wrappers, which then answers like a mixture with its teachers.
         test: `test(model)` returns up to eight named figures and the number of test rows, as in `({"auc": 0.91}, 200)`.

@@ -62,8 +62,8 @@ _COMMANDS = (
 _DESCRIPTION = """\
 Peer-to-peer federated learning, without a server. Each site trains on its own
 data, and sends signed, compressed updates straight to the others. The sites
-either end with one global model, or keep their own models and learn from each
-other's predictions (codistillation).
+either end with one global model, or each keep a model and learn from the
+others' predictions (codistillation) and weights (averaging).
 """
 _EPILOG = """\
 getting started:

@@ -141,7 +141,7 @@ class Comparison:
         )
         if (paths := by_site.get(name, by_site.get(ALL_SITES))) is None:
             raise ConfigError(
-                f"in the arm {arm!r}, each site has its own model: choose a site ({listed(self.sites)})"
+                f"in the arm {arm!r}, each site has another model: choose a site ({listed(self.sites)})"
             )
         recodings = [f"task.format.{key}={inline(value, key)}" for key, value in self._stored.format.items()]
         return Model(self.folder / paths[0 if seed is None else self._place_of(seed)], recodings)

@@ -223,7 +223,7 @@ def _add_new(commands: Commands) -> None:
     new.add_argument(
         "--average",
         action="store_true",
-        help="in place of a global model: each site codistils a model of its own, and also averages weights and keeps "
+        help="in place of a global model: each site codistils a separate model, and also averages weights and keeps "
         "pace with its neighbours",
     )
     run = new.add_argument_group("the run, with --lead")
@@ -242,7 +242,7 @@ def _add_new(commands: Commands) -> None:
     run.add_argument(
         "--no-global-model",
         action="store_true",
-        help="let each site keep a model of its own and learn by codistillation, although all start from the same weights",
+        help="let each site keep a separate model and learn by codistillation, although all start from the same weights",
     )
     run.add_argument(
         "--max-runs",

@@ -261,7 +261,7 @@ def _whole_table(options: argparse.Namespace, run: str) -> dict[str, Any]:
     )
     if has_code and "task" in table:
         raise ConfigError(
-            "a script makes its own model and reads its own data: leave out --task, --data and the like"
+            "a script builds the model and reads the data itself: leave out --task, --data and the like"
         )
     task = table.get("task", {})
     if isinstance(task, dict) and "name" not in task and (task or not (has_code or options.only_relays)):

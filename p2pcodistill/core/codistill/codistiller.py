@@ -388,7 +388,7 @@ class CoreCodistiller:
         The teachers run here, under the current autocast. The first call also tries one out on the batch. With shared
         examples, the student runs on some of these here, and is compared with its teachers there instead.
 
-        Unless `join` was given `validate`, call it on validation batches, too, without gradients: the teachers' weights
+        Unless `join` was given `validate`, call it on validation batches, too, without gradients: distillation weights
         are fitted on these. If the model is sharded, every rank has to. Do not call it on test data before training ends.
 
         A global model can do without this call. The site then does not distil from members that have left.

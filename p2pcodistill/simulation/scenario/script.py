@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from p2pcodistill.simulation.scenario.arms import ArmConfig
     from p2pcodistill.simulation.scenario.model import ScenarioConfig
 
-_INSTEAD = "a script makes its own model and reads its own data: remove it, and give the script arguments"
+_INSTEAD = "a script builds the model and reads the data itself: remove it, and give the script arguments"
 _IMPATIENT = {"max_restarts": 0, "stop_grace_s": 2.0}
 """A crash should show at once. A job that was stopped begins anew, so its script has nothing to save."""
 

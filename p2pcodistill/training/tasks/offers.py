@@ -57,7 +57,7 @@ class Offers:
     num_held_out: int | None = None
     """The site's validation examples. Without them, its figures have no interval and stay off its card."""
     read_held_out: Callable[[Tensor], tuple[Any, Any]] | None = None
-    """Like `next_batch`, for the validation examples with these indices. The teachers' weights are fitted on them."""
+    """Like `next_batch`, for the validation examples with these indices. Distillation weights are fitted on them."""
     held_out_groups: Sequence[int] = ()
     """A key for each validation example, which is the same for those that are not independent, such as one patient's."""
     num_examples: float | None = None
