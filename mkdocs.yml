@@ -19,7 +19,7 @@ plugins:
             allow_inspection: false # the source is parsed: importing it would take torch, transformers and Lightning
             docstring_section_style: list
             docstring_options: {warn_missing_types: false, returns_multiple_items: false, returns_named_value: false}
-            filters: ["!^_"]
+            heading_level: 3
             members_order: source
             merge_init_into_class: true
             separate_signature: true
@@ -102,6 +102,7 @@ nav:
       - reference/thresholds.md
       - reference/promises.md
       - reference/exchange.md
+      - reference/verdict.md
       - reference/monitoring.md
       - reference/run-folder.md
       - reference/scenarios.md

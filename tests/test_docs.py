@@ -26,7 +26,10 @@ DOCS = sorted((ROOT / "docs").rglob("*.md"))
 PAGES = [ROOT / "README.md", *DOCS]
 LINKED_PAGES = [
     *PAGES,
-    *(ROOT / name for name in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")),
+    *(
+        ROOT / name
+        for name in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "tests/histories/README.md")
+    ),
     *(
         page
         for folder in ("benchmarks", "nodes", "simulations", "topologies")
@@ -144,7 +147,7 @@ def test_toml_examples_are_valid(page: Path, text: str, tmp_path: Path) -> None:
 
 
 def test_the_defaults_of_fine_tuning_are_those_of_the_code() -> None:
-    page = ROOT / "docs/how-to/fine-tuning.md"
+    page = ROOT / "docs/reference/configuration.md"
     (text,) = (block for block in blocks(page, "toml") if "averaging_share" in block)
     task = {"name": "text-classification", "pretrained": "some/model", "classes": ["a", "b"]}
     assert (

@@ -1,7 +1,7 @@
 """The checkpoints of a large model that codistils: see `series`.
 
 Every tensor with any numbers lies in a fragment. The record has the empty tensors, which hold digests in their names,
-`START` and the site's position. A rank keeps references of its own fragments only: of the site's own model, and of
+`START` and the site's position. A rank keeps references of its own fragments only: of the student, and of
 each teacher.
 """
 

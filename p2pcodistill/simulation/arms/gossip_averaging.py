@@ -4,7 +4,7 @@ A site sends its model to its students. If the topology is a schedule of graphs,
 bits, each message builds on the one before, so it goes to the students in all graphs. Sites that do not start alike first
 send whole models, unless they do so each time anyway. The mixing weights are those of Metropolis and Hastings, which
 preserve the mean over all sites if the graph is undirected or all sites have the same number of neighbours. Sites do not
-converge to one model, so each site's own model is evaluated, not their mean.
+converge to one model, so each site's model is evaluated, not their mean.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def run(arm: ArmRun) -> None:
         tables = mixing_weights(arm.topology, index)
         send({name: replica.follow(models[name]) for name, replica in replicas.items()}, tables)
         for name, table in tables.items():
-            # Use replicas for both terms, also for this site's own model: this preserves the mean over sites.
+            # Use replicas for both terms, also for this site's model: this preserves the mean over sites.
             for teacher, weight in table.items():
                 torch._foreach_add_(models[name], replicas[teacher].weights, alpha=weight)
                 torch._foreach_add_(models[name], replicas[name].weights, alpha=-weight)
@@ -58,7 +58,7 @@ def run(arm: ArmRun) -> None:
 
 
 def mixing_weights(topology: Topology, index: int) -> dict[str, dict[str, float]]:
-    """For each site, {teacher: weight} in its average at exchange `index`. Its own model has the rest, up to 1."""
+    """For each site, {teacher: weight} in its average at exchange `index`. It keeps the rest, up to 1."""
     weights = mixing_matrix(topology, index)
     return {
         member: {

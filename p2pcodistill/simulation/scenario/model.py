@@ -194,7 +194,7 @@ class ScenarioConfig(StrictModel):
         return num_workers if arm.of_kind.module is None else -(-num_workers // len(self.sites_of(arm)))
 
     def shards_of(self, arm: ArmConfig, site: str) -> tuple[str, ...]:
-        """The sites whose data `site` trains on, in an arm in which it has its own model or worker."""
+        """The sites whose data `site` trains on, in an arm in which it has a separate model or worker."""
         match arm.sharing or self.data.sharing:
             case "disjoint":
                 return (site,)
