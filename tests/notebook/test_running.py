@@ -69,7 +69,7 @@ async def test_a_comparison_runs_as_printed_within_an_event_loop(capsys) -> None
     assert names["metrics"].loc["accuracy", "value"] == pytest.approx(accuracy)
     assert accuracy > 0.75
     assert not np.array_equal(comparison.model().predict_proba(new)[:, 1], names["risks"])
-    with pytest.raises(ConfigError, match="own model"):
+    with pytest.raises(ConfigError, match="choose a site"):
         comparison.model("alone")
     with pytest.raises(DataError, match=r"^data has no column 'target'"):
         names["model"].evaluate(new[FEATURES])

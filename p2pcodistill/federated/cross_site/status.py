@@ -87,7 +87,7 @@ def model_in_words(kind: str, owner: str) -> str:
     """As the site that tests it calls it."""
     if kind == MEMBER:
         return f"the model of {owner}"
-    return f"{'its' if kind in (OWN, LONE) else 'the'} {kind} model"
+    return {OWN: "its kept model", LONE: "its lone model"}.get(kind, f"the {kind} model")
 
 
 def figure_in_words(value: float | None) -> str:
