@@ -14,6 +14,8 @@ from children.processor import hide_bfloat16
 from helpers import forking, isolation, patience, slowness
 from hypothesis import HealthCheck, settings
 
+from p2pcodistill.core import diagnostics
+
 if TYPE_CHECKING:
     from core.codistill.scripted import ScriptedExchange
 
@@ -80,6 +82,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         paths = sorted({item.path for item in items if item.path.parent.name == folder})
         places |= {path: index / len(paths) for index, path in enumerate(paths)}
     items.sort(key=lambda item: places.get(item.path, 1.0))
+
+
+@pytest.fixture(autouse=True)
+def _fresh_warnings() -> None:
+    """A real rank meets one node in its life, but a worker runs many tests."""
+    diagnostics.warn.connect(None)
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,6 @@ worth more.
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Mapping
@@ -21,6 +20,7 @@ from torch import Tensor, nn
 from p2pcodistill.assembly.config import ExchangeSpec
 from p2pcodistill.assembly.joining import read_group_spec
 from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.group.job.key import is_in_job
 from p2pcodistill.core.group.joining import connect, prepare_launch, reach
 from p2pcodistill.core.strategies.shared_examples import Shared, SharedPredictions
@@ -30,7 +30,6 @@ from p2pcodistill.core.telemetry.training_events import EvaluatingStarted
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.codistiller import Codistiller
 
-_logger = logging.getLogger("p2pcodistill")
 POLL_INTERVAL_S = 0.2
 """How often to look for newer checkpoints."""
 
@@ -62,7 +61,7 @@ def evaluate_teachers(
     """
     launch = read_group_spec()
     if launch is None and not is_in_job():
-        _logger.warning("no p2pcodistill node has started this script: there is nobody to evaluate")
+        note("no p2pcodistill node has started this script: there is nobody to evaluate")
         return
     if launch is not None and launch.group.num_ranks > 1:
         raise GroupError("a site that only evaluates has one rank: remove group.num_ranks")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
@@ -24,6 +23,7 @@ from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.site import CoreSpec
+from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.group import joining as core
 from p2pcodistill.core.group.capacity import Capacity
 from p2pcodistill.core.group.exchange import GroupExchange
@@ -40,7 +40,7 @@ from p2pcodistill.core.teachers.local import patterns_of
 from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
 from p2pcodistill.core.teachers.part import ModelPart, Published, feature_names
 from p2pcodistill.core.teachers.writing import Write
-from p2pcodistill.core.telemetry.training_events import RowsCounted, WorkerWarned
+from p2pcodistill.core.telemetry.training_events import RowsCounted
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.cross_site.testing import Test, Testing, check_test
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
@@ -62,7 +62,6 @@ _UNWEIGHED = (
     "weight=, the number of training examples"
 )
 
-_logger = logging.getLogger("p2pcodistill")
 
 Join: TypeAlias = Callable[..., Codistiller]
 """Creates the `Codistiller` of a model, given the keywords of `join`. Simulations have their own."""
@@ -251,7 +250,7 @@ class _Features(core.Extension):
             num_rows = self.training.weight
             if needs_weight and num_rows is None:
                 self.training = replace(self.training, weight=1.0)
-                exchange.report(WorkerWarned(_UNWEIGHED))
+                warn(_UNWEIGHED)
             roster = roster_of(spec.site, spec.teachers, spec.former)
             options["collaboration"] = self.choose(privacy, spec.global_model, roster, spec.checkpoint_folder)
             options["own_model_share"] = _own_model_share(
@@ -346,9 +345,7 @@ def _own_model_share(config: GlobalModelConfig | None, part: ModelPart, *, is_as
     num_trained = sum(weight.numel() for weight in part.module.parameters() if weight.requires_grad)
     if is_asked_for or num_trained <= MAX_OWN_MODEL_WEIGHTS:
         return config.own_model_share
-    _logger.warning(
-        "a model of this size gets no own model, unless the site's file sets global_model.own_model_share"
-    )
+    note("a model of this size gets no own model, unless the site's file sets global_model.own_model_share")
     return 0.0
 
 

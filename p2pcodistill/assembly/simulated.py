@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import atexit
 import hashlib
-import logging
 import time
 from collections.abc import Callable
 from typing import Any
@@ -18,16 +17,16 @@ from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.codistill.codistiller import POLL_S
 from p2pcodistill.core.codistill.training_log import Number
 from p2pcodistill.core.codistill.validations import Validations
+from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.strategies.base import Evaluate, unmeasured
 from p2pcodistill.core.teachers.bank import map_tensors
 from p2pcodistill.core.teachers.head_logits import HeadLogits
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.own_model.events import (
-    LATE_CODES,
     OTHER_MODEL_LOGGED,
     RESTORED_LATE,
+    RESTORED_LATE_CODE,
     UNSEEDED,
     ComparisonSpoilt,
     StartFingerprinted,
@@ -56,6 +55,7 @@ class SimulatedCodistiller(Codistiller):
         self._final_weights: tuple[torch.dtype, str | None] | None = None
         self._first_batch: str | None = None
         self._inputs: dict[bool, str | None] = {}  # of the first call with gradients, and of that without
+        self._has_stepped = False
         self._hook = None
         if not isinstance(model := self.context.model, torch.jit.ScriptModule):  # which takes no hooks
             self._hook = model.register_forward_pre_hook(_Hook(self._note_call), with_kwargs=True)
@@ -89,6 +89,7 @@ class SimulatedCodistiller(Codistiller):
         """See `Codistiller`."""
         if not self._has_stepped:
             self._report_start()
+            self._has_stepped = True
         super().step(is_last=is_last, num_tokens=num_tokens)
 
     def _report_start(self) -> None:
@@ -99,7 +100,7 @@ class SimulatedCodistiller(Codistiller):
             self._hook.remove()
         is_seeded = torch.initial_seed() <= _MAX_CHOSEN_SEED
         if self._is_at_real_site and not is_seeded:
-            self._warn(UNSEEDED)
+            self.context.warn(UNSEEDED)
         self.report(
             StartFingerprinted(
                 self.num_steps,
@@ -123,7 +124,7 @@ class SimulatedCodistiller(Codistiller):
         if val_loss is not None and self._final_weights is not None:
             dtype, weights = self._final_weights
             if dtype == self._dtype and weights != self._fingerprint_weights():
-                self._warn(OTHER_MODEL_LOGGED)
+                self.context.warn(OTHER_MODEL_LOGGED)
                 self.report(ComparisonSpoilt(OTHER_MODEL_LOGGED))
         super().log(loss=loss, val_loss=val_loss, **metrics)
 
@@ -147,7 +148,7 @@ class SimulatedCodistiller(Codistiller):
 def _tell_late_restoring(validations: Validations) -> None:
     """The log is closed by now, so `simulate` finds this line in the script's output."""
     if validations.has_other_model():
-        logging.getLogger("p2pcodistill").warning("%s %s", RESTORED_LATE, LATE_CODES[RESTORED_LATE])
+        note(f"{RESTORED_LATE} {RESTORED_LATE_CODE}")
 
 
 class _Hook:
@@ -178,7 +179,7 @@ def check_trial(codistiller: Codistiller, num_steps: float, lacking: str | None)
         why = (
             f"all {num_steps} steps will be burn-in: train for longer, or lower codistillation.burn_in_steps"
         )
-        codistiller.report(WorkerWarned(why))
+        codistiller.context.warn(why)
 
 
 def _fingerprint(nested: Any) -> str | None:

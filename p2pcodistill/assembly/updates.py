@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from p2pcodistill.core.diagnostics import note
 from p2pcodistill.federated.codistiller import Codistiller
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 def describe_site(codistiller: Codistiller, known: Mapping[str, Any], given: Mapping[str, Any]) -> None:
@@ -36,9 +34,9 @@ class Updates:
         self._repeats_until: float = math.inf if num_steps and published >= num_steps else published
         self._is_repeating = self._step < self._repeats_until
         if published > self._step:
-            _logger.warning(
-                "steps %d to %d are in the global model already: they are made again, and do not count twice",
-                *(self._step + 1, published),
+            note(
+                f"steps {self._step + 1} to {published} are in the global model already: they are made again, and do not "
+                "count twice"
             )
 
     def step(self, *, is_last: bool, num_left: int | None = None, num_tokens: int | None = None) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import os
 from collections.abc import Mapping, Sized
@@ -18,14 +17,14 @@ from p2pcodistill.assembly.joining import check_options, join
 from p2pcodistill.assembly.simulated import check_trial
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.assembly.updates import Updates, describe_site
-from p2pcodistill.core.codistill.setup_checks import sample_of
+from p2pcodistill.core.checks.replicas import sample_of
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.strategies.divergence import may_checkpoint
 from p2pcodistill.core.teachers.part import Published
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.federated.codistiller import Codistiller, idle_codistiller
-from p2pcodistill.federated.own_model.events import LATE_CODES, OTHER_MODEL_TESTED
+from p2pcodistill.federated.own_model.events import OTHER_MODEL_TESTED
 from p2pcodistill.lightning.budget import Budget
 from p2pcodistill.lightning.checkpoints import Checkpoints
 from p2pcodistill.lightning.ending import (
@@ -196,7 +195,7 @@ class Codistillation(Callback):  # type: ignore[misc]
             why = 'the comparison with training alone needs losses: call self.log("val_loss", ...) in validation_step'
             if not trainer.sanity_checking:  # some modules log nothing there
                 raise ConfigError(why)
-            self._warn(why)
+            warn(why)
         if not trainer.sanity_checking and self._codistiller is not None and "loss" in metrics:
             self._codistiller.log(val_loss=metrics.pop("loss"), **metrics)
 
@@ -224,7 +223,7 @@ class Codistillation(Callback):  # type: ignore[misc]
             if has_own_model:
                 pl_module.cpu()
         elif self._bracket is not None:  # the module's own hook comes after all callbacks
-            self._bracket.restore(self._warn)
+            self._bracket.restore()
 
     def _finish(self, trainer: Trainer, pl_module: LightningModule, *, can_validate: bool) -> None:
         codistiller = pl_module.codistiller
@@ -241,7 +240,7 @@ class Codistillation(Callback):  # type: ignore[misc]
             self._log_validation(trainer, pl_module)
         self._saved = codistiller.state_dict()  # for checkpoints that are written after the end
         if self._bracket is not None and not codistiller.stop_requested:
-            self._bracket.keep(codistiller.context.teachers.student, self._warn)
+            self._bracket.keep(codistiller.context.teachers.student)
 
     def _log_validation(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self._can_validate:
@@ -251,7 +250,7 @@ class Codistillation(Callback):  # type: ignore[misc]
     def _save(self, trainer: Trainer, pl_module: LightningModule) -> None:
         assert self._updates is not None and self._checkpoints is not None, "training has begun"
         if self._bracket is not None:
-            self._bracket.restore(self._warn)
+            self._bracket.restore()
         if not pl_module.codistiller.stop_requested:
             if trainer.checkpoint_callbacks and may_checkpoint(pl_module.codistiller.context):
                 self._checkpoints.offer_final_weights(are_new=self._has_new_weights)
@@ -279,15 +278,9 @@ class Codistillation(Callback):  # type: ignore[misc]
                 for name, of in self._global_samples.items()
                 if name in now
             ):
-                logging.getLogger("p2pcodistill").warning(
-                    "%s %s", OTHER_MODEL_TESTED, LATE_CODES[OTHER_MODEL_TESTED]
-                )
+                warn(OTHER_MODEL_TESTED)
 
     on_validation_start = on_predict_start = on_test_start
-
-    def _warn(self, why: str) -> None:
-        if self._codistiller is not None:
-            self._codistiller.report(WorkerWarned(why))
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._release_trainer()

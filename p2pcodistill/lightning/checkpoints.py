@@ -79,7 +79,7 @@ class Checkpoints:
         saver = self._savers[0] if self._savers else None
         if saver and saver.monitor and codistiller.has_global_model and not self._is_last_the_best:
             why = "the global model is in last.ckpt: the best checkpoint of ModelCheckpoint has earlier weights of this site"
-            codistiller.context.judge.warn("checkpoint", why)
+            codistiller.context.warn(why, topic="checkpoint")
         if saver is None or codistiller.has_global_model or not (saver.monitor or self._may_be_edited):
             yield False
             return
@@ -95,10 +95,10 @@ class Checkpoints:
         lowest, _ = codistiller.context.ranks.min_max(-1 if other is None else int(bool(other)))
         if other is None or lowest < 1:
             if lowest < 0 and saver.monitor and saver.best_model_path and not self._is_last_the_best:
-                codistiller.context.judge.warn(
-                    "checkpoint",
+                codistiller.context.warn(
                     f"{Path(path).name}, the best checkpoint of ModelCheckpoint, cannot be read back here, so all "
                     f"figures are of the last weights, which {KEPT_MODEL_FILE} in the run folder gets",
+                    topic="checkpoint",
                 )
             yield False
             return
@@ -122,10 +122,10 @@ class Checkpoints:
         return (best and best.event) == (last and last.event)
 
     def _tell(self, path: str) -> None:
-        self._codistiller.context.judge.warn(
-            "checkpoint",
+        self._codistiller.context.warn(
             f"{KEPT_MODEL_FILE} and all figures are of {Path(path).name}, the best checkpoint that ModelCheckpoint "
             "keeps, and not of the last weights, which the module has",
+            topic="checkpoint",
         )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -11,14 +10,13 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import Checkpoint
 from torch import nn
 
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.teachers.part import ModelPart
 
 DISREGARDED = (
     "a moving average or a hook would replace the weights at the end of training, which is disregarded: the module and its "
     "last checkpoint have the global model, as at all sites"
 )
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 class Bracket:
@@ -31,9 +29,8 @@ class Bracket:
         others = [each for each in trainer.callbacks if not isinstance(each, Checkpoint)]
         trainer.callbacks = [self._added[0], *others, self._added[1], *writing]
         self._kept: tuple[ModelPart, dict[str, torch.Tensor]] | None = None
-        self._has_warned = False
 
-    def keep(self, part: ModelPart, report: Callable[[str], None]) -> None:
+    def keep(self, part: ModelPart) -> None:
         """The weights of `part` are the global model now. Lightning's own averages become that model, too."""
         self._kept = (
             part,
@@ -47,9 +44,9 @@ class Bracket:
                     average.module if isinstance(average, torch.optim.swa_utils.AveragedModel) else average
                 )
                 module.load_state_dict(part.module.state_dict(), strict=False)
-                self._warn(report)
+                warn(DISREGARDED)
 
-    def restore(self, report: Callable[[str], None]) -> None:
+    def restore(self) -> None:
         """Undo what has happened to the weights since `keep`."""
         if self._kept is None:
             return
@@ -57,7 +54,7 @@ class Bracket:
         for name, tensor in part.state().items():
             if not torch.equal(tensor.detach().cpu(), kept[name]):
                 tensor.detach().copy_(kept[name])
-                self._warn(report)
+                warn(DISREGARDED)
 
     def remove(self) -> None:
         """Leave the trainer with the callbacks that it had."""
@@ -66,12 +63,6 @@ class Bracket:
     @property
     def _others(self) -> list[Callback]:
         return [each for each in self._trainer.callbacks if not any(each is added for added in self._added)]
-
-    def _warn(self, report: Callable[[str], None]) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            _logger.warning(DISREGARDED)
-            report(DISREGARDED)
 
 
 class _AtEnd(Callback):  # type: ignore[misc]

@@ -13,9 +13,8 @@ from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.own_model.events import (
-    LATE_CODES,
-    OTHER_MODEL_TESTED,
     RESTORED_LATE,
+    RESTORED_LATE_CODE,
     ComparisonSpoilt,
 )
 from p2pcodistill.report.history import SiteHistory
@@ -47,14 +46,14 @@ def require_result(script: str, run_folder: Path) -> None:
 def pass_on_late_warning(run_folder: Path) -> None:
     """Add to the site's events what only its script's output shows. Few scripts notice that a program has failed."""
     output = RunPaths(run_folder).group_log.read_text(errors="replace")
-    spoilers = [RESTORED_LATE] if LATE_CODES[RESTORED_LATE] in output else []
+    spoilers = [RESTORED_LATE] if RESTORED_LATE_CODE in output else []
     spoilers += refusal_in(run_folder, output.splitlines())
     if (inherited := run_folder / INHERITED_FILE).exists():
         spoilers.append(
             f"the lone script has read {inherited.read_text(errors='replace')}, which has changed since the run began: "
             "let the script write in p2pcodistill.site().folder, and download its data beforehand"
         )
-    warnings = [OTHER_MODEL_TESTED] if LATE_CODES[OTHER_MODEL_TESTED] in output else []
+    warnings = []
     if (run_folder / programs.UNCONFINED_FILE).exists():
         warnings.append(
             "the script started programs, which only Linux with Landlock can keep from changing your files: set "

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import json
-import logging
 import os
 import zipfile
 from pathlib import Path
@@ -15,12 +14,11 @@ from safetensors import SafetensorError, safe_open
 from transformers.trainer import TRAINER_STATE_NAME
 
 from p2pcodistill.assembly.config import RUN_FOLDER_VARIABLE
+from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.errors import ConfigError
 
 STATE_FILE = "codistiller.pt"
 """In each of the trainer's checkpoints: the codistiller's state, and which site and run it belongs to."""
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 def choose_checkpoint(folder: Path, asked: str | bool | None, site: str | None) -> str | bool | None:
@@ -37,14 +35,14 @@ def choose_checkpoint(folder: Path, asked: str | bool | None, site: str | None) 
     for step in sorted(map(int, filter(str.isdigit, steps)), reverse=True):
         checkpoint = folder / f"checkpoint-{step}"
         if not _is_complete(checkpoint):
-            _logger.warning("%s is not complete, and is not used", checkpoint)
+            warn(f"{checkpoint} is not complete, and is not used")
             continue
         owner = load_state(checkpoint)["site"] if site and (checkpoint / STATE_FILE).exists() else None
         is_stale = owner and site and owner != site and owner.split("/")[:2] == site.split("/")[:2]
         if is_stale:
-            _logger.warning("%s is from before training began again, and is not used: delete it", checkpoint)
+            warn(f"{checkpoint} is from before training began again, and is not used: delete it")
         elif asked is not None or owner == site:
-            _logger.warning("training resumes from %s", checkpoint)
+            note(f"training resumes from {checkpoint}")
             return str(checkpoint)
     return None if site else asked
 

@@ -13,7 +13,6 @@ The first batch settles it, from what the script has said or the model knows, ne
 from __future__ import annotations
 
 import functools
-import logging
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, TypeAlias, cast
 
@@ -21,6 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import unwrap
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.teachers.bank import State
 from p2pcodistill.core.teachers.copying import in_eval_mode
 from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
@@ -46,7 +46,6 @@ _PROBLEM_TYPES: dict[str | None, OutputKind] = {
     "multi_label_classification": "multi-label",
     "regression": "numbers",
 }
-_logger = logging.getLogger("p2pcodistill")
 
 
 class Step(NamedTuple):
@@ -163,10 +162,9 @@ class Comparison:
             axis = known.class_axis if self._outputs.class_axis == -1 else self._outputs.class_axis
             self._outputs = Outputs(self._outputs.kind or known.kind, axis)
         if self._outputs.kind is None and codistiller.has_global_model:
-            _logger.warning(
-                "it is not certain what the model's outputs mean, so the global model may forget members that finish long "
-                "before this site: to distil from them, or to silence this, pass codistil %s",
-                CHOICES,
+            warn(
+                "it is not certain what the model's outputs mean, so the global model may forget members that finish "
+                f"long before this site: to distil from them, or to silence this, pass codistil {CHOICES}"
             )
         if self._outputs.kind is None and (codistiller.has_global_model or not codistiller.distils):
             self._outputs = Outputs("none")
@@ -179,7 +177,7 @@ class Comparison:
                     f'{why}: to only average weights, add --average (codistillation.averaging_share = "auto"); '
                     f"otherwise, {advice}"
                 )
-            _logger.warning("%s, so this site only averages weights. To distil as well, %s", why, advice)
+            warn(f"{why}, so this site only averages weights. To distil as well, {advice}")
             self._outputs = Outputs("none")
         criterion = (lambda losses, _: losses.mean()) if self.uses_own_loss else None
         codistiller.set_outputs(self._outputs.kind, class_axis=self._outputs.class_axis, criterion=criterion)
@@ -246,10 +244,9 @@ class Comparison:
         except ConfigError as error:
             if not is_first or self._has_strategies:
                 raise
-            _logger.warning(
-                "teachers' weights are taken without a trial, as the trainer's loss cannot be computed with them (%s): to "
-                "have them judged, pass codistil a forward= and a criterion=",
-                error.__cause__ or error,
+            warn(
+                "the neighbours' weights are taken without a trial, as the trainer's loss cannot be computed with them "
+                f"({error.__cause__ or error}): to have them judged, pass codistil a forward= and a criterion="
             )
             self.is_idle = True
             return step.loss.new_zeros(())

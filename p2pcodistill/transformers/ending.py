@@ -92,7 +92,7 @@ def _save_final_weights(trainer: Any) -> None:
                 trainer.save_codistiller(last)  # a restart from there takes no second mean
     else:
         _save_as(trainer, folder := last.with_name(f"{'_' if args.push_to_hub else ''}{FINAL_MODEL_FOLDER}"))
-        context.judge.warn("checkpoint", f"no checkpoint has the final weights: load {folder}")
+        context.warn(f"no checkpoint has the final weights: load {folder}", topic="checkpoint")
     context.ranks.barrier()  # the script may load it on any rank
 
 

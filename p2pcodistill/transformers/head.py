@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 from collections.abc import Callable, Mapping, Sized
 from typing import Any
 
@@ -18,8 +17,6 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.sums.head import Rows, fit_head
 from p2pcodistill.federated.sums.last_layer import LastLayer
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 class TrainerHead:
@@ -53,8 +50,8 @@ class TrainerHead:
         if codistiller.exchanging is not None:
             codistiller.exchanging.take_start(head.fitted_to)
         codistiller.report(TaskDescribed([head.in_words]))
-        if codistiller.sums.ranks.rank == 0:
-            _logger.log(logging.INFO if head.members else logging.WARNING, "%s", head.in_words)
+        if not head.members:
+            codistiller.context.warn(head.in_words)
 
     def _rows_of(self, dataset: Any) -> Rows:
         read, size = self._reader(dataset), self._trainer.args.per_device_eval_batch_size

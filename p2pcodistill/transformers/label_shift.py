@@ -7,7 +7,6 @@ training set has it. Class weights, a focal loss or a balanced sampler would be 
 from __future__ import annotations
 
 import itertools
-import logging
 import numbers
 from collections.abc import Iterable, Sized
 from typing import Any
@@ -19,6 +18,7 @@ from torch.utils.data import BatchSampler, DataLoader
 from transformers import Trainer
 
 from p2pcodistill.assembly.validation_sample import loader_like
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.transformers.logits import head_of, inner_model
 
@@ -27,7 +27,6 @@ MAX_LOADED_EXAMPLES = 20_000
 _BATCH_SIZE = 16
 _HEADS = tuple(f"For{what}Classification" for what in ("Sequence", "Image", "Audio", "Video"))
 _LABEL_KEYS = ("labels", "label")
-_logger = logging.getLogger("p2pcodistill")
 
 
 def is_classifier(trainer: Trainer) -> bool:
@@ -64,7 +63,7 @@ def count_classes(trainer: Trainer, *, is_plain: bool) -> list[int] | None:
             else "the trainer has a loss or a sampler of its own: unless that balances the classes, pass codistil the "
             "class_counts=, and compute the loss from trainer.codistiller.correct(logits)"
         )
-        _logger.warning("the global model is not corrected for label shift at this site, as %s", why)
+        warn(f"the global model is not corrected for label shift at this site, as {why}")
         return None
     counts = [0] * inner_model(trainer.model).config.num_labels  # type: ignore[union-attr, operator]
     for label in labels:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import logging
 import os
 import weakref
 from collections.abc import Mapping, Sized
@@ -27,6 +26,7 @@ from p2pcodistill.assembly.simulated import check_trial
 from p2pcodistill.assembly.updates import Updates, describe_site
 from p2pcodistill.assembly.validation_sample import ValidationSample, mean_loss
 from p2pcodistill.core.checkpoint.snapshot import unwrap
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.strategies.divergence import may_checkpoint
 from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
@@ -51,8 +51,6 @@ from p2pcodistill.transformers.label_shift import correction, count_classes, has
 from p2pcodistill.transformers.logits import depends_on, fit_to_copy, inner_model, observed
 from p2pcodistill.transformers.sigterm import protect_workers, replace_jit_checkpoint
 from p2pcodistill.transformers.trials import copied, past_wrappers
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 def codistil(
@@ -244,7 +242,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
 
     def _load_best_model(self) -> None:
         if self.codistiller.has_global_model:
-            _logger.warning("load_best_model_at_end is disregarded: all sites end with the global model")
+            warn("load_best_model_at_end is disregarded: all sites end with the global model")
         else:
             super()._load_best_model()
 

@@ -6,23 +6,24 @@ import pytest
 import torch
 from gpu.hardware import Machine
 
-from p2pcodistill.core.codistill.erased_writes import ErasedWrites
+from p2pcodistill.core.checks.erased_writes import ErasedWrites
 
 
 @pytest.mark.parametrize("has_master", [False, True])
 def test_an_erased_write_is_found_without_a_wait(gpu: Machine, has_master: bool) -> None:
     torch.manual_seed(0)
     weight, moves = torch.randn(40, 40).to("cuda").requires_grad_(), torch.randn(20, 40, 40).to("cuda")
-    updated, writes = weight.detach().clone() if has_master else weight.detach(), ErasedWrites({"w": weight})
+    found: list[str] = []
+    updated = weight.detach().clone() if has_master else weight.detach()
+    writes = ErasedWrites(lambda: {"w": weight}, found.append)
     gpu.waits.clear()
     for step in range(len(moves)):
         updated.add_(moves[step], alpha=0.01)
         if has_master:
             weight.detach().copy_(updated)
-        if found := writes.after_update():
-            break
+        writes.after_update(step)
         if step % 5 == 4:
             weight.detach().add_(moves[0], alpha=0.1)
         writes.before_update()
     assert not gpu.waits
-    assert found == ("w" if has_master else None)
+    assert ["'w'" in warning for warning in found] == [True] * has_master

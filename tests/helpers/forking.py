@@ -45,6 +45,7 @@ FORKING = {
         "tests/integration/test_two_sites.py",
         "tests/integration/test_unequal_sites.py",
         "tests/integration/test_unlike_models.py",
+        "tests/integration/test_warnings.py",
         "tests/notebook/test_running.py::test_a_site_in_a_notebook_fits",
     ],
     "transformers": [

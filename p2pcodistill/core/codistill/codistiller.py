@@ -12,12 +12,10 @@ decoded checkpoints are swapped in, by every rank of the group at the same step.
 from __future__ import annotations
 
 import atexit
-import contextlib
 import functools
 import os
 import sys
 import time
-import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
@@ -28,6 +26,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checks.base import Checks
+from p2pcodistill.core.checks.registry import checks_of_training, checks_of_weights
 from p2pcodistill.core.codistill.calling import needs_targets
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.ending import Conclusion, Ending
@@ -37,16 +37,15 @@ from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.saved_state import pack, unpack
 from p2pcodistill.core.codistill.schedule import PeakRates, Schedule, follower_of
 from p2pcodistill.core.codistill.selection import Predictions, with_added
-from p2pcodistill.core.codistill.setup_checks import SetupChecks
 from p2pcodistill.core.codistill.training_log import Number, TrainingLog, to_float
 from p2pcodistill.core.codistill.validations import Validations
 from p2pcodistill.core.codistill.with_teachers import WithTeachers
 from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.distributed.stopping import StopVote
 from p2pcodistill.core.strategies.base import Batch, Context, Evaluate, Strategy, Teaching, unmeasured
-from p2pcodistill.core.strategies.checks.opacus import refuse_opacus
 from p2pcodistill.core.strategies.offers import TakesShare
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
 from p2pcodistill.core.teachers.bank import Forward, TeacherBank, forward_stateless
@@ -62,7 +61,7 @@ from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.teachers.subclasses import call_plainly, plain
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import Evaluated, StateKept, WorkerWarned
+from p2pcodistill.core.telemetry.training_events import Evaluated, StateKept
 from p2pcodistill.errors import ConfigError, GroupError
 
 POLL_S = 0.01
@@ -150,15 +149,16 @@ class CoreCodistiller:
         student = part.module if stand_in is None else stand_in.student
         if exchange is not None and has_shards(student):
             _check_for_shards(config, has_predictions=stand_in is not None)
-        self._setup_checks = None
+        warn = Warner(self.report, is_muted=self._ranks.rank > 0)
+        self._checks = Checks()
         if exchange is not None and stand_in is None:
             takes_weights = collaboration.writes_weights or any(each.tries_weights for each in strategies)
-            self._setup_checks = SetupChecks(
-                part, self._ranks, self._optimizers, self._warn, takes_weights=takes_weights
+            self._checks.add(
+                *checks_of_weights(part, self._ranks, self._optimizers, warn, takes_weights=takes_weights)
             )
 
         self._num_steps = 0
-        self._has_stepped = self._has_told_state = False
+        self._has_ended = self._has_told_state = False
         self._stop_vote = StopVote(self._ranks, self.hears_stop, config.agreement_interval_steps, clock)
         collaboration.stop_vote = self._stop_vote
         self._log = TrainingLog(student, self.report, clock=clock)
@@ -178,6 +178,7 @@ class CoreCodistiller:
             validate=validate if stand_in is None else None,
             clock=clock,
             report=self.report,
+            warn=warn,
             judges_weights=config.averaging_share == "auto",
         )
         alone = Context(
@@ -194,6 +195,7 @@ class CoreCodistiller:
             link=None,
             clock=clock,
             report=self.report,
+            warn=warn,
             forward=forward,
             write=write,
             exchange=exchange,
@@ -210,6 +212,10 @@ class CoreCodistiller:
             strategy.setup(self.context)
         self._late = LateWeights(part) if exchange is not None and stand_in is None else None
         self.context = replace(self.context, fit=self._teaching.fit)
+        has_budget = bool(self._progress.budget_tokens)
+        self._checks.add(
+            *checks_of_training(self.context, self._teaching, distils=self.distils, has_budget=has_budget)
+        )
         self._needs_judge = (
             self.has_teachers
             and stand_in is None
@@ -434,9 +440,7 @@ class CoreCodistiller:
                 if self._passes_targets:
                     inputs = (inputs, targets)
                 given = logits if self._are_logits_left_as_given else gather_logits(logits, keeps_head=False)
-                batch = Batch(given, inputs, labels, plain(mask))
-                self.context.judge.shown.note_training()
-                terms = [strategy.loss(batch, self._num_steps) for strategy in self._strategies]
+                terms = self._terms(Batch(given, inputs, labels, plain(mask)))
         elif self._needs_judge and logits is not None:
             inputs = (inputs, targets) if self._passes_targets else inputs
             batch = Batch(logits, inputs, labels, plain(mask))
@@ -446,6 +450,13 @@ class CoreCodistiller:
         return torch.zeros(
             (), dtype=torch.float32, device=self.context.teachers.device if logits is None else logits.device
         )
+
+    def _terms(self, batch: Batch) -> list[Tensor | None]:
+        self.context.judge.shown.note_training()
+        checked = self._checks.before_loss(batch)
+        terms = {each.name: each.loss(checked, self._num_steps) for each in self._strategies}
+        self._checks.after_loss(batch, terms.get(self._teaching.name))
+        return [*terms.values()]
 
     def step(self, *, is_last: bool = False, num_tokens: int | None = None) -> None:
         """Call this after every update, on every rank. When it is time, it publishes a snapshot and swaps teachers. With a
@@ -462,16 +473,13 @@ class CoreCodistiller:
             ConfigError: The model has been wrapped with Opacus, or the run has a budget of tokens that cannot be counted.
         """
         self._check_call("step")
-        if not self._has_stepped:  # a script may wrap its model after it has joined
-            refuse_opacus(self.context.model)
         self._begin_log()
         self._num_steps += 1
-        self._has_stepped = True
-        if self._setup_checks is not None:
-            self._setup_checks.after_update()
-        if (late := self._stop_watching()) is not None:
-            self._after_first_update(late)
+        late = self._stop_watching()
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
+        self._checks.after_update(self._num_steps)
+        if late is not None:
+            self._after_first_update(late)
         may_agree = self._ranks.world_size == 1 or agreement_is_due(self.context.config, self._num_steps)
         self.context.teachers.follow_local()
         self.context.judge.after_update(self._num_steps, may_agree=self._needs_judge and may_agree)
@@ -487,14 +495,9 @@ class CoreCodistiller:
         if self.context.fit is not None and not (is_last or self.stop_requested):
             self.context.fit.after_step(self._num_steps)
         if self.tells_progress:
-            self._log.count(
-                self._num_steps, self.exchange_s, is_last=is_last or self._num_steps == self._planned_steps
-            )
-            if not (is_last or self.stop_requested):
-                self._extend_curve()
+            self._tell_progress(is_last=is_last)
         self._stop_vote.before_script()
-        if self._setup_checks is not None:
-            self._setup_checks.before_update()
+        self._checks.before_update()
 
     @property
     def _planned_steps(self) -> int:
@@ -504,11 +507,14 @@ class CoreCodistiller:
         if self.tells_progress:
             self._log.begin(self._planned_steps, is_counted=True)
 
-    def _extend_curve(self) -> None:
-        judge = self.context.judge
+    def _tell_progress(self, *, is_last: bool) -> None:
+        step, judge = self._num_steps, self.context.judge
+        self._log.count(step, self.exchange_s, is_last=is_last or step == self._planned_steps)
+        if is_last or self.stop_requested:
+            return
         # If the model is sharded, a function that fails ends the job, so it must be one that runs anyway.
         if judge.is_scripts and (self.ending.needs_validate or not judge.bank.student.is_sharded):
-            self.validations.extend_curve(self._num_steps, self._planned_steps)
+            self.validations.extend_curve(step, self._planned_steps)
 
     def _report_validation(self, event: Evaluated) -> None:
         self._begin_log()
@@ -534,7 +540,7 @@ class CoreCodistiller:
             )
             if self._ranks.min_max(late.were_replaced)[1] and self._collaboration.distorts_late_start:
                 raise ConfigError(why)
-            self._warn(why)
+            self.context.warn(why)
 
     def updates(
         self, schedule: Schedule | None = None, *, schedule_steps: int | None = None
@@ -569,19 +575,13 @@ class CoreCodistiller:
         length_steps = self._progress.planned_steps if schedule_steps is None else schedule_steps
         follow = follower_of(schedule, self._optimizers, length_steps)
         if callable(schedule) and (why := self._peak_rates.recover()):
-            self._warn(why)
+            self.context.warn(why)
         while True:
             step = self.skip_published_steps()
             if self.stop_requested or (progress := self.progress) >= 1:
                 return
             follow(progress)
             yield step
-
-    def _warn(self, why: str) -> None:
-        if self.is_connected:
-            self.report(WorkerWarned(why))
-        else:
-            warnings.warn(why, stacklevel=3)
 
     def _check_call(self, method: str) -> None:
         """A subclass raises ConfigError here if `method`, which reads or changes the weights, must not be called now."""
@@ -595,8 +595,9 @@ class CoreCodistiller:
                 self._collaboration.fix_start(
                     has_changed=self._ranks.min_max(self._late.have_changed())[1] > 0
                 )
-            with contextlib.nullcontext() if self._setup_checks is None else self._setup_checks.polling():
-                self._collaboration.poll()
+            self._checks.before_poll()
+            self._collaboration.poll()
+            self._checks.before_update()
             if not self.is_held and self._stop_watching():  # what the site has written is no load
                 self._late = LateWeights(self.context.teachers.student)
 
@@ -735,6 +736,9 @@ class CoreCodistiller:
         self._publish(has_changed)
 
     def _publish(self, has_changed: bool) -> None:
+        if not (self._has_ended or self.stop_requested):
+            self._checks.after_training(self._num_steps)
+        self._has_ended = True
         self.exchange_s += self._collaboration.publish_last(self._num_steps, has_changed=has_changed)
 
     @property
@@ -906,11 +910,11 @@ class CoreCodistiller:
         if sys.exception() is None and not self.stop_requested:
             self.validations.settle(self._num_steps)
             if not self.validations.is_closed and self.validations.has_outrun_result(self._num_steps):
-                self._warn(
+                self.context.warn(
                     "the kept model's file lacks the updates after finish(): call that after the last one"
                 )
             elif not self.validations.is_closed and self.validations.has_other_model():
-                self._warn(
+                self.context.warn(
                     "the script has loaded other weights after finish(), but the kept model's file and all figures are of "
                     "those that finish() left: restore your best weights before that call"
                 )

@@ -274,9 +274,8 @@ class Ending:
         )
         if is_other_kind and not (self._has_trainer or self._collaboration.endings):
             self._judge.warn(
-                "logged before finish",
                 "finish() has changed the weights since the script logged its val_loss, so the final loss is that of "
-                "validate=: save the model after finish(), and log your own figures there",
+                "validate=: save the model after finish(), and log your own figures there"
             )
 
     def record_by(self, evaluate: Evaluate, step: int) -> None:

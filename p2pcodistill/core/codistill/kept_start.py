@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import io
-import logging
 import mmap
 import shutil
 from collections.abc import Iterator
@@ -15,6 +14,7 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
 from p2pcodistill.core.codistill.exchange import Exchange, StartExchange
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.teachers.part import ModelPart
@@ -24,8 +24,6 @@ MIN_WEIGHTS = 1 << 16
 """The keyframe of a smaller model has so few chunks that next to none could be spared."""
 _SPARE_MODELS = 8
 """The disk must have room for so many. The store and the training checkpoints matter more."""
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 class KeptStart:
@@ -61,7 +59,7 @@ class KeptStart:
             if not self._ranks.rank:
                 self.frame = self._write(tensors, sum(each.numel() * each.itemsize for each in own.values()))
         except (OSError, RefusedError) as error:
-            _logger.warning("the initial weights cannot be kept, so they will travel: %s", error)
+            warn(f"the initial weights cannot be kept, so they will travel: {error}")
             self.close(has_finished=False)
         for _ in tensors:  # all ranks gather all tensors
             pass

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
@@ -18,6 +17,7 @@ from p2pcodistill.core.codistill.ema import MovingAverage
 from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
 from p2pcodistill.core.codistill.weight_sample import Sample, Sampler, are_alike
 from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.distributed.transfers import Transfers
@@ -34,8 +34,6 @@ from p2pcodistill.core.telemetry.training_events import SnapshotSkipped
 from p2pcodistill.errors import MachineError, SchemaMismatchError
 
 _NO_STEP = -1
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 class Publisher:
@@ -243,9 +241,7 @@ class FragmentPublisher(Publisher):
                     self._rpc.each(self._own.drop, self._skipped_step)
                     self._encoder.ship(num_steps, state.tensors)
                 except (MachineError, RuntimeError):
-                    _logger.warning(
-                        "the other ranks have ended, so rank 0 publishes its checkpoint alone, as keyframes"
-                    )
+                    note("the other ranks have ended, so rank 0 publishes its checkpoint alone, as keyframes")
                     self._spread(TeacherLayout(self._schema), RankRpc())
             if self._rpc.world_size == 1:
                 self._own.keep(self._copy_own(state))

@@ -24,7 +24,7 @@ from p2pcodistill.core.codistill.deliveries import Deliveries
 from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.run_clock import RunClock
-from p2pcodistill.core.telemetry.training_events import TeachersAwaited, WaitEnded, WorkerWarned
+from p2pcodistill.core.telemetry.training_events import TeachersAwaited, WaitEnded
 from p2pcodistill.core.words import named
 
 MAX_LEAD_EXCHANGES = 1.25
@@ -54,6 +54,7 @@ class Waiting:
     ) -> None:
         self._bank, self._ranks, self._limits = context.teachers, context.ranks, context.limits
         self._wait_s, self._report, self._now_s = context.config.wait_s, context.report, context.clock
+        self._warn = context.warn
         self._clock, self._rounds, self._deliveries = run_clock, rounds, deliveries
         self._fewest = context.config.fewest_exchanges
         self._absent: dict[str, float | None] = {}  # not waited for until they get further than this
@@ -203,13 +204,11 @@ class Waiting:
         if (cost_s := left * (num_exchanges * transfer_s - run_s)) < MIN_TOLD_COST_S:
             return
         self._has_told_cost = True
-        self._report(
-            WorkerWarned(
-                f"the link to {' and '.join(map(named, sorted(self._slow_links)))} is too slow for {num_exchanges} "
-                f"exchanges of {_in_words(transfer_s)} each, encoding included. Waiting for them will add about "
-                f"{_in_words(cost_s)} to the remaining {_in_words(left * run_s)} of training. To wait less and learn "
-                f"less, set codistillation.min_exchanges below {num_exchanges} at all sites, but not to 0"
-            )
+        self._warn(
+            f"the link to {' and '.join(map(named, sorted(self._slow_links)))} is too slow for {num_exchanges} "
+            f"exchanges of {_in_words(transfer_s)} each, encoding included. Waiting for them will add about "
+            f"{_in_words(cost_s)} to the remaining {_in_words(left * run_s)} of training. To wait less and learn "
+            f"less, set codistillation.min_exchanges below {num_exchanges} at all sites, but not to 0"
         )
 
     def _may_step(self, step: int) -> bool:

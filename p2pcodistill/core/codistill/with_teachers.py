@@ -20,17 +20,15 @@ from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.deliveries import Deliveries
 from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
 from p2pcodistill.core.codistill.kept_start import KeptStart
-from p2pcodistill.core.codistill.master_weights import watch_optimizers
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.publishing import FragmentPublisher, Publisher
-from p2pcodistill.core.codistill.run_length import LengthWarnings
 from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
 from p2pcodistill.core.codistill.waiting import Waiting
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.series.teachers import TeacherFragments, TeacherLayout
 from p2pcodistill.core.strategies.base import Context, Strategy
-from p2pcodistill.core.strategies.optimizers import Optimizers
+from p2pcodistill.core.strategies.optimizers import Optimizers, watch_optimizers
 from p2pcodistill.core.teachers.bank import TeacherBank, forward_stateless
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.part import ModelPart, Published
@@ -128,7 +126,6 @@ class WithTeachers(Collaboration):
         )
         self._deliveries = Deliveries(context, self._exchange, clock, self.rounds, averages=mixes_weights)
         self._waiting = Waiting(context, clock, self.rounds, self._deliveries)
-        self._length_warnings = LengthWarnings(context, clock, self._progress)
         return context
 
     def _make_publisher(self, ranks: Ranks, *, tells_start: bool) -> None:
@@ -238,7 +235,6 @@ class WithTeachers(Collaboration):
 
     def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:
         """Do what is due after an update. Returns the seconds that it took."""
-        self._length_warnings.after_update(step)
         is_due = self._run_clock.exchange_is_due(step) and (is_last or self._deliveries.admits_exchange(step))
         if is_due or self.rounds.may_swap:
             self._wait_for_training()
@@ -345,7 +341,6 @@ class WithTeachers(Collaboration):
         self._is_held = False
         if self._at_end is None and not self.stop_requested:
             self._deliveries.tell(step, is_last=True)
-            self._length_warnings.after_training(step)
         self._at_end = self._at_end or (step, self.rounds.newest)
         if self._publisher is None or (self.stop_requested and step < self._run_clock.burn_in_steps(step)):
             return 0.0

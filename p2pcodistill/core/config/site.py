@@ -483,6 +483,11 @@ class LaunchSpec(CoreSpec):
         return self.error_path.with_name("group-terminated")
 
     @property
+    def warnings_path(self) -> Path:
+        """Where any rank appends its own warnings, as events, for the node to pass on."""
+        return self.error_path.with_name("group-warnings.jsonl")
+
+    @property
     def begin_again_path(self) -> Path:
         """Where a rank writes why it has to be launched anew, without its training checkpoints."""
         return self.error_path.with_name("group-begins-again.txt")

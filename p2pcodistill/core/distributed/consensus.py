@@ -8,7 +8,6 @@ same steps on every rank.
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -16,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from p2pcodistill.core.distributed.meeting import if_slow
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.ranks import Ranks
 
 WAIT_TOLD_S = 60
@@ -24,7 +23,6 @@ WAIT_TOLD_S = 60
 SLOW_STEP_S = 2.0
 """Steps that take longer are each followed by a round, which costs nothing in comparison."""
 _LENGTH_BYTES = 4
-_logger = logging.getLogger("p2pcodistill")
 
 
 class Decision(NamedTuple):
@@ -41,7 +39,16 @@ class Agreement:
     def __init__(self, ranks: Ranks, max_bulletin_bytes: int = 0) -> None:
         self._ranks = ranks
         self._works: list[dist.Work] | None = None
-        self._has_warned = False
+        other = (
+            f"rank {1 - ranks.rank}"
+            if ranks.world_size == 2
+            else "another rank, which has no line like this one,"
+        )
+        self._of_waiting = (
+            f"rank {ranks.rank} has waited for {WAIT_TOLD_S} s for {other} to call codistiller.step(). Unless that one is "
+            "evaluating, not all make the same number of steps: give each as many batches (drop_last=True), and do not use "
+            "DDP's model.join()"
+        )
         # These buffers are never released. Whoever drops the last reference to a tensor needs the interpreter, and if that
         # is gloo's thread, a process that is about to exit aborts.
         self._votes = torch.zeros(0, dtype=torch.int64, device="cpu")
@@ -70,23 +77,10 @@ class Agreement:
         if self._works is None:
             return None
         for work in self._works:
-            is_silent = self._has_warned or work.is_completed()
-            with contextlib.nullcontext() if is_silent else if_slow(WAIT_TOLD_S, self._warn):
+            is_done = work.is_completed()
+            with contextlib.nullcontext() if is_done else warn.if_slow(WAIT_TOLD_S, self._of_waiting):
                 work.wait()
         self._works = None
         message = self._bulletin.numpy().data
         bulletin = message[_LENGTH_BYTES:][: int.from_bytes(message[:_LENGTH_BYTES], "little")]
         return Decision(self._votes.tolist(), self._tally.clone(), bytes(bulletin))
-
-    def _warn(self) -> None:
-        self._has_warned = True
-        rank = self._ranks.rank
-        _logger.warning(
-            "rank %d has waited for %d s for %s to call codistiller.step(). Unless that one is evaluating, not all make the "
-            "same number of steps: give each as many batches (drop_last=True), and do not use DDP's model.join()",
-            rank,
-            WAIT_TOLD_S,
-            f"rank {1 - rank}"
-            if self._ranks.world_size == 2
-            else "another rank, which has no line like this one,",
-        )

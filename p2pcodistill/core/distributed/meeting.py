@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
-import threading
 import time
-from collections.abc import Callable, Iterator
 from datetime import timedelta
 
 import torch
 
+from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.errors import GroupError
 
@@ -67,7 +65,7 @@ def has_any_failed(ranks: Ranks, error: Exception | None) -> bool:
     return ranks.min_max(int(error is not None))[1] > 0
 
 
-def await_all_ranks(ranks: Ranks, advice: str, warn: Callable[[str], None]) -> None:
+def await_all_ranks(ranks: Ranks, advice: str, warn: Warner) -> None:
     """Rank 0 warns, and later raises GroupError, if the other ranks do not call this. They may wait for rank 0 for long."""
     if ranks.group is None:
         return
@@ -77,7 +75,7 @@ def await_all_ranks(ranks: Ranks, advice: str, warn: Callable[[str], None]) -> N
         ranks.group.send([token], 0, _TAG).wait()
         return
     warning = f"rank 0 has waited {PATIENCE_S:g} s for the other ranks. Unless they are just slow, {advice}"
-    with if_slow(PATIENCE_S, lambda: warn(warning)) as timer:
+    with warn.if_slow(PATIENCE_S, warning) as timer:
         for rank in range(1, ranks.world_size):
             try:
                 ranks.group.recv([token], rank, _TAG).wait(timedelta(seconds=MAX_WAIT_S))
@@ -85,15 +83,3 @@ def await_all_ranks(ranks: Ranks, advice: str, warn: Callable[[str], None]) -> N
                 if timer.is_alive():  # a rank has died, and the job may be launched again
                     raise
                 raise GroupError(f"rank {rank} has not come: {advice}") from error
-
-
-@contextlib.contextmanager
-def if_slow(after_s: float, call: Callable[[], None]) -> Iterator[threading.Timer]:
-    """Make `call` on another thread if this context lasts so long."""
-    timer = threading.Timer(after_s, call)
-    timer.daemon = True
-    timer.start()
-    try:
-        yield timer
-    finally:
-        timer.cancel()

@@ -3,13 +3,12 @@ to stop (see `stopping`)."""
 
 from __future__ import annotations
 
-import logging
 import os
 import signal
 import threading
 from types import FrameType
 
-_logger = logging.getLogger("p2pcodistill")
+from p2pcodistill.core.diagnostics import warn
 
 
 class _Listener:
@@ -57,7 +56,7 @@ def note_signal() -> None:
 def end_if_signalled() -> None:
     """Let a SIGTERM that was noted have its usual effect."""
     if is_signalled():
-        _logger.warning(
+        warn(
             "SIGTERM ends this rank without a checkpoint: save and leave the loop when codistiller.stop_requested"
         )
         signal.signal(signal.SIGTERM, signal.SIG_DFL)

@@ -18,7 +18,6 @@ import ctypes
 import functools
 import io
 import itertools
-import logging
 import math
 import struct
 import sys
@@ -35,6 +34,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.calls import decode, encode, is_marked
 from p2pcodistill.core.distributed.devices import thread_initializer
 from p2pcodistill.core.distributed.ranks import COLLECTIVE_TIMEOUT
@@ -59,7 +59,6 @@ _WATCH = len(_CALLS)
 _FAREWELL, _PING = [b""], [b"?"]
 _LAST_ANSWER_S = 5.0
 
-_logger = logging.getLogger("p2pcodistill")
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -228,7 +227,7 @@ class RankRpc:
         try:
             if ended := self._await_stall():
                 why = f"the script of rank {ended[0]} has ended, while other ranks wait for that rank"
-                _logger.error("%s: let all ranks make the same steps, and end together", why)
+                warn(f"{why}: let all ranks make the same steps, and end together")
                 self._end_calls(why)
         except MachineError:  # the next call says why
             self._end_calls("")

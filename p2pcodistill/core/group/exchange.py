@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import math
 import os
 import shutil
@@ -34,6 +35,7 @@ from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.codistill.exchange import NO_VERSION, Inbox, Links
 from p2pcodistill.core.config.site import CoreSpec, LaunchSpec
+from p2pcodistill.core.diagnostics import append_to, warn
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.core.group.job.attach import Attachment
@@ -397,6 +399,10 @@ class GroupExchange(RankExchange):
         elif self._link is not None:
             self.greet(self._link.first_welcome)
             self._link.start(self.obey, self._greet_again)
+        if isinstance(node, LaunchSpec):
+            warn.connect(functools.partial(append_to, node.warnings_path))
+        elif is_rank_zero:  # the other ranks of a job only have its output
+            warn.connect(self.report)
         atexit.register(self._close_at_exit)  # a user's script may end without closing it
 
     def inbox(self) -> Inbox:
@@ -439,6 +445,7 @@ class GroupExchange(RankExchange):
         if isinstance(self._link, JobLink):
             self._end_threads(CLOSE_TIMEOUT_S if why_unfinished else RETURN_TIMEOUT_S)
             self._link.close(0 if why_unfinished else CLOSE_TIMEOUT_S, why_unfinished)
+            warn.connect(None)
             shutil.rmtree(self._outbox, ignore_errors=True)
         else:
             self._end_threads(CLOSE_TIMEOUT_S)

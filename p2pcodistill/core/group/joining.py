@@ -6,7 +6,6 @@ from __future__ import annotations
 import atexit
 import functools
 import json
-import logging
 import os
 import sys
 import weakref
@@ -19,11 +18,13 @@ import torch.distributed as dist
 from torch import nn
 
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checks.opacus import refuse_opacus
 from p2pcodistill.core.codistill.codistiller import CoreCodistiller
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, CoreSpec, LaunchSpec
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.group.capacity import Capacity
@@ -31,7 +32,6 @@ from p2pcodistill.core.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
 from p2pcodistill.core.group.job.attach import Attachment, attach, told_in_one_line
 from p2pcodistill.core.group.job.key import is_in_job
 from p2pcodistill.core.group.orphans import die_with_parent
-from p2pcodistill.core.strategies.checks.opacus import refuse_opacus
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.core.teachers.local import patterns_of
@@ -41,8 +41,6 @@ from p2pcodistill.core.telemetry.training_events import StepsCounted
 from p2pcodistill.errors import BeginAgainError, ConfigError, GroupError, UserError, may_pass
 
 _FRAME_SLACK_BYTES = 16 << 20
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 _Launch = TypeVar("_Launch", bound=LaunchSpec)
@@ -119,7 +117,7 @@ def join(
     part, others = parts_for(launch)
     options |= {"shared": predictions, "progress": Progress(num_steps, num_tokens)}
     if not has_node:
-        _logger.warning("no p2pcodistill node has started this script: it trains alone, without teachers")
+        note("no p2pcodistill node has started this script: it trains alone, without teachers")
         return extension.make(part, CodistillationConfig(), None, teachers=[], **options)
 
     is_rank_zero = not dist.is_initialized() or dist.get_rank() == 0
@@ -246,12 +244,9 @@ def _tell_of_frozen(model: nn.Module) -> None:
         for is_trained in (False, True)
     )
     if frozen > trained:
-        _logger.warning(
-            "%.3g of the model's %.3g parameters are frozen, but travel with the first checkpoint (some %.3g MB) and take "
-            'memory for each teacher: p2pcodistill.join(model, published="trained") leaves them at home',
-            frozen,
-            frozen + trained,
-            2e-6 * (frozen + trained),
+        warn(
+            f"{frozen:,} of the model's {frozen + trained:,} parameters are frozen, but take memory for each teacher, and "
+            'may have to travel: p2pcodistill.join(model, published="trained") leaves them at home'
         )
 
 

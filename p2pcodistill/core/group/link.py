@@ -6,7 +6,6 @@ Each launch of the group has its own token, so that a rank from an earlier launc
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import queue
 import socket
@@ -19,6 +18,7 @@ from pathlib import Path
 import zmq
 import zmq.asyncio
 
+from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.group.link_messages import (
     MAX_LINK_MESSAGE_BYTES,
     Joined,
@@ -32,8 +32,6 @@ from p2pcodistill.core.group.link_messages import (
 )
 from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes
 from p2pcodistill.errors import GroupError, MachineError, MalformedError
-
-_logger = logging.getLogger("p2pcodistill")
 
 _MAX_IPC_PATH_BYTES = 107
 _CONNECT_RETRY_MS = 100
@@ -210,7 +208,7 @@ class RankLink:
                     except (
                         MalformedError
                     ) as error:  # this thread must survive, as it receives requests to stop
-                        _logger.warning("a message from the node was ignored: %s", error)
+                        note(f"a message from the node was ignored: {error}")
         finally:
             dealer.close(linger=self._linger_ms)
             context.term()

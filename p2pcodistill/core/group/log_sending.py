@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from p2pcodistill.core.checkpoint.log import LogFrame
+from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.group.link_messages import EventHappened, FrameReady, FrameTaken
 from p2pcodistill.core.group.machine import Machine, Thread
 from p2pcodistill.core.runfolder import FULL_DISK, is_full_disk
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 
 RETRY_S = 5.0
 
@@ -43,7 +43,7 @@ class LogSender:
         self._next_checkpoint: list[FrameReady] = []
         self._file_numbers = itertools.count()
         self._retry_s = math.inf
-        self._warning = ""
+        self._warn = Warner(lambda event: self._send(EventHappened(to_record(event))))
         self.untaken: FrameReady | None = None
         """The frame for which the node has yet to answer."""
         self.largest_bytes = 0
@@ -120,10 +120,9 @@ class LogSender:
             with self._machine.create(path) as file:
                 file.write(frame.data)
         except OSError as error:
-            warning = f"a {kind} cannot be stored yet: {FULL_DISK if is_full_disk(error) else error.strerror}"
-            if warning != self._warning:
-                self._warning = warning
-                self._send(EventHappened(to_record(WorkerWarned(warning))))
+            self._warn(
+                f"a {kind} cannot be stored yet: {FULL_DISK if is_full_disk(error) else error.strerror}"
+            )
             return None
         return FrameReady(str(path), *frame[1:])
 

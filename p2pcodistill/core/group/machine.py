@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import queue
 import threading
 import time
@@ -13,10 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Protocol, TypeVar, cast
 
+from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.devices import thread_initializer
 from p2pcodistill.core.files.writeback import EarlyWriteback
-
-_logger = logging.getLogger("p2pcodistill")
 
 T = TypeVar("T")
 
@@ -80,8 +78,8 @@ class _DaemonThread:
         for call in iter(self._calls.get, None):
             try:
                 call()
-            except BaseException:  # without this thread, nobody could learn from this site any more
-                _logger.exception("a checkpoint or event could not be sent to the node")
+            except BaseException as error:  # without this thread, nobody could learn from this site any more
+                note("a checkpoint or event could not be sent to the node", error)
             del call  # it may hold a copy of a whole model
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import functools
-import logging
 import mmap
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -28,6 +27,7 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Schema
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.core.group.link_messages import GUESS, ChainBroken, CopyWanted, ReferenceReady, StartWanted
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
@@ -41,8 +41,6 @@ from p2pcodistill.errors import (
 )
 
 _BLOCK_BYTES = 1 << 20
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 class NotDeliveredError(FileNotFoundError):
@@ -350,7 +348,7 @@ class FrameReceiver:
             with self._machine.create(path) as file:
                 frame = write(file)
         except Exception as error:  # such as a full disk: the chain will do for a while
-            _logger.warning("the checkpoint of %s could not be written as a keyframe: %s", teacher, error)
+            warn(f"the checkpoint of {teacher} could not be written as a keyframe: {error}")
             return
         self._send(
             ReferenceReady(

@@ -11,7 +11,6 @@ A launch begins a new chain, unless it is told to `continue_chain` and the node 
 from __future__ import annotations
 
 import functools
-import logging
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -24,6 +23,7 @@ from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.group.link_messages import EventHappened, FrameReady, FrameTaken
 from p2pcodistill.core.group.log_sending import LogSender
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
@@ -37,8 +37,6 @@ from p2pcodistill.core.transport.rate_limit import MAX_FRAMES_PER_S, publishing_
 from p2pcodistill.errors import NonFiniteError
 
 _SLOW_DISK_BYTES_PER_S = 20e6
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 class FrameSender:
@@ -235,7 +233,7 @@ class FrameSender:
         try:
             self._encoder.continue_chain(earlier, self._config)
         except Exception as error:  # such as a lack of memory
-            _logger.warning("the frames of the last launch cannot be built on: %s", error)
+            note(f"the frames of the last launch cannot be built on: {error}")
             self._encoder.restart()
 
     def _fail(self, error: Exception, *, is_spare: bool) -> None:
@@ -243,15 +241,15 @@ class FrameSender:
         self._frames = self._series = None
         if is_spare:
             self._keyframe_wanted = True  # retried with the next snapshot
-            _logger.warning("a keyframe could not be written: %s", error)
+            warn(f"a keyframe could not be written: {error}")
         elif series is None:
-            _logger.warning("the copy that begins a new chain could not be written: %s", error)
+            warn(f"the copy that begins a new chain could not be written: {error}")
             self._restart()
         elif isinstance(error, NonFiniteError):
             why = f"{error}. Either training has diverged, or a constant buffer needs persistent=False"
             self._skip(series.number, error.reason, why)
         else:
-            _logger.warning("step %d could not be encoded", series.number, exc_info=error)
+            note(f"step {series.number} could not be encoded", error)
             self._restart()  # the reference may have changed without its receivers
             is_full = isinstance(error, OSError) and is_full_disk(error)
             self._skip(series.number, "failed", FULL_DISK if is_full else str(error))

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 from torch import Tensor, nn
 
+from p2pcodistill.core import diagnostics
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
@@ -156,6 +157,8 @@ class Context:
     """For training loops: what fits the teachers' weights. None if they are fixed, and in what strategies are given."""
     write: Write | None = None
     """The script's own sampler of text."""
+    warn: diagnostics.Warner = diagnostics.warn
+    """Takes a warning for the user, and drops repeats. Rank 0 speaks for all ranks."""
 
     def burn_in_steps(self, step: int) -> int:
         """The steps before the student learns from teachers.

@@ -16,16 +16,11 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core.strategies.base import Batch, Context, TeacherLoss, Teaching
-from p2pcodistill.core.strategies.checks.dry_run import dry_run
-from p2pcodistill.core.strategies.checks.inference import Inference
-from p2pcodistill.core.strategies.checks.same_batch import SameBatch
-from p2pcodistill.core.strategies.checks.unused_loss import UnusedLoss
 from p2pcodistill.core.strategies.offers import TakesShare
 from p2pcodistill.core.teachers.bank import State, map_tensors
 from p2pcodistill.core.teachers.batch_checks import keep_sound
 from p2pcodistill.core.teachers.fit import TeacherFit
 from p2pcodistill.core.teachers.head_logits import computed, gather_like
-from p2pcodistill.core.teachers.outputs import Outputs
 from p2pcodistill.core.teachers.schedule import distillation_weight, in_turn, teachers_due
 from p2pcodistill.core.teachers.staleness import weigh_by_age
 from p2pcodistill.core.telemetry.training_events import BurnInPlanned, TeachersUnmeasured, TeachersWeighed
@@ -71,7 +66,7 @@ def distil_from(teacher: nn.Module, context: Context, batch: Batch, state: State
     return outputs.distillation_loss(logits, [theirs], [1.0], context.config, mask=mask), state
 
 
-class _Batch(NamedTuple):
+class Rows(NamedTuple):
     """The rows of a batch on which teachers run. If its `logits` are just the first rows of others, these are `uncut`.
 
     The `mask` has the axes of the logits.
@@ -84,7 +79,7 @@ class _Batch(NamedTuple):
     uncut: Tensor | None
 
     @classmethod
-    def of(cls, logits: Tensor, inputs: Any, targets: Any, mask: Tensor | None, share: float) -> _Batch:
+    def of(cls, logits: Tensor, inputs: Any, targets: Any, mask: Tensor | None, share: float) -> Rows:
         """The first `share` of a batch, always the same number of rows: teachers may carry a state for each."""
         uncut = None
         if share < 1:
@@ -117,11 +112,7 @@ class Distillation(Teaching):
     def setup(self, context: Context) -> None:
         self._student, self._config, self._schedule = context.model, context.config, context.schedule
         self._bank, self._gate, self._limits = context.teachers, context.gate, context.limits
-        self._report, self._judge = context.report, context.judge
-        self._has_dry_run = not context.teachers.teachers
-        self._inference = Inference(context, distils=context.config.fixed_weight > 0)
-        self._same_batch = SameBatch(context)
-        self._unused = UnusedLoss(context.report)
+        self._report = context.report
         if self._fits_weights and self._bank.teachers and context.link is not None:
             self.fit = TeacherFit(
                 context.judge, context.config, context.schedule, context.limits, context.link.run_clock
@@ -197,53 +188,43 @@ class Distillation(Teaching):
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
         """The weighted psi of this batch; see `Codistiller.loss`."""
-        outputs = self._gate.outputs
-        if not self._has_dry_run:
-            _require_axis(outputs, batch.logits, self._config.teacher_batch_share)
-        mask = None if batch.mask is None else outputs.spread(batch.mask, batch.logits)
-        logits, inputs, targets, _ = self._inference.check(batch) if self._bank.teachers else batch
-        weight = self._weight(step)
-        is_due = bool(self._bank.teachers and (weight > 0 or self._gate.on_trial))
-        running = self.running(step)
-        shares, factor = self._weigh(self._eligible(step)) if weight > 0 and running else ({}, 1.0)
-        shares = in_turn(shares, step) if self._takes_turns else shares
+        batch = self._with_spread_mask(batch)
+        weight, running = self._weight(step), self.running(step)
+        self.last_loss = None
         if self.fit is not None:
             self.fit.note_batch(batch)
-        psi = None
-        if is_due or not self._has_dry_run:
-            # What is not compared may be anything, such as the loss of the whole batch.
-            share = 1.0 if self._gate.outputs.kind == "none" else self._config.teacher_batch_share
-            if self._has_dry_run and not running:  # nothing is compared, so nothing is gathered
-                rows = _Batch(logits, inputs, targets, None, None)
-            else:
-                rows = _Batch.of(self._gate.comparable(logits), inputs, targets, mask, share)
-            if not self._has_dry_run:
-                parts = (self._student, self._bank, self._gate, self._config)
-                dry_run(*parts, logits=rows.logits, inputs=rows.inputs, targets=rows.targets)
-                self._has_dry_run = self._gate.has_batches = True
-                if self.fit is not None:
-                    self._judge.check_forward(rows.inputs)
-            if is_due:
-                psi = self._distil(rows, running, shares, step)
-        self._same_batch.check(batch)
-        self.last_loss = None if psi is None else psi.detach()
-        if psi is None:
+        if not (self._bank.teachers and (weight > 0 or self._gate.on_trial)):
             return None
-        self._unused.watch(psi)
+        shares, factor = self._weigh(self._eligible(step)) if weight > 0 and running else ({}, 1.0)
+        shares = in_turn(shares, step) if self._takes_turns else shares
+        # If nothing is compared, nothing is gathered.
+        rows = self._rows(batch) if running else Rows(*batch[:3], None, None)
+        if (psi := self._distil(rows, running, shares, step)) is None:
+            return None
+        self.last_loss = psi.detach()
         return weight * factor * psi
 
-    def after_update(self, step: int) -> None:
-        self._inference.after_update(step)
-        self._same_batch.after_update()
-        self._unused.after_update(step, self._was_due)
-        self._tell_burn_in(step)
+    def trial_rows(self, batch: Batch) -> Rows:
+        """Those on which teachers would run if `loss` were called with this `batch` next."""
+        return self._rows(self._with_spread_mask(batch))
 
-    def _was_due(self, step: int) -> bool:
+    def _with_spread_mask(self, batch: Batch) -> Batch:
+        if batch.mask is None:
+            return batch
+        return batch._replace(mask=self._gate.outputs.spread(batch.mask, batch.logits))
+
+    def _rows(self, batch: Batch) -> Rows:
+        # What is not compared may be anything, such as the loss of the whole batch.
+        share = 1.0 if self._gate.outputs.kind == "none" else self._config.teacher_batch_share
+        return Rows.of(self._gate.comparable(batch.logits), *batch[1:], share)
+
+    def is_due(self, step: int) -> bool:
+        """Whether anybody is to teach in the update after this step."""
         weight = distillation_weight(self._config, step, self._burn_in_steps(step))
         return weight > 0 and bool(self.teacher_weights(step))
 
-    def _tell_burn_in(self, step: int) -> None:
-        """The node only knows that of the site's file. Once burn-in is over, another length changes nothing."""
+    def after_update(self, step: int) -> None:
+        """Tell the node of a burn-in that is not that of the site's file. Once it is over, another changes nothing."""
         num_steps, told = self._burn_in_steps(step), self._told_burn_in
         is_open = told == self._config.burn_in_steps or step <= max(num_steps, told)
         if self._bank.teachers and is_open and num_steps != told:
@@ -272,7 +253,7 @@ class Distillation(Teaching):
             self._report(TeachersWeighed(0, {}, ""))
 
     def _distil(
-        self, batch: _Batch, running: Collection[str], weights: Mapping[str, float], step: int
+        self, batch: Rows, running: Collection[str], weights: Mapping[str, float], step: int
     ) -> Tensor | None:
         """The psi of this batch; None if nobody teaches. Of the `running` teachers, those without `weights` are probed."""
         predicted = self._bank.predict(batch.inputs, running)
@@ -303,16 +284,3 @@ class Distillation(Teaching):
             num_rows=None if batch.uncut is None else batch.logits.shape[0],
         )
         return psi * is_any_sound
-
-
-def _require_axis(outputs: Outputs, logits: Tensor, share: float) -> None:
-    """Raise ConfigError if the class axis is none of `logits`, or is the one that a `share` is cut from."""
-    axis = outputs.class_axis
-    if axis != -1 and not -logits.ndim <= axis < logits.ndim:
-        raise ConfigError(
-            f"class_axis={axis} is no axis of outputs of the shape {tuple(logits.shape)}: correct it"
-        )
-    if share < 1 and logits.ndim > 1 and axis % logits.ndim == 0:
-        raise ConfigError(
-            "codistillation.teacher_batch_share needs the batch on the first axis: remove the key"
-        )

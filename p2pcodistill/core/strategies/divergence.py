@@ -25,8 +25,7 @@ def has_diverged(context: Context) -> bool:
 def may_checkpoint(context: Context) -> bool:
     """On every rank, before a trainer is made to save: a new checkpoint may replace the last sound one."""
     if is_broken := has_diverged(context):
-        context.judge.warn(
-            "diverged checkpoint",
-            "the last weights are not finite, so no checkpoint is added for them: go on from an earlier one",
+        context.warn(
+            "the last weights are not finite, so no checkpoint is added for them: go on from an earlier one"
         )
     return not is_broken

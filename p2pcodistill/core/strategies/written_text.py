@@ -24,13 +24,13 @@ from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.strategies.base import Batch, Context, Teaching
-from p2pcodistill.core.strategies.checks.dry_run import functions_behind, may_pass
 from p2pcodistill.core.teachers.batch_checks import are_finite_classes
 from p2pcodistill.core.teachers.head_logits import HeadLogits, gather_like, gather_logits
 from p2pcodistill.core.teachers.schedule import distillation_weight, teachers_due
 from p2pcodistill.core.teachers.sharding import has_shards, replicated_by_ddp, sharded_root, with_own_backward
+from p2pcodistill.core.teachers.trial_runs import functions_behind, may_pass
 from p2pcodistill.core.teachers.writing import TextRunner, tokens_in
-from p2pcodistill.core.telemetry.training_events import TeacherWrites, WorkerWarned
+from p2pcodistill.core.telemetry.training_events import TeacherWrites
 from p2pcodistill.errors import ConfigError
 
 MIN_BATCHES = 8
@@ -75,7 +75,6 @@ class WrittenText(Teaching):
         self._texts: dict[str, list[Tensor]] = {}
         self._known_texts: dict[str, Tensor] = {}
         self._verdicts: dict[str, _Verdict] = {}
-        self._warned_of: set[str] = set()
 
     def _weight(self, step: int) -> float:
         return distillation_weight(self._config, step, self._context.burn_in_steps(step))
@@ -163,10 +162,8 @@ class WrittenText(Teaching):
             return
         if not self._agreed(int(last.is_sound)):
             self._texts[teacher].clear()
-            if teacher not in self._warned_of:
-                self._warned_of.add(teacher)
-                why = f"text that the model of {teacher} writes is left out while that model is no better than guessing"
-                self._context.report(WorkerWarned(f"{why}: ask that site whether its run has diverged"))
+            why = f"text that the model of {teacher} writes is left out while that model is no better than guessing"
+            self._context.warn(f"{why}: ask that site whether its run has diverged")
         elif self._agreed(int(last.knows_text)):
             self._known_texts[teacher] = last.text_BT
 
@@ -244,7 +241,7 @@ class WrittenText(Teaching):
             cost = f"a teacher writes without a cache, which takes {own_BT.shape[1] // 2} forward passes a step: {_ADVICE}"
             if own_BT.shape[1] > MAX_UNCACHED_TOKENS:
                 raise ConfigError(cost)
-            self._context.report(WorkerWarned(cost))
+            self._context.warn(cost)
         self._has_dry_run = True
 
     def _require_causal(self, teacher: nn.Module, tokens_T: Tensor) -> None:

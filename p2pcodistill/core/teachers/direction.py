@@ -129,18 +129,16 @@ class Directions:
                 and abs((again := self._judge.candidate_loss()) - own) > SAME_FIGURE * abs(own)
             ):
                 self._judge.warn(
-                    "repeat",
                     f"the validation gives one model {own:.5g} and {again:.5g}, so neighbours are judged partly by chance: "
                     "let it read the same rows with the same masks or crops, as a loader does without persistent_workers",
+                    topic="repeat",
                 )
         was_score = self._judge.has_score
         self.of_function.check(own, guessed, self._step)
         if self._judge.has_score and (was_score or is_last):
             self._tell_score("validate" if self._judge.is_scripts else "the validation", own, guessed)
-        elif was_score and self.of_function.is_loss and self._has_told_score:
-            self._judge.warn(
-                "no score", f"the validation now gives {own:.3g}, and counts as a loss after all"
-            )
+        elif was_score and self.of_function.is_loss:
+            self._judge.warn.withdraw("score")
 
     def checked(self, evaluate: Callable[[], float]) -> Callable[[], float] | None:
         """On every rank: the `evaluate` that ends a training, or None if it gives a score."""
@@ -172,8 +170,8 @@ class Directions:
         found = f"gives the model {own:.3g}, and random predictions {guessed:.3g}"
         found = found if guessed < own else f"has risen to {own:.3g} in training"
         self._judge.warn(
-            "score",
             f"{name} {found}, so higher is better, and it decides nothing: let it give {_SCORE_ADVICE}",
+            topic="score",
         )
 
     def note_logged(self, figure: float, step: int) -> bool:
@@ -189,9 +187,9 @@ class Directions:
             return not (self._judge.has_score and falls(self._logged) is None)
         if len(self._logged) > 2 and not self._judge.gives_figure:
             self._judge.warn(
-                "logged score",
                 f"the logged val_loss has risen from {self._logged[0]:.3g} to {figure:.3g}, so it decides nothing: if "
                 f"higher is better, log {_SCORE_ADVICE}; if the model overfits, also log it before the first step",
+                topic="logged score",
             )
         return False
 

@@ -158,12 +158,6 @@ class TeacherFit:
         next_step = judge.time.next_step(
             step, "mixtures", _OUTDATED_TIME_SHARE if is_outdated else TIME_SHARE
         )
-        if next_step - step > max(step, INTERVAL_STEPS if is_outdated else 2 * MAX_REST_STEPS):
-            judge.warn(
-                "slow",
-                f"the validation takes so long that it cannot tell before step {next_step} whether the teachers' "
-                "weights are still right: pass validate= a function that reads fewer rows",
-            )
         return step >= next_step
 
     def _fit_by_judge(self, step: int, teachers: dict[str, int]) -> None:
@@ -240,9 +234,9 @@ class TeacherFit:
             self._fit(loss_of, step, {*teachers} - guessing, "repeated training")
         if not self._judge.has_been_served:
             self._judge.warn(
-                "advice",
-                f"no validation batch had come by step {step}, so the teachers' weights were fitted on training "
+                f"no validation batch had come by step {step}, so the distillation weights were fitted on training "
                 f"batches, which cannot show whether a teacher helps once the data repeat: {self._judge.advice}",
+                topic="advice",
             )
 
     def _guessing(self, predictions: Predictions, teachers: Collection[str]) -> set[str]:
@@ -253,8 +247,10 @@ class TeacherFit:
         return {name for name in teachers if predictions.loss({name: 1e3}) > 0.98 * math.log(num_classes)}
 
     def _warn_unfitted(self, data: str) -> None:
-        why = f"the teachers' weights cannot be fitted on {data}: correct that, or set codistillation.weight"
-        self._judge.warn("unfitted", why)
+        why = (
+            f"the distillation weights cannot be fitted on {data}: correct that, or set codistillation.weight"
+        )
+        self._judge.warn(why, topic="unfitted")
 
     # --- the result ------------------------------------------------------------------------------------------------------
 

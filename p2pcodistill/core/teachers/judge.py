@@ -23,6 +23,7 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.distributed.meeting import has_any_failed
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.teachers.bank import Forward, TeacherBank, forward_stateless
@@ -40,7 +41,6 @@ from p2pcodistill.core.teachers.sharding import reshard
 from p2pcodistill.core.teachers.shown_batches import ShownBatches
 from p2pcodistill.core.teachers.time_budget import TimeBudget
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 
 Validate: TypeAlias = Callable[[nn.Module], float | Tensor | None]
@@ -81,11 +81,12 @@ class Judge:
         validate: Validate | None,
         clock: Callable[[], float],
         report: Callable[[Event], None],
+        warn: Warner,
         judges_weights: bool = False,
     ) -> None:
         self.bank, self.gate, self.ranks = bank, gate, ranks
         self._model, self.forward, self.report = bank.student.module, forward, report
-        self._validate = validate
+        self._validate, self.warn = validate, warn
         self.is_scripts = validate is not None
         """Whether the function is the `validate` of `join`, and not a trainer's."""
         self.draw: Draw | None = None
@@ -114,7 +115,6 @@ class Judge:
         self._retry_steps = {"function": 0, "batches": 0, "mixing": 0}
         self._trusts_criterion = True
         self._has_mixed = False
-        self._told: set[str] = set()
         self.directions = Directions(self)
 
     # --- what a training loop supplies -----------------------------------------------------------------------------------
@@ -197,9 +197,9 @@ class Judge:
             self._have_due_run = self.ranks.min_max(int(shown.at_once is not None))[1] > 0
         if self._replay == Replay.OTHER and self._judges_weights and not self.is_available:
             self.warn(
-                "replay",
                 "validation batches cannot be run later, as forward may read variables of the loop, so only the gate "
                 f"judges the neighbours' weights: {_ADVICE}",
+                topic="replay",
             )
 
     def check_logged_loss(self, loss: float, step: int) -> None:
@@ -207,9 +207,9 @@ class Judge:
         plain, is_same = self.compare_with_shown(loss, step)
         if is_same is False and self._validate is None and self.gate.criterion is None:
             self.warn(
-                "other loss",
-                f"the logged val_loss is {loss:.3g}, but the teachers' weights are fitted by the unweighted loss "
+                f"the logged val_loss is {loss:.3g}, but the distillation weights are fitted by the unweighted loss "
                 f"on the labels, which is {plain:.3g}, so teachers may make yours worse: {self.advice}",
+                topic="other loss",
             )
 
     def compare_with_shown(self, loss: float, step: int) -> tuple[float, bool | None]:
@@ -224,9 +224,9 @@ class Judge:
         """Warn if the validation has computed this loss in 16 bits."""
         if loss.dtype in (torch.float16, torch.bfloat16):
             self.warn(
-                "precision",
                 f"the validation computes its loss in {loss.dtype}, which is too coarse to show what a neighbour adds: "
                 "compute it from logits.float()",
+                topic="precision",
             )
 
     # --- what strategies ask ---------------------------------------------------------------------------------------------
@@ -425,9 +425,8 @@ class Judge:
             own = ensemble.student_loss(expected)
             if self._changes_outputs:
                 self.warn(
-                    "forward",
                     "forward= changes the teachers' outputs, but validate= weighs them by what their models return: move "
-                    "that change into the model, or let validate pass its batches to codistiller.loss and return None",
+                    "that change into the model, or let validate pass its batches to codistiller.loss and return None"
                 )
             if not (self._has_mixed or is_trial):  # an untrained student is no better than its opposite
                 ensemble.require_dependence(own)
@@ -458,7 +457,7 @@ class Judge:
             return True
         self._trusts_criterion = False
         why = "the criterion depends on more than its arguments, so neighbours are judged by the default loss"
-        self.warn("criterion", f"{why}: {_ADVICE}")
+        self.warn(f"{why}: {_ADVICE}", topic="criterion")
         return False
 
     def _predict(self, teachers: Collection[str]) -> Predictions | None:
@@ -519,10 +518,4 @@ class Judge:
         self._retry_steps[way] = 2 * self._step + _RETRY_STEPS
         self._has_mixed = False
         why = " ".join(str(error).split())[:120]
-        self.warn(way, f"the teachers cannot be judged on {data} ({why}): {advice}")
-
-    def warn(self, topic: str, why: str) -> None:
-        """Tell the node, once for each `topic`."""
-        if topic not in self._told:
-            self._told.add(topic)
-            self.report(WorkerWarned(why))
+        self.warn(f"the teachers cannot be judged on {data} ({why}): {advice}", topic=way)

@@ -42,7 +42,7 @@ CHOICES = (
 class Outputs:
     """The `kind` of a model's outputs, and the axis of its classes, labels or numbers.
 
-    A `kind` of None has not been said. It is treated as classes, which `strategies.checks` tries on the first batches.
+    A `kind` of None has not been said. It is treated as classes, which `checks` tries on the first batches.
     """
 
     kind: OutputKind | None = None
@@ -245,3 +245,10 @@ class Baseline:
         share = mean.clamp(self.MIN_SHARE, 1 - self.MIN_SHARE)
         entropy: Tensor = torch.special.entr(share) + torch.special.entr(1 - share)
         return entropy
+
+
+def are_probabilities(logits: Tensor) -> bool:
+    """Whether the first positions have distributions instead of logits. Those that a mask has blanked do not count."""
+    first_PC = logits.flatten(0, -2)[:64].float()
+    first_PC = first_PC[first_PC.ne(0).any(-1)]
+    return len(first_PC) > 0 and bool((first_PC >= 0).all() and ((first_PC.sum(-1) - 1).abs() < 0.01).all())

@@ -170,13 +170,6 @@ class ModelPart:
             self, marks=tuple(f"p2pcodistill.{kind}_{digest[:32]}" for kind, digest in digests.items())
         )
 
-    @property
-    def knows_vocabulary(self) -> bool:
-        """Whether its schema says what its tokens are, or the module has this attribute: its task tokenizes text."""
-        return vars(self.module).get("knows_vocabulary") is True or any(
-            mark.startswith("p2pcodistill.tokenizer_") for mark in self.marks
-        )
-
     def with_digest_of(self, broadcast_object: Callable[[object], Any]) -> ModelPart:
         """The same part, with the digest of rank 0."""
         if not self.digest or self.base_tag is None:

@@ -10,9 +10,17 @@ from p2pcodistill.core.telemetry.event import Event
 
 @dataclass(frozen=True, slots=True)
 class WorkerWarned(Event):
-    """Rank 0 has a warning for the user, such as that it cannot use the GPU."""
+    """A rank has a warning for the user, such as that it cannot use the GPU. See `core.diagnostics`."""
 
     name: ClassVar[str] = "worker-warned"
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class WarningWithdrawn(Event):
+    """The warning with these words no longer holds."""
+
+    name: ClassVar[str] = "warning-withdrawn"
     why: str
 
 

@@ -19,7 +19,6 @@ from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.copying import copy_into
 from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import MalformedError, NonFiniteError, RefusedError, SchemaMismatchError
 from p2pcodistill.federated.cross_site import events
@@ -67,9 +66,6 @@ class CrossSite:
         self._offered_step = None if offer is None else offer.step
         self._has_diverged: dict[str, bool] = {}  # by the hash of a member's file
 
-    def _warn(self, why: str) -> None:
-        self._context.report(WorkerWarned(why))
-
     def _open(self, member: str, file_hash: str) -> WeightsFile:
         """Raises MalformedError. A damaged file is removed, so that the node no longer serves it."""
         path = self._folder.file_of(member, file_hash)
@@ -101,7 +97,7 @@ class CrossSite:
         if not self._ranks.broadcast_object(file is not None):
             return False
         weights.load(whole, file, self._ranks)
-        self._warn(
+        self._context.warn(
             "the ending was interrupted, so the site ends with the weights that it had already sent to the members. A "
             "changed training needs a run of its own"
         )
@@ -120,7 +116,7 @@ class CrossSite:
         if header.has_diverged or not all(
             weights.is_finite(sent[name]) for name in header.averaged if name in sent
         ):
-            self._warn(
+            self._context.warn(
                 "this site's weights are not all finite, so they are not sent, and not in the consensus model"
             )
             sent, header = {}, Header(digest=header.digest, has_diverged=True)
@@ -143,7 +139,9 @@ class CrossSite:
             self._offered_step = step
             folder.remove_others(self._site, file, change)
         except OSError as error:
-            self._warn(f"this site takes no part in cross_site, as it cannot save its weights: {error}")
+            self._context.warn(
+                f"this site takes no part in cross_site, as it cannot save its weights: {error}"
+            )
             self._withdraw()
 
     def _file(self, staged: Path, step: int) -> KeptFile:
@@ -265,16 +263,16 @@ class CrossSite:
             if len(members) < 2:
                 path.unlink(missing_ok=True)  # that of a shorter run
                 if is_expected:
-                    self._warn(
+                    self._context.warn(
                         "there is no consensus model: no other model has come that was averaged from this start"
                     )
                 return None
             consensus = save_consensus({name: files[name] for name in members}, path)
         except (OSError, MalformedError) as error:
-            self._warn(f"there is no consensus model: {error}")
+            self._context.warn(f"there is no consensus model: {error}")
             return None
         if self._site not in members and self._site in files and files[self._site].header.averaged:
-            self._warn(
+            self._context.warn(
                 f"this site is left out of the consensus model, as it has another start than {members[0]}: make the "
                 "model with the same seed or pretrained weights"
             )
@@ -299,7 +297,7 @@ class CrossSite:
             )
         ]
         if other:
-            self._warn(
+            self._context.warn(
                 f"the consensus is tested with this site's {other[0]!r}, which no member has trained, and which differs "
                 "from theirs: make the model with their seed or pretrained weights"
             )

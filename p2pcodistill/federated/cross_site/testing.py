@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -12,6 +11,7 @@ from typing import Any, TypeAlias
 
 import torch
 
+from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.meeting import has_any_failed
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.strategies.base import Context
@@ -45,8 +45,6 @@ _INDEPENDENT = (
 )
 _MAX_REASON_CHARS = 300
 _MAX_ROWS = 1 << 53
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +171,7 @@ class Tester:
             except (ConfigError, MalformedError) as caught:
                 error = caught
             except (Exception, SystemExit) as caught:
-                _logger.warning("test has failed", exc_info=True)
+                note("test has failed", caught)
                 error = RuntimeError(f"test has raised {type(caught).__name__}: {caught}")
             if has_any_failed(context.ranks, error):
                 return str(error or "test has failed on another rank: see the script's output"), []
@@ -190,17 +188,17 @@ class Tester:
             torch.clear_autocast_cache()
             if lost := backup.restore():
                 saved = f" The kept model is in {self._kept.path}" if self._kept.path else ""
-                self._context.judge.warn(
-                    "restoring",
+                self._context.warn(
                     f"test= has changed {some_of(lost)}, which cannot be undone, so the script's model and further "
                     f"figures may be wrong: let it work on a copy.{saved}",
+                    topic="restoring",
                 )
 
     def skip(self, kind: str, owner: str, reason: str) -> None:
         """Say why there are no figures of this model."""
         if self.test is not None and not self._context.ranks.rank:
             line = reason.partition("\n")[0][:_MAX_REASON_CHARS].encode(errors="replace").decode()
-            _logger.warning("the site could not test %s: %s", model_in_words(kind, owner), line)
+            note(f"the site could not test {model_in_words(kind, owner)}: {line}")
             self._context.report(ModelNotTested(kind, owner, line))
 
 

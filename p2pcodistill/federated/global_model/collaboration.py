@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import sys
 import tempfile
 import time
@@ -41,7 +40,6 @@ from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy, unmea
 from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS, steps_of
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.local import has_local_head
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.background import Background, background_for
@@ -64,7 +62,6 @@ from p2pcodistill.federated.global_model.mismatches import (
     Mismatches,
     direction_sums,
     last_linear_of,
-    output_layer_of,
 )
 from p2pcodistill.federated.global_model.origin import Origin
 from p2pcodistill.federated.global_model.owners import Owners
@@ -183,7 +180,7 @@ class GlobalModel(Collaboration):
         self._has_local_head = has_local_head(self._part.module, self._part.local, num_classes or None)
         if self._has_local_head:
             self.describe_site()  # without the counts of its classes
-        self._constants = Constants(self._part, self._warn)
+        self._constants = Constants(self._part, context.warn)
         assert context.exchange is not None, "a site on its own has no global model"
         self._link = cast("MemberExchange", context.exchange)
         self._is_rank_zero = context.ranks.rank == 0
@@ -209,11 +206,7 @@ class GlobalModel(Collaboration):
         """On every rank. It is a warning, given once, because the run can go on."""
         if self._may_lack_room and (warning := lack_of_room(self._weights.held, self._ranks)):
             self._may_lack_room = False
-            self._context.report(WorkerWarned(warning))
-
-    def _warn(self, warning: str) -> None:
-        logging.getLogger("p2pcodistill").warning("%s", warning)
-        self._context.report(WorkerWarned(warning))
+            self._context.warn(warning)
 
     def _make_owners(self) -> Owners:
         num_ranks = self._ranks.world_size
@@ -428,7 +421,7 @@ class GlobalModel(Collaboration):
         if is_late and self._is_rank_zero and self._state.own is None and self._part.local:
             weights = self._part.parameters()
             if lost := [name for name in weights if name in self._part.local and weights[name].requires_grad]:
-                self._warn(
+                self._context.warn(
                     f"this site goes on from the global model, which lacks its local tensors, such as {lost[0]!r}: unless "
                     "the script has loaded them from a training checkpoint, they begin untrained"
                 )
@@ -620,7 +613,7 @@ class GlobalModel(Collaboration):
         if self._run_start.store is not None:
             coordinator.keeper = Keeper(self._run_start.store, member)
         if self._tells_first_updates and not metadata.step:
-            coordinator.mismatches = Mismatches(member, output_layer_of(self._part, layout))
+            coordinator.mismatches = Mismatches(member)
         return coordinator
 
     def _num_spent(self) -> int:
@@ -667,7 +660,7 @@ class GlobalModel(Collaboration):
         if not self._has_begun:
             return contextlib.nullcontext()
         advice = "enter `with codistiller.global_weights():` on every rank, and put `if rank == 0:` inside it"
-        await_all_ranks(self._ranks, advice, self._warn)
+        await_all_ranks(self._ranks, advice, self._context.warn)
         if self._coordinator is not None:
             self._coordinator.collect()
         self._has_shown_global_model = True
@@ -710,7 +703,7 @@ class GlobalModel(Collaboration):
             self._exchange(is_final=True)
             self._has_published_last = True
             if why := wrong_length_warning(step, self._num_steps):
-                self._context.report(WorkerWarned(why))
+                self._context.warn(why)
         return 0.0
 
     def finish(self, evaluate: Evaluate, step: int) -> bool | None:
@@ -780,7 +773,7 @@ class GlobalModel(Collaboration):
 
     def close(self) -> None:
         if sys.exception() is None and (warning := self._final.late_change()):
-            self._context.report(WorkerWarned(warning))
+            self._context.warn(warning)
         if self._ending is not None and self.stop_requested and (keeper := self._keeper()) is not None:
             keeper.save()  # the stop came while the site waited for the others
         self._saving.close()
@@ -789,7 +782,7 @@ class GlobalModel(Collaboration):
                 self._background.collect()
             except Exception as error:  # raising it would hide any other, and leave the link to the node open
                 why = str(error) or type(error).__name__
-                self._context.report(WorkerWarned(f"the exchange that was under way has failed: {why}"))
+                self._context.warn(f"the exchange that was under way has failed: {why}")
             self._background.close()
         if (keeper := self._keeper()) is not None:
             keeper.close()

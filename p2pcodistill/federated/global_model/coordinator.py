@@ -11,7 +11,6 @@ from torch import Tensor
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.offers import PoolsBuffers
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.background import Background
 from p2pcodistill.federated.global_model.checkpoints.keeper import Keeper
 from p2pcodistill.federated.global_model.guards.intervals import PseudoGradient
@@ -157,7 +156,7 @@ class Coordinator:
             exponents_N = None
         correction.stop_following(measured_again)
         if self.mismatches is not None:
-            self.mismatches.note_interval(pseudo_gradient_N, interval, turns)
+            self.mismatches.note_interval(pseudo_gradient_N, interval)
         if self.keeper is not None and not (is_final or member.stop_requested):
             self.keeper.before_exchange()
         member.contribute(
@@ -200,7 +199,7 @@ class Coordinator:
         changed = self._changed
         self._changed = set()
         for warning in self.mismatches.new_warnings() if changed and self.mismatches else ():
-            self._context.report(WorkerWarned(warning))
+            self._context.warn(warning)
         if changed or correction.replaces:
             self.warn_of_unequal_steps()
             self._far_ahead = member.pace.far_ahead([*self._far_ahead, *self._gone])
@@ -252,7 +251,7 @@ class Coordinator:
             warning = rare_exchanges_warning(member.own.metadata, member.others.values())
         if warning:
             self._has_warned_of_steps = True
-            self._context.report(WorkerWarned(warning))
+            self._context.warn(warning)
 
     def _recover(self) -> bool:
         """Let a member that has dropped an interval train on. Returns whether the ranks have to reset their optimizers."""
@@ -287,7 +286,7 @@ class Coordinator:
             for warning in module.pool_buffers(
                 {name: (weights[name], each.buffers) for name, each in self.member.known.counted.items()}
             ):
-                self._context.report(WorkerWarned(warning))
+                self._context.warn(warning)
 
     def _teachers(self) -> dict[str, float]:
         """The members that do not train along, each with its share of all weight. Of one that has left early, only the part

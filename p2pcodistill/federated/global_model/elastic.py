@@ -14,7 +14,6 @@ from dataclasses import replace
 from p2pcodistill.core.checkpoint.fragments import turns_between
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import Offer
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import BudgetSpent, MembersGivenUp
 from p2pcodistill.federated.global_model.forks import num_heard
@@ -57,7 +56,6 @@ class BudgetPace(Pace):
         self._needed_rounds: dict[str, int] = {}
         self._first_versions: dict[str, Version] | None = None
         self._has_company = False  # whether a member has announced anything since this launch began
-        self._has_told_of_stretch = False
         self._joined_round = 0
         self._has_given_way = False  # since it last joined
         self._num_rests = 0  # in a row
@@ -333,14 +331,13 @@ class BudgetPace(Pace):
         is_stretched = self._rounds.interval_steps > 2 * self._rounds.usual_steps
         # While a slow member tests its link, others tell of late frames for a round, and are not to blame.
         is_passing = self._rounds.slow and self._rounds.slowest not in self._rounds.slow
-        if is_stretched and not (is_passing or self._has_told_of_stretch):
-            self._has_told_of_stretch = True
+        if is_stretched and not is_passing:
             num_steps = self._rounds.interval_steps * self._num_turns
             warning = (
                 f"frames to or from {self._rounds.slowest} arrive so late that this site exchanges every {num_steps} steps "
                 f"instead of every {self._interval_steps}, which costs some loss: a faster link or larger batches would help"
             )
-            self._member.report(WorkerWarned(warning))
+            self._member.warn(warning, topic="stretch")
         self._rounds.exchange(interval.num_steps, {*self._member.roster.others} - {*self._member.absent})
         self.interval = Interval()
 

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
+from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     TeacherRefused,
     TeacherSwapped,
     TrainingRefused,
-    WorkerWarned,
 )
 from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
 from p2pcodistill.federated.global_model import forks, latecomers, resuming
@@ -84,6 +84,7 @@ class Member:
         self.origin = origin
         self.clock = clock
         self.report: Callable[[Event], None] = exchange.report
+        self.warn = Warner(exchange.report)
         self._exchange = exchange
         self._saved = saved
         self.state = State.READING
@@ -115,7 +116,9 @@ class Member:
         self._troubles: dict[str, str] = {}
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
         self.arrivals.before_copy = self.partitions.free_memory
-        self.sides = Sides(roster, config, self.vetting, self.arrivals, owners.num_turns, clock, self.report)
+        self.sides = Sides(
+            roster, config, self.vetting, self.arrivals, owners.num_turns, clock, self.report, self.warn
+        )
         self._gaps = Gaps(self, self.steps, exchange) if isinstance(self.steps, SparseSteps) else None
         self._stepper = Stepper(config, owners, self.steps)
         self._open_turns: frozenset[int] = frozenset()  # those with steps that have not been contributed
@@ -270,11 +273,9 @@ class Member:
             return self._take_winners_model()
         mark = self.partitions.revert(self.own, kept, self.sides.max_late, replayed)
         if mark.num_tokens is None:
-            warning = (
-                "this site has no copy of its contribution from when it was cut off, and estimates it: if the loss rises, "
-                "roll back with `p2pcodistill continue FILE --from DIGEST`"
+            self.warn(
+                "this site has no copy of its contribution from when it was cut off, and estimates it: watch the loss"
             )
-            self.report(WorkerWarned(warning))
         amounts = mark.amounts if isinstance(mark.amounts, Amounts) else self.origin.empty.amounts
         return replace(
             self.own,
@@ -442,7 +443,7 @@ class Member:
             f"has its training up to step {step}, from a training checkpoint" if step else "loses all of that"
         )
         warning = f"what this site has contributed before {why}: unless another member has a copy, the global model {kept}"
-        self.report(WorkerWarned(warning))
+        self.warn(warning)
         return True
 
     def _begin_again(self, without: tuple[str, ...]) -> None:
@@ -556,7 +557,7 @@ class Member:
         ):
             self._unlike.add(name)
             warning = f"{name} has {theirs}, but this site has {ours}: give all sites the same [global_model]"
-            self.report(WorkerWarned(warning))
+            self.warn(warning)
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 
@@ -717,14 +718,14 @@ class Member:
                 f"this site damps its intervals for as long as they are outliers ({why}): check its learning rate "
                 "and its data. If you want this change, restart the site with global_model.guards_spikes = false"
             )
-            self.report(WorkerWarned(warning))
+            self.warn(warning)
         metadata = self.partitions.count(self.own, absent, level)
         if metadata.work.budget_tokens and self.config.max_share is None:
             metadata = latecomers.count_tokens(metadata, self.others, absent, interval.num_tokens)
         own = replace(self.own, metadata=metadata)
         self.own = self._stepper.step(own, gradient, judgement, Peers(counted, present, gone))
         if self.known.is_separable and (advice := age_warning(self.own, self.owners)):
-            self.report(WorkerWarned(advice))
+            self.warn(advice)
 
     def _report_troubles(self) -> None:
         active = {self.roster.site, *self.trusted} - self.vetting.refused.keys()

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.global_model.arrivals import (
     Arrivals,
@@ -32,6 +33,7 @@ class MemberView(Protocol):
     owners: Owners
     clock: Callable[[], float]
     report: Callable[[Event], None]
+    warn: Warner
     state: State
     own: Contribution
     unpublished: Unpublished | None

@@ -3,8 +3,6 @@
 | mistake | what shows it |
 |---|---|
 | both draw the same batches | their first updates have the same direction |
-| both read one stream, in batches of two sizes | their first updates have nearly the same direction |
-| their token ids mean different things | their first updates of the output layer favour unrelated ids |
 | one sums its loss, or has no Adam for most weights | their first importances, which are far apart |
 | unlike batches | their sizes, against the members' weights; a site that alone tells the size is told so |
 | tokens are not counted | under an outer optimizer, a member tells none |
@@ -15,10 +13,9 @@ reads a batch: a hash of one would let a member confirm a guess of its rows. `Fi
 
 from __future__ import annotations
 
-import base64
 import itertools
 import math
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 import torch
@@ -34,7 +31,7 @@ from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.shares import NO_IMPORTANCE
 from p2pcodistill.federated.global_model.stepping import IMPORTANCE_INTERVALS
 from p2pcodistill.federated.global_model.vectors import Joined
-from p2pcodistill.federated.global_model.work import FirstUpdates, Interval, Work
+from p2pcodistill.federated.global_model.work import FirstUpdates, Interval
 
 DIRECTION_STEPS = 4
 """With a budget, intervals end at other steps at each site, and with turns, no exchange has all weights. The direction is
@@ -43,28 +40,18 @@ _NUM_DIRECTION_SUMS = 31
 """A prime, so that no sum follows the columns of a matrix."""
 _MAX_SAME_DISTANCE = 0.06
 """Between two directions of length 1. Other hardware makes small differences, and other batches far larger ones."""
-_MAX_OVERLAPPING_DISTANCE = 0.45
-"""A cosine of 0.9. In small language models, one stream in batches of 4 to 3 gives 0.94 to 0.99, and other rows give 0.5
-to 0.9: the more, the larger the batches. So this is only a hint, and is not given for batches of about one size."""
-_MIN_RESIZED_RATIO = 1.05
 _MIN_INEXACT_WEIGHTS = 10_000
 """A smaller model may well move alike on other batches, so its directions have to be equal."""
-_NUM_COMPARED_TOKENS = 512
-_MIN_VOCABULARY = 64
-_MIN_COMMON_SHARE = 0.25
-"""The least share of the output layer's change that its rows have in common, if some tokens are far rarer than others."""
-_MIN_TOKEN_CORRELATION, _MIN_TOKEN_SIGMAS = 0.4, 2.5
-"""Token ids fit if their levels correlate this well, or by this many standard errors."""
 _MIN_OUTWEIGHING_EXPONENT = 4
 _MIN_BATCH_RATIO = 4
 _NUM_SAMPLED_WEIGHTS = 1 << 16
 
 
 class Mismatches:
-    """Warns once of each member. `output_layer` names the matrix that predicts tokens, if their ids are in doubt."""
+    """Warns once of each member."""
 
-    def __init__(self, member: Member, output_layer: str | None) -> None:
-        self._member, self._output_layer = member, output_layer
+    def __init__(self, member: Member) -> None:
+        self._member = member
         self._compared: set[tuple[str, str]] = set()
 
     # --- what this site tells ----------------------------------------------------------------------------------------
@@ -75,8 +62,8 @@ class Mismatches:
             return
         self._tell(num_steps=num_steps, direction=_direction_of(sums, self._member.owners))
 
-    def note_interval(self, pseudo_gradient_N: Tensor, interval: Interval, turns: Collection[int]) -> None:
-        """The site is about to contribute the pseudo-gradient of these `turns`."""
+    def note_interval(self, pseudo_gradient_N: Tensor, interval: Interval) -> None:
+        """The site is about to contribute this pseudo-gradient."""
         member, owners = self._member, self._member.owners
         num_exchanges = member.own.metadata.num_exchanges
         if num_exchanges >= owners.num_turns or not interval.num_steps or not member.roster.others:
@@ -87,16 +74,6 @@ class Mismatches:
         if member.config.tells_batch_size and member.wants_importance and interval.num_tokens:
             exponent = round(math.log2(interval.num_tokens / interval.num_steps))
             self._tell(batch_tokens=1 << max(0, exponent))
-        is_late = any(metadata.num_exchanges > owners.num_turns for metadata in member.others.values())
-        fragments = zip(member.origin.layout.fragments, owners.turn_of, strict=True)
-        name = self._output_layer
-        if (
-            name is not None
-            and not is_late
-            and any(name in names and turn in turns for names, turn in fragments)
-        ):
-            num_tokens = interval.num_tokens * (1 + num_exchanges)
-            self._tell(token_levels=self._token_levels(name, pseudo_gradient_N, num_tokens))
 
     @property
     def _first(self) -> FirstUpdates:
@@ -106,32 +83,6 @@ class Mismatches:
         own = self._member.own
         work = replace(own.metadata.work, first=replace(self._first, **told))  # type: ignore[arg-type]
         self._member.own = replace(own, metadata=replace(own.metadata, work=work))
-
-    def _token_levels(self, name: str, pseudo_gradient_N: Tensor, num_tokens: int) -> str:
-        """A new model first learns how frequent each token is. Empty if progress on so many tokens cannot show that."""
-        origin = self._member.origin
-        (num_ids, width), start = origin.layout.shapes[name], origin.layout.places[name].start
-        # Tokenizers have their first ids in common: bytes, and in large ones reserved tokens.
-        first_id = 1280 if num_ids >= 4096 else 260 if num_ids >= 640 else 0
-        last_id = min(num_ids, first_id + _NUM_COMPARED_TOKENS) // 4 * 4
-        place = slice(start + first_id * width, start + last_id * width)
-        pseudo_gradient_VD = origin.owners.read(pseudo_gradient_N, place).view(-1, width).double()
-        # By Zipf's law, most of these tokens would not have come up.
-        is_short = 0 < num_tokens < 3 * (first_id + last_id)
-        if is_short or not _is_random(origin.owners.read(origin.weights_N, place).view(-1, width).double()):
-            return ""
-        common_D = pseudo_gradient_VD.mean(0)
-        if not float(common_D.square().sum()) > _MIN_COMMON_SHARE * float(
-            pseudo_gradient_VD.square().sum(1).mean()
-        ):
-            return ""
-        rarities_V = pseudo_gradient_VD @ common_D
-        low, high = float(rarities_V.quantile(0.02)), float(rarities_V.quantile(0.98))
-        if not high - low > low - float(rarities_V.min()):  # hardly any tokens occur
-            return ""
-        levels_V = (4 * (rarities_V - low) / (high - low)).clamp(0, 3).long().tolist()
-        quads = zip(*[iter(levels_V)] * 4, strict=True)
-        return base64.b64encode(bytes(a | b << 2 | c << 4 | d << 6 for a, b, c, d in quads)).decode()
 
     # --- what it finds -----------------------------------------------------------------------------------------------
 
@@ -154,7 +105,7 @@ class Mismatches:
             if name == member.roster.site or other.metadata.num_exchanges < num_turns:
                 continue
             if (theirs := other.metadata.work.first) is not None and self._is_new(name, "updates"):
-                yield from self._compare_updates(name, theirs, other.metadata.work)
+                yield from self._compare_updates(name, theirs)
             are_first = all(
                 each.metadata.has_importance
                 and each.metadata.num_exchanges <= IMPORTANCE_INTERVALS * num_turns
@@ -168,13 +119,7 @@ class Mismatches:
         self._compared.add((name, topic))
         return is_new
 
-    def _has_other_batch_size(self, work: Work) -> bool:
-        """Only members with an outer optimizer tell their tokens."""
-        works = (work, self._member.own.metadata.work)
-        smaller, larger = sorted(each.last_tokens / max(1, each.last_steps) for each in works)
-        return 0 < _MIN_RESIZED_RATIO * smaller < larger
-
-    def _compare_updates(self, name: str, theirs: FirstUpdates, work: Work) -> Iterator[str]:
+    def _compare_updates(self, name: str, theirs: FirstUpdates) -> Iterator[str]:
         ours, is_small = self._first, self._member.origin.layout.num_weights < _MIN_INEXACT_WEIGHTS
         if ours.direction and theirs.direction and ours.num_steps == theirs.num_steps:
             distance = float((_unit(ours.direction) - _unit(theirs.direction)).norm())
@@ -184,28 +129,6 @@ class Mismatches:
                     "learn no more than one: give each site its own part of the data, or its own seed for their order "
                     "(data_seed in the Trainer), and keep the same seed for the model"
                 )
-            elif distance <= _MAX_OVERLAPPING_DISTANCE and not is_small and self._has_other_batch_size(work):
-                yield (
-                    f"{name} has made nearly the same first updates as this site, in batches of another size. Both may "
-                    "read the same data in the same order, and then learn no more than one: make sure that each has its "
-                    "own part of the data, or its own seed for their order. If so, all is well: large batches also agree"
-                )
-        if ours.token_levels and _are_unrelated(ours.token_levels, theirs.token_levels):
-            yield (
-                f"the token ids that are frequent at {name} are unrelated to those here, as with another tokenizer, which "
-                "makes the global model worse for both: make all token files with one tokenizer. If only the kind of text "
-                "differs, all is well, and a script can confirm that with vocabulary= at all sites"
-            )
-
-
-def output_layer_of(part: ModelPart, layout: Layout) -> str | None:
-    """The name of the trained matrix by which a language model predicts its tokens. None for any other model, and for one
-    whose vocabulary the members compare anyway."""
-    name = last_linear_of(part, layout)
-    if part.knows_vocabulary or name is None or (num_outputs := layout.shapes[name][0]) < _MIN_VOCABULARY:
-        return None
-    sizes = {each.num_embeddings for each in part.module.modules() if isinstance(each, nn.Embedding)}
-    return name if any(size <= num_outputs <= 1.01 * size for size in sizes) else None  # it may be padded
 
 
 def last_linear_of(part: ModelPart, layout: Layout) -> str | None:
@@ -253,30 +176,6 @@ def _direction_of(sums: list[list[float]], owners: Owners) -> str:
 def _unit(direction: str) -> Tensor:
     sums_K = torch.tensor([*bytes.fromhex(direction)], dtype=torch.float64, device="cpu") - 127
     return sums_K.div_(sums_K.norm())
-
-
-def _is_random(start_VD: Tensor) -> bool:
-    """Whether these rows look freshly initialised: trained ones have a common part, and unequal lengths."""
-    squares_V, (num_rows, width) = start_VD.square().sum(1), start_VD.shape
-    mean_square = float(squares_V.mean())
-    is_centred = float(start_VD.mean(0).square().sum()) <= 4 * mean_square / num_rows
-    return is_centred and float(squares_V.var()) <= 8 / width * mean_square**2
-
-
-def _are_unrelated(levels: str, other_levels: str) -> bool:
-    """Neighbouring ids are compared, because most tokenizers number their tokens roughly by frequency."""
-    ours, theirs = (
-        [byte >> shift & 3 for byte in base64.b64decode(text) for shift in (0, 2, 4, 6)]
-        for text in (levels, other_levels)
-    )
-    if len(ours) != len(theirs):
-        return False
-    ours_V, theirs_V = torch.tensor([ours, theirs], dtype=torch.float64, device="cpu").diff()
-    products_V = ours_V * theirs_V
-    return float(products_V.sum()) <= min(
-        _MIN_TOKEN_CORRELATION * float(ours_V.norm() * theirs_V.norm()),
-        _MIN_TOKEN_SIGMAS * float(products_V.norm()),
-    )
 
 
 def _compare_importance(pair: Mapping[str, Contribution], origin: Origin) -> Iterator[str]:

@@ -17,13 +17,13 @@ settles within an interval diverges above a rate of 2 (1 + momentum) / (1 + 2 mo
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Iterator
 
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
@@ -38,7 +38,6 @@ _NEWTON_SCHULZ = (3.4445, -4.775, 2.0315)
 _NUM_NEWTON_SCHULZ_STEPS = 5
 _MAX_FLOAT32_TERMS = 1 << 20
 
-_logger = logging.getLogger("p2pcodistill")
 
 remote(GlobalModelConfig)
 
@@ -71,7 +70,6 @@ class Devices:
     def __init__(self, layout: Layout) -> None:
         self._devices = layout.devices
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
-        self._has_lacked_memory = False
 
     def run(self, function: Callable[[Tensor], Tensor], values: Tensor, name: str) -> Tensor:
         """`function` of some `values` that belong to the parameter `name`. They and the result are on the host."""
@@ -84,13 +82,11 @@ class Devices:
             with torch.cuda.stream(self._streams[gpu]):
                 return function(values.to(gpu)).cpu()
         except torch.OutOfMemoryError:
-            if not self._has_lacked_memory:
-                _logger.warning(
-                    "the GPU has no room for the outer step of %r, so the host takes it, which is far slower: a "
-                    "smaller batch would make room for four float32 copies of that matrix",
-                    name,
-                )
-            self._has_lacked_memory = True
+            warn(
+                f"the GPU has no room for the outer step of {name!r}, so the host takes it, which is far slower: a smaller "
+                "batch would make room for four float32 copies of that matrix",
+                topic="outer step",
+            )
         return function(values)
 
 

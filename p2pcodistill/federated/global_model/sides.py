@@ -10,8 +10,8 @@ import math
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
+from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model import forks, latecomers
 from p2pcodistill.federated.global_model.arrivals import Arrivals
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -36,6 +36,7 @@ class Sides:
         num_turns: int,
         clock: Callable[[], float],
         report: Callable[[Event], None],
+        warn: Warner,
     ) -> None:
         self._roster = roster
         self._site = roster.site
@@ -43,7 +44,7 @@ class Sides:
         self._vetting = vetting
         self._arrivals = arrivals
         self._clock = clock
-        self._report = report
+        self._report, self._warn = report, warn
         self.max_late = forks.LATE_INTERVALS * num_turns
         self.verdict = forks.Verdict()
         self.takes_mean = True
@@ -53,7 +54,6 @@ class Sides:
         self.awaited: list[str] = []
         self._reason = ""
         self._has_earlier = False
-        self._warnings: set[str] = set()
         self._told: dict[str, Metadata] = {}
         self._kept: set[str] = set()  # losers whose steps stay, since they are not there to revert them
         self._heard_s: dict[str, float] = {}
@@ -70,13 +70,14 @@ class Sides:
         """A version of the member `name` has arrived."""
         has_trained = metadata.num_exchanges > self._vetting.told.get(name, metadata).num_exchanges
         if has_trained and metadata.work.budget_tokens and _is_earlier(metadata):
-            self._warn_once(
+            self._warn(
                 f"{name} has trained with a release before 0.6.0, with which queues and cut links can undo training: "
                 "update all sites"
             )
         if metadata.serial != self._vetting.told.get(name, Metadata()).serial:
             self._heard_s[name] = self._clock()
             self._kept.discard(name)
+            self._warn.withdraw(f"kept {name}")
             if name in self.unreachable:
                 self.unreachable = set()
 
@@ -230,11 +231,11 @@ class Sides:
         )
         if num_tokens > 0:
             warning += f", whose {num_tokens:,} tokens return to the budget"
-        self._report(WorkerWarned(warning))
+        self._warn(warning)
 
     def warn_of_leaving(self) -> None:
         """The site `holds_lost_steps`, and has been training."""
-        self._warn_once(
+        self._warn(
             "other members have trained apart, and this site had the model of the side that is behind. It drops its "
             "open interval and its outer momentum, but keeps its outer steps"
         )
@@ -244,16 +245,10 @@ class Sides:
         apart = own.history.apart[name]
         if own.work.budget_tokens and max(apart.num_open, apart.num_met) > self.max_late:
             why = "beside a release before 0.6.0" if self._config.max_share is None else "under max_share"
-            self._warn_once(
+            self._warn(
                 f"this site has trained apart from {name}, and {why}, the sides take their mean. The tokens of both "
-                "count, so the run may end before its learning rate has decayed: if the loss rises, roll back with "
-                "`p2pcodistill continue FILE --from DIGEST`"
+                "count, so the run may end before its learning rate has decayed: watch the loss"
             )
-
-    def _warn_once(self, warning: str) -> None:
-        if warning not in self._warnings:
-            self._warnings.add(warning)
-            self._report(WorkerWarned(warning))
 
     # --- waiting -------------------------------------------------------------------------------------------------------
 
@@ -295,11 +290,11 @@ class Sides:
         for name in losers:
             self._kept.add(name)
             self.verdict = replace(self.verdict, losers=self.verdict.losers - {name})
-            warning = (
-                f"{name} has trained apart, and is not there to take that back, so its steps stay in the model: if the "
-                "loss rises, roll back with `p2pcodistill continue FILE --from DIGEST`"
+            self._warn(
+                f"{name} has trained apart, and is not there to take that back, so its steps stay in the model: start it "
+                "again, or watch the loss",
+                topic=f"kept {name}",
             )
-            self._report(WorkerWarned(warning))
 
 
 def _is_earlier(told: Metadata) -> bool:

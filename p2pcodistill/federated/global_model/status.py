@@ -87,7 +87,7 @@ class GlobalModelState:
             case TroublesChanged():
                 self.troubles = event.troubles
             case SetbackFound():
-                self.setback = event
+                self.setback = event if event.checkpoint else None
             case OwnModelCompared():
                 self.own_model = event
 
@@ -197,6 +197,8 @@ def event_in_words(event: Event, site: str) -> str | None:
                 f"has measured a validation loss {size}, far above the global model's best of {best_loss:.3f}. To "
                 f"go back to that checkpoint: p2pcodistill continue FILE --from {checkpoint}"
             )
+        case SetbackFound():
+            return "has a validation loss near its best again, so there is no need to go back"
         case TroublesChanged() if event.troubles or event.recovered:
             parts = [
                 _TROUBLES.get(kind, "{} is in trouble").format(name) for name, kind in event.troubles.items()

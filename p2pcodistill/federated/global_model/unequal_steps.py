@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from p2pcodistill.core.codistill.run_length import FAR_OFF
+from p2pcodistill.core.checks.run_length import FAR_OFF
 from p2pcodistill.core.config.codistillation import USUAL_MIN_EXCHANGES
 from p2pcodistill.federated.global_model.contribution import Metadata
 

@@ -39,7 +39,7 @@ class FirstUpdates:
     direction: Annotated[str, Field(pattern=r"^([0-9a-f]{62})?$")] = ""
     """Of its progress in those steps: 31 sums over the weights, of a byte each."""
     token_levels: Annotated[str, Field(max_length=172, pattern=_BASE64)] = ""
-    """For up to 512 tokens, in two bits each: how far that interval has made the token less likely."""
+    """Only releases before 0.9.0 tell this, and nothing reads it."""
     batch_tokens: _Count = 0
     """The predictions of an update, as a power of two. A member only tells this with `tells_batch_size`."""
 

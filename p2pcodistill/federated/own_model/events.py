@@ -21,9 +21,8 @@ OTHER_MODEL_TESTED = (
     "the script tests other weights than the global model's, such as this site's best checkpoint: leave out ckpt_path, "
     "and pass the module"
 )
-LATE_CODES = {RESTORED_LATE: "[p2pcodistill:restored-late]", OTHER_MODEL_TESTED: "[p2pcodistill:other-model]"}
-"""These warnings come when the log is closed. The node finds them in the script's output, by their codes."""
-"""A warning in the script's output, because the node no longer listens by then."""
+RESTORED_LATE_CODE = "[p2pcodistill:restored-late]"
+"""By this, the node finds in the script's output that the comparison is spoilt."""
 
 
 @dataclass(frozen=True, slots=True)

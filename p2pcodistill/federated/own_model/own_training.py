@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -15,12 +14,12 @@ from typing import Any, Protocol
 
 import torch
 
+from p2pcodistill.core.diagnostics import Warner, note
 from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.strategies.divergence import has_diverged
 from p2pcodistill.core.teachers.copying import copy_into, on_host
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.events import OwnModelAdvanced
 from p2pcodistill.federated.own_model.choice import GLOBAL, OWN, RowLosses, compare_models
@@ -30,8 +29,6 @@ from p2pcodistill.federated.own_model.recommendation import recommend
 SAVING_INTERVAL_S = 30.0
 _MAX_SAVING_RATIO = 0.05
 _NUM_REPORTS = 20
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,11 +140,10 @@ def make_own_model(
                 "This happened while the own model was made: global_model.own_model_share = 0 leaves that out."
             )
             raise
-        _logger.warning("the own model has failed", exc_info=True)
+        note("the own model has failed", error)
         why = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}"
     warning = f"there is no own model ({why}): use the global one; global_model.own_model_share = 0 saves the attempt"
-    _logger.warning("%s", warning)
-    report(WorkerWarned(warning))
+    Warner(report)(warning)
     return None
 
 

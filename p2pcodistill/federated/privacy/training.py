@@ -19,8 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from p2pcodistill.core.strategies.checks.opacus import refuse_opacus
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.core.checks.opacus import refuse_opacus
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -184,7 +183,7 @@ class PrivateTraining:
         codistiller.report(self._balance.spent)
         if not 1 / _MAX_UNITS_RATIO <= len(self._units) / plan.num_units <= _MAX_UNITS_RATIO:
             why = f"privacy.num_units is {plan.num_units}, but there are {len(self._units)}, which costs accuracy"
-            codistiller.report(WorkerWarned(why))
+            codistiller.context.warn(why)
         return codistiller
 
     def _before_step(

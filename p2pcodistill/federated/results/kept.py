@@ -21,7 +21,6 @@ from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.local import SMALL_BUFFER_BYTES
 from p2pcodistill.core.teachers.sharding import has_shards
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import NonFiniteError
 from p2pcodistill.federated.results import weights
 from p2pcodistill.federated.results.changes import Changes, is_plain
@@ -75,12 +74,12 @@ class KeptModel:
             with in_training_mode(model):
                 self._write(model, header, path)
         except NonFiniteError as error:
-            context.report(WorkerWarned(f"training has diverged, so {path} was not written: {error}"))
+            context.warn(f"training has diverged, so {path} was not written: {error}")
         except (OSError, RuntimeError, MemoryError) as error:
             if has_shards(model) and not isinstance(error, OSError):
                 raise  # the other ranks are in a collective
             why = f"{path} was not written ({error}): correct that, or set group.saves_model = false"
-            context.report(WorkerWarned(why))
+            context.warn(why)
         else:
             self.path = path
             context.report(ModelSaved(step, str(path), has_changed))

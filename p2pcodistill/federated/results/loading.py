@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import os
 from collections.abc import Collection, Mapping
@@ -13,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import own_state, own_tensors, unwrap
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.shards import cut_like, to_local
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, CONSENSUS_FILE, KEPT_MODEL_FILE
 from p2pcodistill.core.teachers.copying import in_training_mode
@@ -128,9 +128,7 @@ def _check_rest(file: WeightsFile, sources: Collection[str], own: Mapping[str, T
         why = f"{file.path} has no {some_of(further)}"
         if not file.header.members:
             raise ConfigError(f"{why}: {_AS_AT_JOIN}")
-        logging.getLogger("p2pcodistill").warning(
-            "%s, so these stay as they are: they were local or frozen", why
-        )
+        warn(f"{why}, so these stay as they are: they were local or frozen")
     for name, sample in unchanged.items():
         pairs = zip(sample, sample_of(own[name]) if name in own else (), strict=False)
         if not all(math.isclose(*pair, rel_tol=_ROUNDING, abs_tol=1e-6) for pair in pairs):

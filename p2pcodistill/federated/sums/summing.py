@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import numbers
 from collections.abc import Callable, Collection, Generator, Mapping
 from dataclasses import dataclass, replace
@@ -11,6 +10,7 @@ from typing import TypeAlias, TypeVar
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.distributed.stopping import StopVote
@@ -22,7 +22,6 @@ from p2pcodistill.federated.sums.records import MAX_NUMBER, MAX_TEXT_CHARS, is_t
 
 POLL_S = 0.005
 _T = TypeVar("_T")
-_logger = logging.getLogger("p2pcodistill")
 
 Steps: TypeAlias = Generator[None, None, _T]
 """Work that yields whenever it has to wait for other members, and returns its result."""
@@ -94,7 +93,6 @@ class Sums:
         self._stop_vote = stop_vote
         self._sleep = sleep
         self._counts: dict[str, int] = {}
-        self._has_warned = False
         self.num_rows = None if setup is None else setup.num_rows
         """The site's rows, for sums that do not say how many they come from; None: not known."""
 
@@ -258,12 +256,11 @@ class Sums:
 
     def _read(self, asked: SumAsked, answer: SumAnswered, part: Tensor) -> tuple[str, str, str]:
         """Replace `part` by the total. Returns its members, the private ones, and what has gone wrong."""
-        if answer.has_changed and not (asked.is_lasting or self._has_warned):
-            self._has_warned = True
-            _logger.warning(
-                "the sum %r has this site's part as it was when that was first published, though it differs now. To sum "
-                "anew, see `p2pcodistill continue --help`",
-                answer.name,
+        if answer.has_changed and not asked.is_lasting:
+            warn(
+                f"the sum {answer.name!r} has this site's part as it was when that was first published, though it "
+                "differs now. To sum anew, see `p2pcodistill continue --help`",
+                topic="changed sum",
             )
         try:
             num_parts = len(answer.members.split())

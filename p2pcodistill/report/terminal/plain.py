@@ -55,6 +55,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeachersAwaited,
     TensorsLeftOut,
     WaitEnded,
+    WarningWithdrawn,
     WeightsAdopted,
     WeightsKept,
     WorkerWarned,
@@ -315,6 +316,8 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"warning: {event.in_words}"
         case WorkerWarned():
             return f"warning: {event.why}"
+        case WarningWithdrawn():
+            return f"no longer holds: {event.why.partition(': ')[0]}"
         case TeacherGated(teacher=teacher) | TeacherExpired(teacher=teacher):
             what = "" if teacher in progress.resting_teachers else "the predictions of "
             return (

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from pathlib import Path
 
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import DataError, escaped
 from p2pcodistill.training.data.formats.base import Table
 
 _MAX_NAMES = 4
-_logger = logging.getLogger("p2pcodistill")
 
 
 def warn_of_left_out(place: object, left_out: Mapping[Path, str]) -> None:
     """Log which files of `place` are left out, if any: {file: why}."""
     if left_out:
-        _logger.warning("left out of %s: %s", escaped(str(place)), escaped(describe_left_out(left_out)))
+        warn(f"left out of {escaped(str(place))}: {escaped(describe_left_out(left_out))}")
 
 
 def describe_left_out(left_out: Mapping[Path, str]) -> str:
@@ -66,4 +65,4 @@ class LeftOutRows:
             raise DataError(
                 f"{what}: fill them in, or raise task.format.max_missing_share ({self._max_share:g}) to leave them out"
             )
-        _logger.warning("left out: %s", what)
+        warn(f"left out: {what}")

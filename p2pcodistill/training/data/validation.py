@@ -4,12 +4,12 @@ on. numpy is imported only when a split is made, since nodes import this module,
 from __future__ import annotations
 
 import hashlib
-import logging
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from p2pcodistill.assembly.config.tasks.table_format import category_of
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import DataError, escaped
 
 if TYPE_CHECKING:
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
 
 VALIDATION_SHARE = 1 / 8
-_logger = logging.getLogger("p2pcodistill")
 
 
 def key_of(value: object) -> int:
@@ -111,11 +110,9 @@ def warn_of_overlap(
     common = set(held_out_keys).intersection(train_keys) if held_out_keys else set()
     num_common = sum(key in common for key in held_out_keys) if common else 0
     if num_common:
-        _logger.warning(
-            "%s: %d of %d held-out rows %s, so the held-out figure will be too good: remove them from one side",
-            escaped(str(source)),
-            num_common,
-            len(held_out_keys),
-            "are also trained on" if by is None else f"have a {by!r} that is also trained on",
+        warn(
+            f"{escaped(str(source))}: {num_common} of {len(held_out_keys)} held-out rows "
+            f"{'are also trained on' if by is None else f'have a {by!r} that is also trained on'}, so the held-out "
+            "figure will be too good: remove them from one side"
         )
     return num_common

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from typing import Any
 
@@ -10,11 +9,11 @@ import torch
 
 from p2pcodistill.assembly.config import TrainingConfig
 from p2pcodistill.core.config.site import GroupConfig
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.teachers.copying import to_device as to_device
 from p2pcodistill.errors import DeviceError, GroupError, MachineError
 
 _UNSUPPORTED = ("driver on your system is too old", "no kernel image")
-_logger = logging.getLogger("p2pcodistill")
 
 
 def choose_device(config: GroupConfig, *, num_local_ranks: int, local_rank: int) -> torch.device:
@@ -40,7 +39,7 @@ def choose_device(config: GroupConfig, *, num_local_ranks: int, local_rank: int)
             f"this PyTorch cannot use the GPU ({obstacle}): update the driver, install another build, or set "
             'group.device to "cpu"'
         )
-    _logger.warning("training on the CPU, because this PyTorch cannot use the GPU: %s", obstacle)
+    warn(f"training on the CPU, because this PyTorch cannot use the GPU: {obstacle}")
     return _the_cpu()
 
 

@@ -16,7 +16,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import io
-import logging
 import os
 import re
 import shutil
@@ -30,6 +29,7 @@ from typing import Any, TypeAlias
 import torch
 import torch.distributed as dist
 
+from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.runfolder import ASIDE_FOLDER, is_full_disk
@@ -45,7 +45,6 @@ _MAX_READ_BYTES = 1 << 26
 _PARTIAL = "partial"
 _STEP_FOLDER = re.compile(r"step-(\d{8,18})")
 
-_logger = logging.getLogger("p2pcodistill")
 
 SavedState: TypeAlias = dict[str, Any]
 """Plain data and tensors, as accepted by `torch.load(weights_only=True)`."""
@@ -159,7 +158,7 @@ class TrainingCheckpoints:
             try:
                 shutil.rmtree(self._folder / _folder_name(step))
             except OSError as error:  # on NFS, for example, while a backup reads it
-                _logger.warning("an old training checkpoint could not be removed: %s", error)
+                warn(f"an old training checkpoint could not be removed: {error}")
 
     def load(self) -> TrainingCheckpoint | None:
         """Load the newest checkpoint that every rank can read; None if there are no checkpoints.
@@ -212,11 +211,11 @@ class TrainingCheckpoints:
             except FileNotFoundError:
                 raise
             except OSError as error:  # a network file system may have been away for a moment
-                _logger.warning("a training checkpoint is read again in %g s: %s", READ_AGAIN_S, error)
+                note(f"a training checkpoint is read again in {READ_AGAIN_S:g} s: {error}")
                 time.sleep(READ_AGAIN_S)
                 return self._read_now(step)
         except (OSError, ChecksumError) as error:
-            _logger.warning("skipping a damaged training checkpoint: %s", error)
+            warn(f"skipping a damaged training checkpoint: {error}")
             return None
 
     def _read_now(self, step: int) -> TrainingCheckpoint:

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Iterable, Mapping
 from typing import Protocol, runtime_checkable
 
 from torch import Tensor, nn
 
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.training.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 
 _COLUMNS = re.compile(r"columns_[0-9a-f]{16}")
 """The name of the buffer that stands for the columns of a table's model."""
-_logger = logging.getLogger("p2pcodistill")
 
 
 @runtime_checkable
@@ -36,16 +35,14 @@ def load_fitting(checkpoints: TrainingCheckpoints, model: nn.Module) -> Training
     before, now = _columns_in(saved), _columns_in(name for name, _ in model.named_buffers())
     if before and now and before != now:
         folder = checkpoints.set_aside(before)
-        _logger.warning(
-            "the table has other columns or types than before, so training begins again; the checkpoints up to step %d "
-            "are now in %s",
-            checkpoint.step,
-            folder,
+        warn(
+            "the table has other columns or types than before, so training begins again; the checkpoints up to step "
+            f"{checkpoint.step} are now in {folder}"
         )
         return None
     if now and isinstance(model, NoticesChanges):
         for warning in model.changes_since(saved):
-            _logger.warning("%s", warning)
+            warn(warning)
     return checkpoint
 
 

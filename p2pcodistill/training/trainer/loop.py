@@ -27,6 +27,7 @@ from p2pcodistill.assembly.config.tasks import CustomTaskConfig
 from p2pcodistill.assembly.joining import Join as Join
 from p2pcodistill.assembly.joining import join
 from p2pcodistill.core.codistill.ema import MovingAverage
+from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
 from p2pcodistill.core.teachers.bank import State, map_tensors
 from p2pcodistill.core.telemetry.event import Event
@@ -37,7 +38,6 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingCheckpointed,
     TrainingEnded,
     TrainingStarted,
-    WorkerWarned,
 )
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.codistiller import Codistiller
@@ -423,6 +423,11 @@ class Training:
         """The model being trained."""
         return self._model
 
+    @property
+    def warn(self) -> Warner:
+        """Takes the site's warnings."""
+        return self._codistiller.context.warn
+
     def report(self, event: Event) -> None:
         """Send an event to the node."""
         self._codistiller.report(event)
@@ -611,9 +616,7 @@ class Training:
         if self._rank < num_earlier:
             restore_random_states(checkpoint.own["random"], self._device)
         before, now = (self._config.step_batch_size * each for each in (num_earlier, self.num_workers))
-        self.report(
-            WorkerWarned(
-                f"step {checkpoint.step} was saved by {num_earlier} rank(s), and there are {self.num_workers} now: the "
-                f"site's batch changes from {before} to {now}"
-            )
+        self.warn(
+            f"step {checkpoint.step} was saved by {num_earlier} rank(s), and there are {self.num_workers} now: the "
+            f"site's batch changes from {before} to {now}"
         )

@@ -23,10 +23,8 @@ from p2pcodistill.core.distributed.ranks import COLLECTIVE_TIMEOUT, new_gloo_gro
 from p2pcodistill.core.group.joining import tell_node
 from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.core.runfolder import blame_machine_if_trained
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import GroupError, UserError
 from p2pcodistill.federated.sums.config import EVALUATE_VARIABLE
-from p2pcodistill.training.tasks.data_summary import noted_warnings
 from p2pcodistill.training.tasks.device import choose_device
 from p2pcodistill.training.trainer.home.after_run import finish_at_home
 from p2pcodistill.training.trainer.loop import Training
@@ -72,10 +70,7 @@ def main() -> int:
 def train(spec: GroupSpec) -> None:
     """Train this rank to the end, or to the step at which the ranks agree to stop. Raises UserError."""
     with blame_machine_if_trained(spec.training_folder.parent):
-        with noted_warnings() as warnings:
-            training = _prepare(spec)
-        for warning in warnings:
-            training.report(WorkerWarned(warning))
+        training = _prepare(spec)
         if not _has_fitted(training, spec):
             training.run(lambda: finish_at_home(training))
     if dist.is_initialized():

@@ -5,8 +5,8 @@ from unittest import mock
 import pytest
 import torch
 
+from p2pcodistill.core.checks.replicas import _FirstGradients
 from p2pcodistill.core.codistill.late_weights import LateWeights
-from p2pcodistill.core.codistill.setup_checks import _FirstGradients
 from p2pcodistill.core.distributed import devices
 from p2pcodistill.core.teachers.part import ModelPart
 

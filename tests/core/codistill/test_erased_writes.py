@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.core.codistill.erased_writes import ErasedWrites
+from p2pcodistill.core.checks.erased_writes import ErasedWrites
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -166,7 +166,7 @@ def test_other_scripts_end_with_the_bits_that_they_have_without_the_check(
     script: Script, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checked = train(script, torch.float32, noise=0.1)
-    monkeypatch.setattr(ErasedWrites, "after_update", lambda _: None)
+    monkeypatch.setattr(ErasedWrites, "after_update", lambda *_: None)
     assert all(map(torch.equal, checked, train(script, torch.float32, noise=0.1)))
 
 

@@ -17,7 +17,7 @@ from p2pcodistill.assembly.simulated import SimulatedCodistiller
 from p2pcodistill.assembly.this_site import Simulation
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated
-from p2pcodistill.federated.own_model.events import LATE_CODES, RESTORED_LATE
+from p2pcodistill.federated.own_model.events import RESTORED_LATE_CODE
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.fairness import obstacles
 from p2pcodistill.report.history import SiteHistory
@@ -81,4 +81,4 @@ def test_a_simulation_hears_of_an_epoch_that_is_restored_after_the_end(
     site.codistiller.close()
     site.student.load_state_dict(model(skill).state_dict())
     at_exit[0]()
-    assert (LATE_CODES[RESTORED_LATE] in caplog.text) == (skill == 3)
+    assert (RESTORED_LATE_CODE in caplog.text) == (skill == 3)

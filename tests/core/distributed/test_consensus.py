@@ -16,9 +16,11 @@ from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.codistill.bulletin import Bulletin, max_bulletin_bytes
 from p2pcodistill.core.codistill.candidates import Vote
 from p2pcodistill.core.codistill.exchange import NO_VERSION
+from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.distributed import consensus as agreement_module
 from p2pcodistill.core.distributed.consensus import Agreement
 from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.telemetry.training_events import WarningWithdrawn, WorkerWarned
 
 TEACHERS = ("berlin", "tokyo")
 NUMBERS = st.integers(0, 2**62)
@@ -39,8 +41,8 @@ def test_a_round_ends_once() -> None:
 def test_a_rank_that_waits_long_for_another_says_so_once(monkeypatch: pytest.MonkeyPatch) -> None:
     told, messages = threading.Event(), []
 
-    def warn(text: str, *values: object) -> None:
-        messages.append(text % values)
+    def report(event: WorkerWarned | WarningWithdrawn) -> None:
+        messages.append(event.why)
         told.set()
 
     class Late:
@@ -53,13 +55,14 @@ def test_a_rank_that_waits_long_for_another_says_so_once(monkeypatch: pytest.Mon
             assert told.wait(GENEROUS_S)
 
     monkeypatch.setattr(agreement_module, "WAIT_TOLD_S", 0)
-    monkeypatch.setattr(agreement_module._logger, "warning", warn)
+    monkeypatch.setattr(agreement_module, "warn", Warner(report))
     agreement = Agreement(Ranks())
     for _ in range(2):
         agreement.propose([0])
         agreement._works = [Late()]  # type: ignore[list-item]
         agreement.conclude()
-    [message] = messages
+    message, withdrawn = messages
+    assert withdrawn == message
     assert "rank 0 has waited" in message and "drop_last=True" in message
 
 

@@ -24,6 +24,7 @@ from p2pcodistill.core.teachers.schedule import in_turn
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     TeacherRefused,
+    WarningWithdrawn,
     WeightsAdopted,
     WeightsAveraged,
     WeightsKept,
@@ -426,8 +427,9 @@ def test_an_f1_that_noise_beats_at_first_is_checked_again_before_it_chooses(is_s
     train(120, site, other)
     assert site.codistiller.context.judge.has_score == is_score
     assert any(each.chosen_by == "validation" for each in site.told(WeightsAveraged)) != is_score
-    warnings = [each.why for each in site.told(WorkerWarned)]
-    assert ("higher is better" if is_score else "a loss after all") in warnings[-1]
+    warning = site.told(WorkerWarned)[-1].why
+    assert "higher is better" in warning
+    assert site.told(WarningWithdrawn) == [WarningWithdrawn(warning)] * (not is_score)
 
 
 STORED_STATES = {

@@ -12,7 +12,7 @@ from core.codistill.scripted import linear, reference_of
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import CodistillationConfig
-from p2pcodistill.core.strategies.checks.dry_run import _is_sigmoid_of
+from p2pcodistill.core.checks.dry_run import _is_sigmoid_of
 from p2pcodistill.core.teachers.bank import Forward, TeacherBank
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller

@@ -49,6 +49,7 @@ def trainers_loss(ranks, divisor):
         validate=None,
         clock=alone.clock,
         report=alone.report,
+        warn=alone.warn,
     )
     judge.serve(validate=lambda _: 1 / divisor, advice="")
     loss = judge.loss()

@@ -116,27 +116,8 @@ def test_fits_after_the_first_take_under_a_tenth_of_the_time(call_s: float, num_
         seconds["training"] += 1
         site.train(1, validates=False)
     assert len(site.all(TeachersWeighed)) == num_fits
-    is_told = any("fewer rows" in event.why for event in site.all(WorkerWarned))
     checks_s = 3 * call_s  # once: whether it gives a loss, and the same one twice
-    assert is_told == (seconds["validation"] - checks_s > 0.1 * seconds["training"]) == (num_fits == 1)
-
-
-def test_a_fit_that_is_a_few_steps_late_at_the_start_is_no_reason_to_warn() -> None:
-    seconds = [0.0]
-
-    def validate(net: nn.Module) -> Tensor:
-        seconds[0] += 0.5
-        return LOSSES["classes"](net)
-
-    teachers, config = {"a": model(3), "b": model(3)}, {"agreement_interval_steps": 1}
-    site = Site(model(1), teachers, validate=validate, clock=lambda: seconds[0], config=config)
-    del site.board.newest["b"]
-    for step in range(30):
-        seconds[0] += 1
-        site.train(1, validates=False)
-        if step == 2:
-            site.publish("b", model(3), 1000)
-    assert site.weights.keys() == {"a", "b"} and not site.all(WorkerWarned)
+    assert (seconds["validation"] - checks_s > 0.1 * seconds["training"]) == (num_fits == 1)
 
 
 @pytest.mark.parametrize(

@@ -22,21 +22,21 @@ def peaks_of(codistiller, optimizer):
 
 
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.SGD])
-def test_a_rate_from_before_join_is_kept_because_the_script_may_have_chosen_it(kind):
+def test_a_rate_from_before_join_is_kept_because_the_script_may_have_chosen_it(kind, caplog):
     model = nn.Linear(2, 2)
     optimizer = kind(model.parameters(), lr=0.3)
     optimizer.load_state_dict(kind(model.parameters(), lr=0.03).state_dict())
-    with pytest.warns(UserWarning, match="0.03, which may have decayed"):
-        assert peaks_of(p2pcodistill.join(model, optimizer, num_steps=9), optimizer) == [0.03]
+    assert peaks_of(p2pcodistill.join(model, optimizer, num_steps=9), optimizer) == [0.03]
+    assert "0.03, which may have decayed" in caplog.text
 
 
-def test_groups_keep_their_peaks_through_a_distributed_checkpoint_after_join():
+def test_groups_keep_their_peaks_through_a_distributed_checkpoint_after_join(caplog):
     model = nn.Linear(2, 2)
     optimizer = two_groups(model, 0.3, 0.1)
     codistiller = p2pcodistill.join(model, optimizer, num_steps=9)
     set_optimizer_state_dict(model, optimizer, get_optimizer_state_dict(model, two_groups(model, 0.03, 0.01)))
-    with pytest.warns(UserWarning, match="had before"):
-        assert peaks_of(codistiller, optimizer) == [0.3, 0.1]
+    assert peaks_of(codistiller, optimizer) == [0.3, 0.1]
+    assert "had before" in caplog.text
 
 
 def test_a_rate_that_the_script_sets_after_loading_is_the_peak():

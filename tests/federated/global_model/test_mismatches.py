@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 import torch
-from torch import nn
 
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.errors import MalformedError
@@ -16,10 +15,8 @@ from tests.federated.global_model.language_sites import (
     FREQUENCIES_V,
     INTERVAL_STEPS,
     NUM_IDS,
-    Model,
     Script,
     Site,
-    adam,
     sgd_and_adam,
     trained_together,
 )
@@ -27,7 +24,6 @@ from tests.federated.global_model.language_sites import (
 OUTER = {"outer_optimizer": "orthogonal"}
 BUDGET = OUTER | {"num_tokens": 10**6}
 TELLS = {"tells_batch_size": True}
-OTHER_IDS_V = FREQUENCIES_V.roll(3)
 
 
 @pytest.mark.parametrize(
@@ -36,10 +32,6 @@ OTHER_IDS_V = FREQUENCIES_V.roll(3)
         (Script(1, options={"weight": 700}), {}, "data_seed"),
         (Script(1), OUTER, "data_seed"),
         (Script(1), BUDGET, "data_seed"),
-        (Script(1, batch_size=6), OUTER, "same data in the same order"),
-        (Script(1, batch_size=10), BUDGET, "same data in the same order"),
-        (Script(2, frequencies_V=OTHER_IDS_V), {}, "tokenizer"),
-        (Script(2, frequencies_V=OTHER_IDS_V), BUDGET, "tokenizer"),
         (Script(2, loss_factor=32), {}, "tokyo sums"),
         (Script(2, loss_factor=1 / 32), {}, "berlin sums"),
         (Script(2, batch_size=64), TELLS, "batches of tokyo"),
@@ -90,16 +82,6 @@ def test_like_sites_with_other_batches_hear_nothing(both: dict[str, Any]) -> Non
 def test_equal_batches_are_also_noticed_in_fragments(seed: int) -> None:
     for site in trained_together(Script(1), Script(seed), **OUTER):
         assert ["data_seed" in warning for warning in site.warnings] == [True] * (seed == 1)
-
-
-def test_token_ids_are_not_doubted_if_the_vocabulary_is_known_or_the_model_is_trained() -> None:
-    def after_pretraining(model: Model) -> list[torch.optim.Optimizer]:
-        nn.init.normal_(model.head.weight, mean=0.05, std=0.05)
-        return adam(model)
-
-    for both in ({"options": {"vocabulary": {"a": 0}}}, {"make_optimizers": after_pretraining}):
-        for site in trained_together(Script(1, **both), Script(2, frequencies_V=OTHER_IDS_V, **both)):
-            assert not site.warnings and not site.metadata.work.first.token_levels
 
 
 def test_sites_that_come_late_are_not_taken_for_copies_of_each_other() -> None:

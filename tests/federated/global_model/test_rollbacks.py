@@ -40,7 +40,13 @@ from p2pcodistill.federated.global_model.events import (
     GlobalModelJoined,
     SetbackFound,
 )
-from p2pcodistill.federated.global_model.status import GlobalModelState, GlobalModelStatus, shortfalls_of
+from p2pcodistill.federated.global_model.status import (
+    GlobalModelState,
+    GlobalModelStatus,
+    event_in_words,
+    shortfalls_of,
+    state_in_words,
+)
 from p2pcodistill.simulation.copies import Copies
 
 NUM_STEPS = 70
@@ -266,6 +272,33 @@ def test_noisy_validations_are_no_setback() -> None:
     chance = random.Random(0)
     noisy = [2 + 3 / step + chance.gauss(0, 0.1) for step in range(1, 61)]
     assert alarms([*noisy, 3.0, 3.0]) == [61]
+
+
+@pytest.mark.parametrize(("final_loss", "is_advised"), [(2.1, False), (3.0, True)])
+def test_the_advice_to_go_back_ends_if_the_global_model_itself_is_sound(
+    final_loss: float, is_advised: bool
+) -> None:
+    notes = [
+        *(Notes(val_loss=loss) for loss in (2.2, 2.1, 2.0, 3.0, 3.0)),
+        Notes(val_loss=final_loss, is_exact=True),
+    ]
+    measured = [
+        Checkpoint(str(step), Manifest(position=Position(num_steps=step), members={}), each, step, False)
+        for step, each in enumerate(notes)
+    ]
+    assert setback(measured[:-1]) is not None
+    assert (setback(measured, final="5") is not None) == is_advised
+
+
+def test_a_site_says_when_its_advice_to_go_back_no_longer_holds(tmp_path: Path) -> None:
+    run = Labs(tmp_path)
+    run.start("a", 1.0)
+    state = GlobalModelState(run.of(GlobalModelJoined, "a")[0])
+    state.update(SetbackFound("abc", 2.0, 3.0))
+    assert "--from abc" in " ".join(state_in_words(state, "a"))
+    state.update(SetbackFound())
+    assert "back" not in " ".join(state_in_words(state, "a"))
+    assert "no need to go back" in event_in_words(SetbackFound(), "a")
 
 
 def test_training_goes_on_while_the_disk_takes_a_checkpoint(

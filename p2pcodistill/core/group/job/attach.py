@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import logging
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -15,8 +14,8 @@ import torch.distributed as dist
 
 from p2pcodistill.core.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, CoreSpec
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.consensus import WAIT_TOLD_S
-from p2pcodistill.core.distributed.meeting import if_slow
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.group.job.key import read_job
 from p2pcodistill.core.group.job.link import JobLink
@@ -25,8 +24,6 @@ from p2pcodistill.errors import AddressError, ConfigError, GroupError, IdentityE
 MEETING_TIMEOUT = timedelta(minutes=30)
 """How long ranks wait for each other to call `join`: as long as torch does for a gloo collective."""
 _ERRORS = {kind.__name__: kind for kind in (AddressError, ConfigError, IdentityError, MachineError)}
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +66,7 @@ def _meet() -> dist.ProcessGroup | None:
     )
     words = f"rank {rank} has waited for {WAIT_TOLD_S} s for the others to call p2pcodistill.join."
     try:  # a group of its own, because its timeout would also limit each later transfer
-        with if_slow(WAIT_TOLD_S, lambda: _logger.warning(f"{words} Unless they are still busy, {advice}")):
+        with warn.if_slow(WAIT_TOLD_S, f"{words} Unless they are still busy, {advice}"):
             meeting = dist.new_group(backend="gloo", timeout=MEETING_TIMEOUT)
     except RuntimeError as error:
         why = str(error).strip().partition("\n")[0]

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
-import logging
 import math
 import os
 import queue
@@ -22,6 +21,7 @@ from pathlib import Path
 
 import zmq
 
+from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.group.job.connection import JobConnection, attach_message
 from p2pcodistill.core.group.job.key import Job
 from p2pcodistill.core.group.job.messages import (
@@ -52,8 +52,6 @@ RETRY_S = 5.0
 MAX_WAITING_EVENTS = 100_000
 _NUM_PARTS_AHEAD = 8
 _UNDELIVERED = "has finished without handing over its last checkpoint: launch it again"
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 class JobLink:
@@ -180,10 +178,8 @@ class JobLink:
                 self._converse(on_message)
                 return
             except (OSError, GroupError) as error:
-                _logger.warning(
-                    "the node at %s is away (%s): training goes on with the teachers it has",
-                    self._job.address,
-                    error,
+                note(
+                    f"the node at {self._job.address} is away ({error}): training goes on with the teachers it has"
                 )
             finally:
                 self._connection.close()
@@ -193,7 +189,7 @@ class JobLink:
                     self._parts.put(next(self._requests))
             if not self._attach_again():
                 if self._leaving == Leaving(""):
-                    _logger.warning(
+                    note(
                         "the node has not heard that training has finished, and may lack the last checkpoint: start "
                         "it, then launch this job again"
                     )
@@ -205,14 +201,9 @@ class JobLink:
                     if not isinstance(message, bytes):
                         Path(message.path).unlink(missing_ok=True)
                 self._ordered = deque(event for event in self._ordered if isinstance(event, bytes))
-            is_changed = self._connection.spec != self.spec
-            _logger.warning(
-                "the node at %s is back%s",
-                self._job.address,
-                ", with other settings: they take effect when the job is launched again"
-                if is_changed
-                else "",
-            )
+            note(f"the node at {self._job.address} is back")
+            if self._connection.spec != self.spec:
+                warn("the node is back with other settings: they take effect when the job is launched again")
             on_return(self._connection.welcome)
 
     def _attach_again(self) -> bool:
@@ -228,7 +219,7 @@ class JobLink:
                 return False
             except UserError as error:
                 if str(error) != told:
-                    _logger.warning("%s; training goes on without it", told := str(error))
+                    note(f"{(told := str(error))}; training goes on without it")
             if self._closing.wait(RETRY_S):
                 return False
 
@@ -281,7 +272,7 @@ class JobLink:
             yield encode_job_message(message)
         if leaving == Leaving("") and self._num_chains_due > 0 and self._newest_step != self._taken_step:
             # The node has come back after the sender had ended. It must not end as if its students had everything.
-            _logger.warning("the node has come back too late for the last checkpoint: launch this job again")
+            note("the node has come back too late for the last checkpoint: launch this job again")
             leaving = Leaving(_UNDELIVERED)
         yield encode_job_message(leaving)
         yield from itertools.repeat(None)

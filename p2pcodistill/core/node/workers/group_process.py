@@ -82,7 +82,13 @@ class Group:
         require_script(spec.group.script, spec_path)
         require_module(spec.group.module)
         spec_path.write_text(spec.model_dump_json(indent=2), encoding="utf-8")
-        for path in (spec.error_path, spec.machine_error_path, spec.begin_again_path, spec.terminated_path):
+        for path in (
+            spec.error_path,
+            spec.machine_error_path,
+            spec.begin_again_path,
+            spec.terminated_path,
+            spec.warnings_path,
+        ):
             path.unlink(missing_ok=True)
         environment = {
             **BRIEF_SPINNING,

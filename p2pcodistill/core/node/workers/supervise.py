@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from p2pcodistill.core.config.site import GroupConfig, LaunchSpec
 from p2pcodistill.core.group.orphans import kill_descendants
 from p2pcodistill.core.node.workers.group_process import Group, restart_delay_s, shorten_log
-from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.core.telemetry.log import EventLog, EventTail
 from p2pcodistill.core.telemetry.node_events import (
     GroupExited,
     GroupHung,
@@ -23,6 +23,7 @@ from p2pcodistill.core.telemetry.node_events import (
     GroupStarted,
     NodeStopping,
 )
+from p2pcodistill.core.telemetry.records import CORE_EVENTS
 from p2pcodistill.errors import CrashLoopError, GroupError, MachineError
 
 HANG_CHECK_INTERVAL_S = 1.0
@@ -144,6 +145,21 @@ class GroupEnd(NamedTuple):
     exception: str | None = None
 
 
+class _RankWarnings:
+    """Copies what the ranks of one launch append to `path` into `events`. Several ranks may say the same."""
+
+    def __init__(self, path: Path, events: EventLog) -> None:
+        self._tail, self._events = EventTail(path), events
+        self._last: dict[str, str] = {}
+
+    def pass_on(self) -> None:
+        with contextlib.suppress(OSError):  # the next call tries again
+            for record in filter(CORE_EVENTS.is_training_record, self._tail.read()):
+                if "why" in record and self._last.get(record["why"]) != record["event"]:
+                    self._last[record["why"]] = record["event"]
+                    self._events.write(CORE_EVENTS.from_record(record))
+
+
 class Supervisor:
     """Runs the workers until they finish, the switch is pressed, or they have failed too often."""
 
@@ -240,8 +256,9 @@ class Supervisor:
         group = await Group.start(spec, self._spec_path, self._log_path)
         self._events.write(GroupStarted(attempt=num_restarts, num_ranks=spec.group.num_ranks, pid=group.pid))
         ended = asyncio.create_task(group.wait(), name="group")
+        warnings = _RankWarnings(spec.warnings_path, self._events)
         try:
-            hung = asyncio.create_task(self._wait_until_hung(group), name="hung")
+            hung = asyncio.create_task(self._wait_until_hung(group, warnings), name="hung")
             await first_of(ended, self._stop.requested, hung)
             hung.cancel()
             is_to_stop = not ended.done() and not hung.done()
@@ -261,14 +278,16 @@ class Supervisor:
         finally:
             await group.kill()
             await ended
+            warnings.pass_on()
             if group.guard_was_killed:  # its processes are now children of this process
                 await asyncio.to_thread(kill_descendants)
 
-    async def _wait_until_hung(self, group: Group) -> None:
+    async def _wait_until_hung(self, group: Group, warnings: _RankWarnings) -> None:
         next_told_s = STALL_TOLD_S
         while True:
             await asyncio.sleep(HANG_CHECK_INTERVAL_S)
             await asyncio.to_thread(shorten_log, self._log_path)
+            warnings.pass_on()
             if self._silent_s is None:
                 continue
             self._silent_s += (

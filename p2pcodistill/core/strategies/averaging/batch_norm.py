@@ -84,10 +84,9 @@ class FreshStatistics:
         reshard(context.model)
         if has_any_failed(context.ranks, failure):
             self._norms, self._live = [], []
-            context.judge.warn(
-                "statistics",
+            context.warn(
                 "forward= fails on the student, so means of weights are judged with the old statistics of batch norm, "
-                "and are refused more often: let it work on any model that it is given",
+                "and are refused more often: let it work on any model that it is given"
             )
 
 

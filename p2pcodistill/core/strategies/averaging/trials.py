@@ -159,9 +159,8 @@ class MeanTrials:
         name, at = self._setback or ("", 0)
         if at > 2 * YOUNG_UNTIL * step:
             self._judge.warn(
-                "setback",
-                f"this site gave up its weights for those of {name} at step {at}, and training ended at step "
-                f"{step}, maybe because that raised its loss: give all sites the same seed or pretrained model",
+                f"this site gave up its weights for worse ones of {name} at step {at}, and training ended at step {step}, "
+                "too soon to make up for that: give all sites the same seed or pretrained model",
             )
 
     # --- when a checkpoint counts ----------------------------------------------------------------------------------------
@@ -396,9 +395,9 @@ class MeanTrials:
             distance, size = distance_and_size(own, theirs, frozen, self._ranks)
         if distance > size / 2:
             self._judge.warn(
-                "frozen",
                 f"the weights that this site does not train, such as {frozen[0]!r}, stay as they are, but differ from "
                 f"{adoption.teacher}'s, so averaging the rest may do harm: give all sites the same seed or pretrained model",
+                topic="frozen",
             )
 
     def state_dict(self) -> dict[str, Any]:

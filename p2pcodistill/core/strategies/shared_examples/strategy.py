@@ -14,7 +14,7 @@ from typing import Any
 from torch import Tensor
 
 from p2pcodistill.core.strategies.base import Batch, Context, StandIn
-from p2pcodistill.core.strategies.distillation import Distillation
+from p2pcodistill.core.strategies.distillation import Distillation, Rows
 from p2pcodistill.core.strategies.shared_examples.gate import TableJudge
 from p2pcodistill.core.strategies.shared_examples.predictions import SharedPredictions
 
@@ -27,6 +27,7 @@ class SharedDistillation(Distillation):
     def __init__(self, own: SharedPredictions) -> None:
         super().__init__()
         self._own = own
+        self._tried: Batch | None = None
         self.stand_in = StandIn(own.student, own.part)
 
     def setup(self, context: Context) -> None:
@@ -40,13 +41,19 @@ class SharedDistillation(Distillation):
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
         """The term of some shared examples instead of `batch`. The student only runs on them if somebody teaches."""
-        if self._context.teachers.teachers:
-            self._inference.check_beside_shared(batch)
-        if self._has_dry_run and not self.running(step):
+        tried, self._tried = self._tried, None
+        if tried is None and not self.running(step):
             self.last_loss = None
             return None
+        return super().loss(tried or self._draw(), step)
+
+    def trial_rows(self, batch: Batch) -> Rows:
+        self._tried = self._draw()
+        return super().trial_rows(self._tried)
+
+    def _draw(self) -> Batch:
         rows = self._own.draw()
-        return super().loss(Batch(self._own.predict(rows), rows, None, None), step)
+        return Batch(self._own.predict(rows), rows, None, None)
 
     def before_publish(self, step: int) -> bool:
         """Renew the student's table, unless that would take too long, and judge those of its teachers by it."""

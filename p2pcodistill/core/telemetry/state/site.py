@@ -69,6 +69,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingRefused,
     TrainingStarted,
     WaitEnded,
+    WarningWithdrawn,
     WorkerWarned,
 )
 
@@ -229,7 +230,7 @@ class CoreState:
     reloaded: ConfigReloaded | None = None
     """What the last reload of the site's file has changed."""
     warnings: list[str] = field(default_factory=list)
-    """What rank 0 warned of when the workers were last started."""
+    """The open warnings of the workers' last launch."""
     facts: list[str] = field(default_factory=list)
     """What there is to know about a pretrained model and its data."""
     refusals: Refusals = field(default_factory=Refusals)
@@ -415,8 +416,10 @@ class CoreState:
                 self.refused_step = max(self.refused_step, event.step)
             case TaskDescribed():
                 self.facts = [*map(printable, event.facts)]
-            case WorkerWarned():
+            case WorkerWarned() if printable(event.why) not in self.warnings:
                 self.warnings.append(printable(event.why))
+            case WarningWithdrawn() if printable(event.why) in self.warnings:
+                self.warnings.remove(printable(event.why))
             case GroupExited():
                 if event.restart_in_s is not None:
                     self.state, self.last_crash = "restarting", event

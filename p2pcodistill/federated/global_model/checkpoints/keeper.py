@@ -16,7 +16,6 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from torch import Tensor
 
 from p2pcodistill.core.distributed.devices import thread_initializer
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import MachineError
 from p2pcodistill.federated.global_model.checkpoints.retention import setback, surplus
 from p2pcodistill.federated.global_model.checkpoints.store import (
@@ -71,7 +70,6 @@ class Keeper:
         self._thinned: deque[Checkpoint] = deque(maxlen=_NUM_REMEMBERED)  # for their validation losses
         self._exactly_measured = ""
         self._setback = SetbackFound()
-        self._warning = ""
         member.before_taking = self._before_taking
         if member.config.shares_initial_weights and store.start_of(member.config) == "":
             self._share_start()
@@ -143,7 +141,7 @@ class Keeper:
         whatever later launches do."""
         self._is_confirmed = is_confirmed
         if replaced := self._replaced():
-            self._warn(
+            self._member.warn(
                 "the members had confirmed another model, which work from elsewhere has changed since. If that one was "
                 f"better, go back to it with `p2pcodistill continue FILE --from {replaced}`"
             )
@@ -183,7 +181,9 @@ class Keeper:
         except (OSError, MachineError) as error:
             self._last = None
             why = getattr(error, "strerror", None) or error
-            self._warn(f"no checkpoint of the global model could be written to {self._store.folder}: {why}")
+            self._member.warn(
+                f"no checkpoint of the global model could be written to {self._store.folder}: {why}"
+            )
 
     def _share_start(self) -> None:
         """Before anything is contributed: write the site's initial weights for the others. Raises MachineError."""
@@ -237,15 +237,10 @@ class Keeper:
                 self._thinned.append(each)
             used_bytes -= each.manifest.num_bytes
         if used_bytes > max_bytes:
-            self._warn(
+            self._member.warn(
                 "the checkpoints of the global model that are always kept take more than their cap, so no others stay: "
                 "raise global_model.max_checkpoints_gb, or see `p2pcodistill checkpoints --help`"
             )
-
-    def _warn(self, warning: str) -> None:
-        if warning != self._warning:
-            self._warning = warning
-            self._report(WorkerWarned(warning))
 
     def _manifest(self) -> Manifest:
         member = self._member

@@ -58,12 +58,15 @@ def surplus(checkpoints: Sequence[Checkpoint], max_bytes: float) -> list[Checkpo
 
 def setback(checkpoints: Sequence[Checkpoint], final: str = "") -> tuple[Checkpoint, Checkpoint] | None:
     """The best checkpoint and the last that was measured, if the loss has been far above its best twice in a row. Once is
-    enough if it is not finite, or for the run's `final` checkpoint."""
+    enough if it is not finite, or for the run's `final` checkpoint. A later loss of the global model itself that is not
+    far above that best ends the setback, however that was measured."""
     for measured in _comparable(checkpoints):
         if len(measured) > 1:
             losses = [*map(_loss_of, measured)]
             num_recent = 1 if losses[-1] == math.inf or measured[-1].digest == final else 2
-            is_far = min(losses[-num_recent:]) > _loss_limit(losses[:-num_recent])
+            later = checkpoints[checkpoints.index(measured[-1]) + 1 :]
+            recent = [*losses[-num_recent:], *(_loss_of(each) for each in later if each.notes.is_exact)]
+            is_far = min(recent) > _loss_limit(losses[:-num_recent])
             return (min(measured, key=_loss_of), measured[-1]) if is_far else None
     return None
 

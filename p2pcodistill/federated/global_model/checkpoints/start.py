@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Container
+from collections.abc import Container
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from p2pcodistill.core.config.site import RUN_FOLDER_VARIABLE
+from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.optimizers import Optimizers
-from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import BeginAgainError, ConfigError, MalformedError
 from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore, Manifest
 from p2pcodistill.federated.global_model.checkpoints.tensors import read_tensors, require_fit
@@ -39,7 +38,7 @@ class RunStart:
         self._context = context
         self.rate_factor = 1.0
         """What the learning rates are multiplied by during each step."""
-        self.store = _open_store(folder, config, context.ranks, context.report)
+        self.store = _open_store(folder, config, context.ranks, context.warn)
         self._digest = (self.store and self.store.start_of(config)) or ""
         self.manifest = _open_start(self.store, self._digest, roster) if self.store and self._digest else None
 
@@ -63,10 +62,8 @@ class RunStart:
         if config.rate_factor == 1 or _scale_rates(optimizers, config.rate_factor):
             self.rate_factor = config.rate_factor
         else:
-            context.report(
-                WorkerWarned(
-                    "this site keeps its learning rate: a rate factor needs optimizer= in join, and no [privacy]"
-                )
+            context.warn(
+                "this site keeps its learning rate: a rate factor needs optimizer= in join, and no [privacy]"
             )
         if not (config.rollback or self._digest):
             return False
@@ -89,7 +86,7 @@ class RunStart:
 
 
 def _open_store(
-    folder: Path | None, config: GlobalModelConfig, ranks: Ranks, report: Callable[[Event], None]
+    folder: Path | None, config: GlobalModelConfig, ranks: Ranks, warn: Warner
 ) -> CheckpointStore | None:
     """On all ranks: the store in the node's `folder`. A job that does not see it uses its own run folder, if it has one.
 
@@ -110,7 +107,7 @@ def _open_store(
             if store is None
             else f"go to {store.folder}, and a rollback needs a copy by hand"
         )
-        report(WorkerWarned(f"{advice}. Until then, checkpoints of the global model {fate}"))
+        warn(f"{advice}. Until then, checkpoints of the global model {fate}")
     return store
 
 

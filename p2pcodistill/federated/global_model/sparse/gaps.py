@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 from p2pcodistill.core.checkpoint.log import FETCHED, Index
 from p2pcodistill.core.group.receiving import NotDeliveredError
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import GroupError, RefusedError
 from p2pcodistill.federated.global_model.absence import has_rejoined
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
@@ -149,7 +148,7 @@ class Gaps:
         for name in sorted(member.deferred.keys() & self._logs.keys() - {*member.trusted, *self._given_up}):
             self._given_up.add(name)
             warning = f"this site goes on without the last steps of {name}, which has left: no member has trained on them"
-            member.report(WorkerWarned(warning))
+            member.warn(warning)
 
     @property
     def has_work(self) -> bool:
@@ -208,7 +207,7 @@ class Gaps:
                 f"the run folder lacks {num_lacking} of this site's outer steps: unless another member "
                 "has a copy, the global model loses them"
             )
-            self._member.report(WorkerWarned(warning))
+            self._member.warn(warning)
         return restored
 
     def _restore(self, published: Contribution | None) -> Contribution | None:

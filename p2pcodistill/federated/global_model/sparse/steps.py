@@ -12,7 +12,7 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.log import LogFrame
 from p2pcodistill.core.checkpoint.manifest import Part, codec_words
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.transport.rate_limit import MAX_BURST_FRAMES, MAX_FRAMES_PER_S
 from p2pcodistill.errors import GroupError, OversizedError, RefusedError
 from p2pcodistill.federated.global_model.absence import Mark, Partitions
@@ -70,6 +70,7 @@ class SparseSteps(OuterSteps):
         assert config.density is not None
         self._site = site
         self._config = config
+        self._warn = Warner(exchange.report)
         self._origin = origin
         self._owners = owners = origin.owners
         self._vector = vector
@@ -145,8 +146,8 @@ class SparseSteps(OuterSteps):
             for entry in self._own_steps_after(num_kept):
                 add(self._owners, later, bodies_of(self._exchange, self._site, entry))
         except (RefusedError, OSError) as error:
-            warning = f"this site cannot scale back all that it has learnt apart ({error}): roll back if the loss rises"
-            self._exchange.report(WorkerWarned(warning))
+            warning = f"this site cannot scale back all that it has learnt apart ({error}): watch the loss"
+            self._warn(warning)
         self._stage_own(self._owners.each(later.scaled, -share))
 
     def _own_steps_after(self, num_exchanges: int) -> Iterator[Entry]:
@@ -204,7 +205,7 @@ class SparseSteps(OuterSteps):
                 "old steps are pruned from now on, and no member serves checkpoints, so a site that joins or was long away "
                 "would have to wait: set global_model.serves_checkpoints = true at some sites"
             )
-            self._exchange.report(WorkerWarned(warning))
+            self._warn(warning)
 
     def _append(self, entry: Entry, frames: Sequence[bytes], stride: int) -> None:
         base_step = self.own_entries[-1].step if self.own_entries else None

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED, Index
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.group.receiving import NotDeliveredError
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import RefusedError, SchemaMismatchError
 from p2pcodistill.federated.global_model.member_view import MemberView
 from p2pcodistill.federated.global_model.sparse.checkpoint import StoredCheckpoint, epoch_of, frames_of
@@ -97,7 +96,7 @@ class Storing:
         """Do without a checkpoint. One from before a rollback, or one just replaced, is worth no warning."""
         self._opened[offer.teacher] = offer, None
         if not isinstance(error, SchemaMismatchError | FileNotFoundError):
-            self._member.report(WorkerWarned(f"the stored sum of the members' steps cannot be used: {error}"))
+            self._member.warn(f"the stored sum of the members' steps cannot be used: {error}")
 
     @property
     def may_ask(self) -> bool:

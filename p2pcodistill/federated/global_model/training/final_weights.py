@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from p2pcodistill.core.codistill.master_weights import watch_optimizers
-from p2pcodistill.core.codistill.setup_checks import sample_of
+from p2pcodistill.core.checks.replicas import sample_of
 from p2pcodistill.core.distributed.shards import to_local
-from p2pcodistill.core.strategies.optimizers import Optimizers
+from p2pcodistill.core.strategies.optimizers import Optimizers, watch_optimizers
 from p2pcodistill.core.teachers.part import ModelPart
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 import torch
@@ -11,7 +10,6 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.distributed.meeting import have_all_met
 from p2pcodistill.core.strategies.base import Batch, Context, Teaching
-from p2pcodistill.core.strategies.checks.inference import Inference
 from p2pcodistill.core.strategies.distillation import distil_from
 from p2pcodistill.core.teachers.bank import State
 from p2pcodistill.core.teachers.copying import in_training_mode
@@ -19,7 +17,6 @@ from p2pcodistill.core.teachers.device_memory import require_device_memory
 from p2pcodistill.core.teachers.local import LentTensors
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.precision import PackedTensor, copy_packed
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
@@ -27,8 +24,6 @@ from p2pcodistill.federated.global_model.training.weights import Weights
 
 TRIAL_UPDATE = 3
 """The update of each launch in which the teacher is tried. By then, the optimizer and a whole step have had their memory."""
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 class FrozenTeacher(Teaching):
@@ -58,7 +53,6 @@ class FrozenTeacher(Teaching):
 
     def setup(self, context: Context) -> None:
         self._context = context
-        self._inference = Inference(context, distils=self._config.distils)
 
     def running(self, step: int) -> Collection[str]:
         """The copy runs on trial, or while it has weights and a `share`."""
@@ -88,8 +82,6 @@ class FrozenTeacher(Teaching):
         """How far the student's predictions on `batch` are from those of the copy; None unless that teaches."""
         self.last_loss = None
         self.has_batches = True
-        if self._config.distils:
-            batch = self._inference.check(batch)
         if self._part is None or self._failure or not self.running(step):
             return None
         try:
@@ -116,7 +108,6 @@ class FrozenTeacher(Teaching):
 
     def after_update(self, step: int) -> None:
         """Begin or end the trial."""
-        self._inference.after_update(step)
         self._num_updates += 1
         if self._lent is not None:
             self._lent.renew()
@@ -153,8 +144,7 @@ class FrozenTeacher(Teaching):
             f"they have taught: {self._failure or 'see the output of the other ranks'}. To do without this in silence, set "
             "global_model.distillation_weight = 0 at all sites"
         )
-        _logger.warning("%s", warning)
-        self._context.report(WorkerWarned(warning))
+        self._context.warn(warning)
 
     def _drop(self) -> None:
         self._part, self._packed, self._state, self._has_weights = None, {}, None, False

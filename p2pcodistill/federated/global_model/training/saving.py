@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -21,6 +20,7 @@ from typing import Any, Self
 
 from torch import Tensor
 
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.errors import GroupError, MachineError
@@ -31,7 +31,6 @@ from p2pcodistill.federated.global_model.training.storages import ReusedStorages
 from p2pcodistill.federated.global_model.vectors import Joined, StoredVector
 
 WAIT_TOLD_S = 60.0
-_logger = logging.getLogger("p2pcodistill")
 
 _Stamp = tuple[int, bool, bool]
 """Names a state within a launch: the calls of `advance`, whether it is `sharded`, and whether training has ended."""
@@ -89,9 +88,7 @@ class Saving:
         fitting = {stamp, (*stamp[:2], True)}  # rank 0 may have published the last frames alone
         with self._changed:
             while not self._changed.wait_for(lambda: fitting & self._handed.keys(), WAIT_TOLD_S):
-                _logger.warning(
-                    "rank %d waits for rank 0 to call codistiller.state_dict, too", self._ranks.rank
-                )
+                warn(f"rank {self._ranks.rank} waits for rank 0 to call codistiller.state_dict, too")
             stamp = max(fitting & self._handed.keys())
             return state | {"fragments": _by_fragment(stamp, self._handed[stamp], owners.places)}
 

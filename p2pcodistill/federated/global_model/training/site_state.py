@@ -12,7 +12,6 @@ from torch import Tensor
 
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.strategies.base import Context
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.coordinator import Coordinator
 from p2pcodistill.federated.global_model.owners import Owners, Vector
@@ -47,7 +46,7 @@ class SiteState:
                 f"a training checkpoint that rank 0 saves alone passes up to {needed_bytes / 1e9:.3g} GB through {folder}, "
                 "which has less room: make room there, or give a job another TMPDIR"
             )
-            context.report(WorkerWarned(warning))
+            context.warn(warning)
 
     @property
     def has_other_data(self) -> bool:

@@ -12,7 +12,6 @@ from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.codistill.exchange import MemberExchange
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.strategies.base import Context
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.arrivals import Arrivals
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout
@@ -50,7 +49,7 @@ class StartWeights:
         kept_N = weights.paired(kept(owners, start_N))
         if isinstance(kept_N, Tensor) and _belongs_on_disk(owners):
             why = f"they cannot be written to {owners.folder}"
-            context.report(WorkerWarned(f"the initial weights stay in memory, because {why}"))
+            context.warn(f"the initial weights stay in memory, because {why}")
         return cls(kept_N, samples, buffers)
 
 
@@ -80,7 +79,7 @@ class EarlierLaunch:
             "the global model replaces the weights that were loaded after join, because this site began the run "
             "without them. That is right for a training checkpoint; to start from them, begin a new run"
         )
-        context.report(WorkerWarned(warning))
+        context.warn(warning)
         return self._joined_with
 
     def _is_restart(self, now_s: float) -> bool | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import logging
 import math
 import re
 from abc import ABC, abstractmethod
@@ -15,6 +14,7 @@ from itertools import islice
 from typing import Any, TypeAlias
 
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat, simplified
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import DataError, escaped
 from p2pcodistill.training.data.columns import ColumnNames, listed
 from p2pcodistill.training.data.formats.blocks import Block
@@ -38,7 +38,6 @@ SAMPLE_ROWS = 1000
 _MAX_SAMPLE_CELLS = 100_000
 _THOUSANDS_OR_DECIMALS = re.compile(r"\s*[+-]?[1-9]\d{0,2}\.\d{3}\s*")
 _MIN_THOUSANDS = 3
-_logger = logging.getLogger("p2pcodistill")
 
 
 class Table(ABC):
@@ -152,7 +151,7 @@ class Table(ABC):
         """Log a warning about how the table is read, once."""
         if not self.is_quiet and message not in self._noted:
             self._noted.add(message)
-            _logger.warning("%s", message)
+            warn(message)
 
     def place(self, row: int) -> str:
         """Where a row is, for messages: `notes.csv, row 7`."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
@@ -11,6 +10,7 @@ import numpy as np
 import torch
 
 from p2pcodistill.assembly.config.tasks.chat import ChatConfig
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.metrics.intervals import bootstrap
 from p2pcodistill.metrics.scores import Scores
 from p2pcodistill.training.data.batches import row_batches
@@ -24,7 +24,6 @@ from p2pcodistill.training.tasks.pretrained import load_saved_network
 from p2pcodistill.training.tasks.saved import PREDICTION, Predicted, with_gaps
 
 _JUDGED_AT_ONCE, _ANSWERED_AT_ONCE = 64, 8
-_logger = logging.getLogger("p2pcodistill")
 
 
 class SavedChatModel:
@@ -90,17 +89,13 @@ class SavedChatModel:
         if not asked:
             return []
         if template.has_controls(chat):
-            _logger.warning(
-                "%s gets no answer, as it spells a special token of the model: remove that", chat.place
-            )
+            warn(f"{chat.place} gets no answer, as it spells a special token of the model: remove that")
             return []
         text = template.render(chat.messages[: asked[-1] + 1], chat.place, asks=True, context=chat.context)
         tokens: list[int] = template.tokenizer(text, add_special_tokens=False)["input_ids"]
         if len(tokens) >= template.max_positions:
-            _logger.warning(
-                "%s gets no answer, as the model reads %d tokens: shorten it",
-                chat.place,
-                template.max_positions,
+            warn(
+                f"{chat.place} gets no answer, as the model reads {template.max_positions} tokens: shorten it"
             )
             return []
         return tokens

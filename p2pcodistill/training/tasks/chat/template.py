@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import inspect
-import logging
 import os.path
 from array import array
 from collections import Counter
@@ -18,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config.tasks.chat import ChatConfig
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.data.hub import first_line
 from p2pcodistill.training.data.plain_text import read_text
@@ -35,7 +35,6 @@ _PROBE = (Message("user", "A question"), Message("assistant", "An answer"))
 _REASONING = ("reasoning_content", "reasoning", "thinking")
 _MAX_TOKEN_CHARS = 64
 """Text past this many characters for each token is not tokenized, as it would be cut anyway."""
-_logger = logging.getLogger("p2pcodistill")
 
 
 class ChatTemplate:
@@ -219,15 +218,13 @@ class TokenizedChats:
         """Log how many chats were left out. Raises DataError if they are all, or more than `max_share`."""
         while self._template.unrendered:
             name, place = self._template.unrendered.popitem()
-            _logger.warning(
-                "left out: %r, the first in %s, as the chat template does not write it: name one that does in "
-                "task.chat_template",
-                name,
-                place,
+            warn(
+                f"left out: {name!r}, the first in {place}, as the chat template does not write it: name one that does "
+                "in task.chat_template"
             )
         num_chats = self.num_kept + self._left_out.total()
         for why, count in self._left_out.most_common():
             what = f"{count} of {num_chats} chats, the first in {self._first[why]}, {why}"
             if not self.num_kept or self._left_out.total() > max_share * num_chats:
                 raise DataError(what)
-            _logger.warning("left out: %s", what)
+            warn(f"left out: {what}")

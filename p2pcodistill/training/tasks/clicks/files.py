@@ -11,7 +11,6 @@ from __future__ import annotations
 import functools
 import io
 import itertools
-import logging
 import math
 import zlib
 from array import array
@@ -24,6 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pcodistill.assembly.config.tasks import ClicksConfig, MalformedRows
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.files.encoding import declared_encoding, packed_as
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.folders import files_in, portable_name
@@ -43,7 +43,6 @@ MAX_LINE_CHARACTERS = 1 << 16
 _SAMPLE_BYTES = 8192
 NUM_CHECKED_ROWS = 1000
 
-_logger = logging.getLogger("p2pcodistill")
 
 Floats: TypeAlias = NDArray[np.float32]
 
@@ -201,13 +200,9 @@ def parse_clicks(
             )
             raise DataError(f"{summary}: fix them{others}")
         hint = f' ("pad" would keep the {num_cut} that only lack columns at the end)' if num_cut else ""
-        _logger.warning("%s: skipped%s", summary, hint)
+        warn(f"{summary}: skipped{hint}")
     if num_padded:
-        _logger.warning(
-            "%d of the %d rows read lacked columns at the end: treated as missing values",
-            num_padded,
-            num_rows,
-        )
+        warn(f"{num_padded} of the {num_rows} rows read lacked columns at the end: treated as missing values")
     return Clicks(
         transform_integers(np.array(integers, np.float32).reshape(-1, NUM_INTEGERS)),
         np.array(buckets, np.int32).reshape(-1, NUM_CATEGORIES),

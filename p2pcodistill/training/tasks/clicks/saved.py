@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
@@ -14,6 +13,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 
 from p2pcodistill.assembly.config.tasks import ClicksConfig
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.metrics.classification import score_classes
 from p2pcodistill.metrics.scores import Scores
@@ -31,7 +31,6 @@ from p2pcodistill.training.tasks.saved import Predicted, class_columns, with_gap
 
 _CLASSES = ("0", "1")
 _BATCH_ROWS = 1024
-_logger = logging.getLogger("p2pcodistill")
 
 
 class SavedClickModel:
@@ -68,7 +67,7 @@ class SavedClickModel:
                 added = class_columns(self._probabilities(clicks), _CLASSES)
                 yield Predicted(dict(zip(names, columns, strict=True)), with_gaps(added, is_usable))
         if num_malformed:
-            _logger.warning("%d row(s) are malformed, and have no prediction", num_malformed)
+            warn(f"{num_malformed} row(s) are malformed, and have no prediction")
 
     def evaluate(self, data: Sequence[Path], advance: Callable[[int], None]) -> Scores:
         """See `SavedModel`."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 from contextlib import suppress
 from pathlib import Path
 
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import NotTextError
 from p2pcodistill.training.data.hub import HubSource
 from p2pcodistill.training.data.plain_text import read_text
@@ -26,8 +26,6 @@ from p2pcodistill.training.tasks.language_model.token_files import find_site_sha
 _SHOWN_CHARS = 120
 _MIN_HELD_OUT_WINDOWS = 64
 
-_logger = logging.getLogger("p2pcodistill")
-
 
 def check_data(task: LanguageModelConfig, *, batch_size: int, num_ranks: int) -> None:
     """See `require_text_files`. The amount that is held out cannot grow by itself: sites that share a corpus would split
@@ -35,11 +33,9 @@ def check_data(task: LanguageModelConfig, *, batch_size: int, num_ranks: int) ->
     require_text_files(task, batch_size=batch_size, num_ranks=num_ranks)
     num_windows = task.max_held_out_bytes // task.window_tokens
     if num_windows < _MIN_HELD_OUT_WINDOWS and "max_held_out_bytes" not in task.model_fields_set:
-        _logger.warning(
-            "validation has at most %d windows, so its loss is noisy: for a new run, set task.max_held_out_bytes = %d "
-            "at all sites",
-            num_windows,
-            8 * _MIN_HELD_OUT_WINDOWS * task.window_tokens,
+        warn(
+            f"validation has at most {num_windows} windows, so its loss is noisy: for a new run, set "
+            f"task.max_held_out_bytes = {8 * _MIN_HELD_OUT_WINDOWS * task.window_tokens} at all sites"
         )
 
 

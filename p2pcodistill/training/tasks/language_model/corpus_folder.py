@@ -5,11 +5,11 @@ Many of those are text, tables or arrays of integers themselves, so only their n
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import DataError, escaped
 from p2pcodistill.training.data.folders import files_in, unreadable
 from p2pcodistill.training.data.plain_text import NotText, is_documentation, text_size, why_not_text
@@ -51,7 +51,6 @@ VALIDATION_WORDS = frozenset({"val", "valid", "validation"})
 HELD_OUT_WORDS = VALIDATION_WORDS | {"test"}
 _DOUBTFUL_WORDS = frozenset({"eval", "dev", "heldout", "holdout", "removed", "excluded", "unshuffled"})
 """Other names of validation data, and datatrove's for what its filters reject, and for shards before they are merged."""
-_logger = logging.getLogger("p2pcodistill")
 
 
 def list_corpus(path: Path, *, without: Collection[str] = ()) -> tuple[list[Path], dict[Path, str]]:
@@ -112,11 +111,9 @@ def warn_of_doubtful(words: Mapping[Path, frozenset[str]]) -> None:
     """Say so if some shards, by the `words` in their names, seem less meant for training than the others."""
     doubtful = [file for file in words if words[file] & _DOUBTFUL_WORDS]
     if 0 < len(doubtful) < len(words):
-        _logger.warning(
-            "%d shard(s), such as %s, are trained on, although they seem to be held out, filtered out or duplicates: "
-            "if so, list only the training files in task.data",
-            len(doubtful),
-            escaped(str(min(doubtful))),
+        warn(
+            f"{len(doubtful)} shard(s), such as {escaped(str(min(doubtful)))}, are trained on, although they seem to be "
+            "held out, filtered out or duplicates: if so, list only the training files in task.data"
         )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import shutil
 import tempfile
 import weakref
@@ -16,6 +15,7 @@ from torch import Tensor
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.assembly.config.tasks.language_model import KEYS_OF_THE_TEXT
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.training.data.examples import half_of
 from p2pcodistill.training.tasks.language_model.hub_text import (
     ShuffledDocuments,
@@ -51,7 +51,6 @@ from p2pcodistill.training.tasks.language_model.vocabulary import Vocabulary
 _HALVED_WINDOWS = 8
 """Held-out text is halved in passages of so many windows."""
 _UNPACKED_FOLDER = "token-ids"
-_logger = logging.getLogger("p2pcodistill")
 
 
 class LanguageData:
@@ -78,8 +77,6 @@ class LanguageData:
         self.description_lines: tuple[str, ...] = ()
         held_out: Documents | TokenCorpus
         files = find_site_shards(config)
-        self.reads_ids = files is not None
-        """Whether the data are shards of token ids instead of text."""
         if files is not None:
             corpus, ids = split_corpus_of_ids(files, config, vocabulary.size, self._unpacked_folder)
             held_out = load_held_out(config) if ids is None else ids
@@ -156,7 +153,7 @@ class LanguageData:
                 ". Without task.held_out, the validation text has changed, too: a jump of its loss is no reason to "
                 "roll back"
             )
-        _logger.warning("%s", warning)
+        warn(warning)
         return False
 
     def _has_text_of(self, state: dict[str, Any]) -> bool:

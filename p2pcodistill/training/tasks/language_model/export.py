@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import copy
-import logging
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.training.tasks.fine_tuning.hub import import_transformers
 from p2pcodistill.training.tasks.language_model.pretrained import PretrainedVocabulary
 from p2pcodistill.training.tasks.language_model.vocabulary import (
@@ -31,7 +31,6 @@ _OTHER_TOKENIZER = (
     "For this architecture, AutoTokenizer splits text otherwise than the model's tokenizer does. Load the tokenizer with "
     "`transformers.PreTrainedTokenizerFast.from_pretrained(folder)`, and pass it to `pipeline` as `tokenizer`."
 )
-_logger = logging.getLogger("p2pcodistill")
 
 
 def save_new_model(
@@ -45,7 +44,7 @@ def save_new_model(
         settings.bos_token_id, settings.eos_token_id = tokenizer.bos_token_id, tokenizer.eos_token_id
     save_network(network, tokenizer, folder, (), is_new=True)
     if not _is_found_by_library(tokenizer, folder):
-        _logger.warning(_OTHER_TOKENIZER)
+        warn(_OTHER_TOKENIZER)
         with (folder / "README.md").open("a", encoding="utf-8") as card:
             card.write(f"\n{_OTHER_TOKENIZER}\n")
     names = {"architecture": network.config.model_type}  # in place of the site's paths

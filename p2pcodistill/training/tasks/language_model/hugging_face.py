@@ -9,7 +9,6 @@ Axes of tensors: B documents (streams), T tokens of a window, V tokens of the vo
 from __future__ import annotations
 
 import json
-import logging
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.files.encoding import decode
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.data.hub import first_line
@@ -24,7 +24,6 @@ from p2pcodistill.training.tasks.confinement import refuse_foreign_parts
 from p2pcodistill.training.tasks.fine_tuning.network_model import NetworkModel
 
 _MAX_CONFIG_BYTES = 1 << 20
-_logger = logging.getLogger("p2pcodistill")
 
 
 class HuggingFaceModel(NetworkModel):
@@ -102,11 +101,9 @@ def _embedding_rows(config: LanguageModelConfig, stated: Any, num_tokens: int) -
             )
         return stated
     if stated not in (None, num_tokens):
-        _logger.warning(
-            "the architecture's vocab_size (%r) is replaced by the number of tokens (%d): check task.tokenizer, or pad "
-            "the embedding of a new run with task.keeps_vocab_size = true at all sites",
-            stated,
-            num_tokens,
+        warn(
+            f"the architecture's vocab_size ({stated!r}) is replaced by the number of tokens ({num_tokens}): check "
+            "task.tokenizer, or pad the embedding of a new run with task.keeps_vocab_size = true at all sites"
         )
     return num_tokens
 

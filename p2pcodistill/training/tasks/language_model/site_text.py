@@ -3,7 +3,6 @@ Hugging Face data sets."""
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from pathlib import Path
 
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig, is_hub_source
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import ConfigError, DataError, escaped
 from p2pcodistill.training.data.left_out import LeftOutRows, describe_left_out, warn_of_left_out
 from p2pcodistill.training.data.plain_text import holds_rows, is_documentation, text_size, why_not_text
@@ -37,7 +37,6 @@ from p2pcodistill.training.tasks.language_model.text import (
 from p2pcodistill.training.tasks.language_model.token_files import find_site_shards
 from p2pcodistill.training.tasks.language_model.vocabulary import read_vocabulary_file
 
-_logger = logging.getLogger("p2pcodistill")
 _HELD_OUT_SHARE_OF_TABLES = 8
 _CHATS = (("messages",), ("conversations",), ("prompt", "completion"), ("instruction", "output"))
 """The columns of files that the task `chat` reads."""
@@ -282,10 +281,9 @@ def _warn_of_splits(paths: Sequence[Path]) -> None:
         rest = words.keys() - apart
         warn_of_doubtful({file: words[file] for file in rest if is_named_as_shard(file)})
         if apart and rest and all("train" in words[file] or is_documentation(file) for file in rest):
-            _logger.warning(
-                "all splits in %s are trained on, also %s: to keep them apart, list only the training files in task.data",
-                escaped(str(path)),
-                escaped(describe_left_out(apart)),
+            warn(
+                f"all splits in {escaped(str(path))} are trained on, also {escaped(describe_left_out(apart))}: to keep "
+                "them apart, list only the training files in task.data"
             )
 
 

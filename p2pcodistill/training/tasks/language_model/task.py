@@ -104,9 +104,7 @@ class LanguageModelTask:
 
     def make_model(self, config: LanguageModelConfig | None = None) -> nn.Module:
         """A new model on the task's device, initialised from torch's random state; see `tasks.base.Task`."""
-        model = make_language_model(config or self._config, self._vocabulary).to(self._device)
-        vars(model)["knows_vocabulary"] = not self._data.reads_ids  # nothing vouches for the ids in shards
-        return model
+        return make_language_model(config or self._config, self._vocabulary).to(self._device)
 
     def next_batch(self) -> tuple[Tensor, Tensor]:
         """Return (inputs_BT, targets_BT) on the task's device. Unlabelled rows come last, and have no targets."""

@@ -5,7 +5,6 @@ Axes of arrays: B rows, D columns of numbers, M the same with any label that is 
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from numpy.typing import NDArray
 
 from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.config.tasks.table_format import simplified
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import escaped
 from p2pcodistill.training.tasks.table.categories import trained_answer, trained_code
 from p2pcodistill.training.tasks.table.drift import Drift
@@ -23,7 +23,6 @@ from p2pcodistill.training.tasks.table.features import Features
 _MIN_COMPARED_ROWS = 30
 """Smaller files are held against training together."""
 _MAX_WARNINGS = 30
-_logger = logging.getLogger("p2pcodistill")
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,9 +96,9 @@ class Comparison:
             for name, count in (+self._num_unknown).items()
         ]
         for warning in warnings[:_MAX_WARNINGS]:
-            _logger.warning("%s", warning)
+            warn(warning)
         if len(warnings) > _MAX_WARNINGS:
-            _logger.warning("and %d more such warnings", len(warnings) - _MAX_WARNINGS)
+            warn(f"and {len(warnings) - _MAX_WARNINGS} more such warnings")
         self._warnings.clear()
         self._num_unknown.clear()
 

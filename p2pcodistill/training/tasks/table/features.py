@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
 from collections.abc import Generator, Sequence
 from contextlib import closing
 from itertools import islice
@@ -15,6 +14,7 @@ from pydantic import Field
 from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.config.tasks.table_format import category_of, simplified
 from p2pcodistill.core.config.strict import StrictModel
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.columns import listed
 from p2pcodistill.training.data.formats.base import SAMPLE_ROWS, Table
@@ -24,7 +24,6 @@ from p2pcodistill.training.tasks.table.samples import MIN_ROWS_OF_IDS, Sample
 from p2pcodistill.training.tasks.table.sources import labelled_tables
 
 _MAX_SAMPLE_CELLS = 1_000_000
-_logger = logging.getLogger("p2pcodistill")
 
 
 class Features(StrictModel):
@@ -81,9 +80,9 @@ def find_features(config: TableConfig) -> Features:
             "task.categories or task.scales"
         )
     if empty := [name for name, sample in samples.items() if not sample.texts]:
-        _logger.warning(
-            "there are no values in %s: taken for numbers; list them in task.categories if other sites have categories",
-            listed(empty),
+        warn(
+            f"there are no values in {listed(empty)}: taken for numbers; list them in task.categories if other sites "
+            "have categories"
         )
     return Features(
         numbers=tuple(name for name in names if name not in categories),

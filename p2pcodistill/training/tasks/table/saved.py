@@ -5,7 +5,6 @@ Axes of arrays: B rows of a batch, N all rows, C columns of categories, K classe
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -20,6 +19,7 @@ from safetensors.torch import load_file, save_file
 from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import ConfigError, DataError, escaped
 from p2pcodistill.metrics.classification import score_classes
 from p2pcodistill.metrics.intervals import Array
@@ -63,7 +63,6 @@ model = load_table_model("{folder}")  # the path of this folder
 predictions = model.{method}(pd.read_csv("patients.csv"))
 ```
 """
-_logger = logging.getLogger("p2pcodistill")
 
 
 def save_table_model(network: TableNetwork, features: Features, config: TableConfig, folder: Path) -> None:
@@ -245,14 +244,13 @@ class SavedTableModel:
     def _warn(self) -> None:
         """Log what there is to know of the outputs since the last call."""
         if self._lacks_intercept:
-            _logger.warning(
-                "each site has an intercept of its own in this model, but none lies beside %s, so predictions use one "
-                "intercept for all sites and can be far off: use the run folder of a site that has added its rows, or fit "
-                "this site's intercept with `p2pcodistill own-model`",
-                escaped(str(self.folder)),
+            warn(
+                f"each site has an intercept of its own in this model, but none lies beside {escaped(str(self.folder))}, "
+                "so predictions use one intercept for all sites and can be far off: use the run folder of a site that "
+                "has added its rows, or fit this site's intercept with `p2pcodistill own-model`"
             )
         for what, count in (+self._num_rows).items():
-            _logger.warning("%d row(s) %s", count, what)
+            warn(f"{count} row(s) {what}")
         self._num_rows.clear()
         self._encoder.warn()
 

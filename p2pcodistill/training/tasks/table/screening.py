@@ -5,7 +5,6 @@ Axes of arrays: B rows, M columns of the model.
 
 from __future__ import annotations
 
-import logging
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -14,12 +13,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pcodistill.assembly.config.tasks.table import TableConfig
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.left_out import LeftOutRows
 
 _MAX_NAMED_ROWS, _MAX_NAMED_COLUMNS = 8, 5
-_logger = logging.getLogger("p2pcodistill")
 
 
 @dataclass(slots=True)
@@ -121,9 +120,9 @@ class Screening:
                 f"{source}: every row has a gap ({columns}), so there is no complete case: leave out such columns at all "
                 "sites, or set task.complete_cases = false"
             )
-        _logger.warning(
-            "left out: %d of %d rows of %s have gaps (%s), and task.complete_cases is set",
-            *(count, self._num_labelled, source, columns),
+        warn(
+            f"left out: {count} of {self._num_labelled} rows of {source} have gaps ({columns}), and task.complete_cases "
+            "is set"
         )
 
     def _describe_wrong(self, fault: tuple[str, str]) -> str:

@@ -5,7 +5,6 @@ Axes of arrays: B texts of a batch, N all of them, K classes.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
@@ -17,6 +16,7 @@ from numpy.typing import NDArray
 
 from p2pcodistill.assembly.config.tasks import TextClassificationConfig
 from p2pcodistill.assembly.config.tasks.text_classification import USUAL_MAX_TOKENS
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.classification import score_classes, score_labels
 from p2pcodistill.metrics.scores import Scores
@@ -38,7 +38,6 @@ from p2pcodistill.training.tasks.text_classification.task import classify
 from p2pcodistill.training.tasks.tokenized import TokenizedTexts
 
 _BATCH_TEXTS = 512
-_logger = logging.getLogger("p2pcodistill")
 
 
 class SavedTextClassifier:
@@ -85,7 +84,7 @@ class SavedTextClassifier:
                 added = columns_of(self._probabilities([*filter(None, texts)]), config.classes)
                 yield Predicted(batch.columns, with_gaps(added, [*map(bool, texts)]))
         if num_empty:
-            _logger.warning("%d row(s) have no value in %r, and so no prediction", num_empty, column)
+            warn(f"{num_empty} row(s) have no value in {column!r}, and so no prediction")
         self._warn_of_cuts()
 
     def evaluate(self, data: Sequence[Path], advance: Callable[[int], None]) -> Scores:
@@ -111,9 +110,7 @@ class SavedTextClassifier:
 
     def _warn_of_cuts(self) -> None:
         if self._num_cut:
-            _logger.warning(
-                "%d text(s) are cut after %d tokens, as in training", self._num_cut, self._max_tokens
-            )
+            warn(f"{self._num_cut} text(s) are cut after {self._max_tokens} tokens, as in training")
         self._num_cut = 0
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pcodistill.core.runfolder import OWN_MODEL_FILE
-from p2pcodistill.core.telemetry.training_events import Evaluated, TaskDescribed, WorkerWarned
+from p2pcodistill.core.telemetry.training_events import Evaluated, TaskDescribed
 from p2pcodistill.federated.global_model.description import describe_summed_model
 from p2pcodistill.federated.global_model.events import ModelsCompared
 from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN
@@ -72,7 +72,7 @@ class ExactEnding:
         report(TaskDescribed([f"has fitted a {self._summary}", f"its run folder has {places}"]))
         report(self._fitted())
         for caution in self._cautions:
-            report(WorkerWarned(caution))
+            self._training.warn(caution)
         if spec.global_model is not None:
             report(self._finished)
         yield
@@ -83,11 +83,9 @@ class ExactEnding:
             models = [LONE, OWN] if wants_own or saved_as(folder / OWN_MODEL_FILE).exists() else [LONE]
         home = ExactHome(rows, Regression(rows.features, rows.config, saved_as(spec.model_path)), folder)
         if needs_own_intercept(found, home.sample):
-            report(
-                WorkerWarned(
-                    "the outcome has another level at this site than the pooled fit predicts, so the global model and the "
-                    "sites' own can be worse than lone ones: set task.site_intercepts = true at all sites"
-                )
+            self._training.warn(
+                "the outcome has another level at this site than the pooled fit predicts, so the global model and the "
+                "sites' own can be worse than lone ones: set task.site_intercepts = true at all sites"
             )
         yield from home.make(others, *models)
         if home.compared is not None:

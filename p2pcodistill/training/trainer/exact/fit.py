@@ -16,7 +16,6 @@ from p2pcodistill.core.telemetry.training_events import (
     TaskDescribed,
     TrainingEnded,
     TrainingStarted,
-    WorkerWarned,
 )
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.events import GlobalModelJoined
@@ -104,16 +103,14 @@ class ExactFit:
 
         self._report_start("fits the regression exactly, from sums")
         if self._training.is_rank_zero and (kept := keep_earlier_fit(spec)):
-            report(
-                WorkerWarned(f"the fit of an earlier release is made anew; its results are kept in {kept}")
-            )
+            self._training.warn(f"the fit of an earlier release is made anew; its results are kept in {kept}")
         try:
             summed = yield from series.run(work)
         except PrivateMembersError as private:
             if not self._has_made_steps:
                 raise _mixed_privacy(str(private), spec.site) from None
-            report(
-                WorkerWarned(f"there is no exact fit: all train by steps because of [privacy] at {private}")
+            self._training.warn(
+                f"there is no exact fit: all train by steps because of [privacy] at {private}"
             )
             return False
         if spec.global_model is not None:
@@ -128,7 +125,7 @@ class ExactFit:
                 self._training.codistiller.hears_stop()  # a sign of life
         cohort = summed.result[0]
         for name in sorted(cohort.grids.keys() - cohort.rounding_steps.keys()):
-            report(WorkerWarned(f"{rows.name_of(name)!r} has {ROUNDED} slightly at this site, since {ODD}"))
+            self._training.warn(f"{rows.name_of(name)!r} has {ROUNDED} slightly at this site, since {ODD}")
         self._warn_of_rows(summed)
         self._has_finished = True
         return True
@@ -144,9 +141,9 @@ class ExactFit:
         changes = dict.fromkeys(cohort.grids, f"has {ROUNDED}, since {ODD}")
         changes |= {name: f"is withheld, since {why}" for name, why in cohort.reasons.items()}
         for name, change in changes.items():
-            self._training.report(WorkerWarned(f"{self._rows.name_of(name)!r} {change}"))
+            self._training.warn(f"{self._rows.name_of(name)!r} {change}")
         for caution in reviewed.cautions:
-            self._training.report(WorkerWarned(caution))
+            self._training.warn(caution)
         self._warn_of_rows(summed)
         self._has_finished = True
         return True
@@ -194,11 +191,9 @@ class ExactFit:
     def _warn_of_rows(self, summed: Summed[Any]) -> None:
         """Tell whose rows are missing. This comes last, since a screen only has room for the last warnings."""
         if summed.is_from_lost_disk:
-            self._training.report(
-                WorkerWarned(
-                    "the result has the rows that this site added before it lost its run folder: if they have changed "
-                    "since, see `p2pcodistill continue --help`"
-                )
+            self._training.warn(
+                "the result has the rows that this site added before it lost its run folder: if they have changed "
+                "since, see `p2pcodistill continue --help`"
             )
         retired = [name for name in self._spec.former.retired if name not in summed.members]
         if (lacking := RowsLacking(self._lacking(summed), retired)).members or retired:
@@ -207,7 +202,7 @@ class ExactFit:
                 ". To sum anew, describe again, or see `p2pcodistill continue --help` for a fit: the difference of the two "
                 "results then shows the totals of those rows"
             )
-            self._training.report(WorkerWarned(lacking.in_words + (advice if lacking.members else "")))
+            self._training.warn(lacking.in_words + (advice if lacking.members else ""))
 
     def _tell_of(self, cohort: Cohort, *, has_added: bool, changed: Iterable[str] = ()) -> None:
         """Write Table 1, and warn of columns that seem to mean something else at the other sites. After the fit, only
@@ -225,7 +220,7 @@ class ExactFit:
         write_table(folder / TABLE_ONE_FILE, [dict(zip(table[0], cells, strict=True))])
         write_table_one_page(table, folder / TABLE_ONE_PAGE)
         for warning in () if changed else doubts_of(own, rest, rows).values():
-            self._training.report(WorkerWarned(warning))
+            self._training.warn(warning)
 
 
 def run_exactly(training: Training, spec: GroupSpec, *, only_describes: bool) -> bool:

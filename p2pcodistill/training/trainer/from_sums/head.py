@@ -13,7 +13,6 @@ from torch import Tensor
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.files.atomic import write_durably
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.sums.head import Head, Rows, fit_head
@@ -64,7 +63,7 @@ class HeadStart:
         if why := rows.why_not():
             if not spec.training.num_steps:
                 raise ConfigError(why)
-            codistiller.report(WorkerWarned(f"adds nothing to the head, since {why}"))
+            codistiller.context.warn(f"adds nothing to the head, since {why}")
         head = yield from self.fit(codistiller.sums, may_add=not why, before_adding=rows.note)
         path.parent.mkdir(parents=True, exist_ok=True)
         write_durably(path, scope)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 
 from p2pcodistill.core.runfolder import OWN_PROGRESS_FOLDER
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN
 from p2pcodistill.federated.own_model.own_training import Measured, make_own_model, own_steps
 from p2pcodistill.training.trainer.home.baseline import train_baseline
@@ -23,7 +22,7 @@ def finish_at_home(training: Training) -> None:
     spec, wants_own = learner.spec, codistiller.own_model_share > 0
     doubt = learner.offers.doubt_convergence
     if doubt is not None and training.is_rank_zero and (warning := doubt(training.kept_model)):
-        codistiller.report(WorkerWarned(warning))
+        codistiller.context.warn(warning)
     measured = {OWN: codistil_own_model(training)} if wants_own else {}
     if spec.trains_baseline and not codistiller.votes_to_stop():
         measured[LONE] = train_baseline(training) or Measured(math.nan, {})  # it has diverged, or was stopped

@@ -19,6 +19,7 @@ from helpers.wording import Naming
 from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.assembly.joining import find_site, join
 from p2pcodistill.cli.commands import main
+from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.group.job import attach as attaching
 from p2pcodistill.core.group.job.key import JobKey, read_job
 from p2pcodistill.core.identity import Identity
@@ -105,7 +106,7 @@ def test_a_missing_key_leaves_no_rank_waiting(key, monkeypatch):
 def test_a_rank_that_waits_for_others_to_join_says_so(monkeypatch):
     told = threading.Event()
     monkeypatch.setattr(attaching, "WAIT_TOLD_S", 0)
-    monkeypatch.setattr(attaching._logger, "warning", lambda words: NODE_VARIABLE in words and told.set())
+    monkeypatch.setattr(attaching, "warn", Warner(lambda event: NODE_VARIABLE in event.why and told.set()))
     monkeypatch.setattr(dist, "get_rank", lambda: 0)
     monkeypatch.setattr(dist, "new_group", lambda **_: told.wait(GENEROUS_S))
     attaching._meet()

@@ -78,7 +78,7 @@ def test_other_events_of_training_need_another_version():
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
         9,
-        "3055f6b7887b1841",
+        "2008d245c1e7e544",
     )
 
 

@@ -29,7 +29,9 @@ from p2pcodistill.report.terminal.plain import PlainView
 
 
 class Spec:
-    error_path = machine_error_path = begin_again_path = terminated_path = Path("there-is-none")
+    error_path = machine_error_path = begin_again_path = terminated_path = warnings_path = Path(
+        "there-is-none"
+    )
 
 
 @pytest.fixture
@@ -85,7 +87,9 @@ async def test_workers_that_make_no_step_are_reported_with_what_they_said_last(m
     config = GroupConfig(hang_timeout_s=10 / 64)
     supervisor = Supervisor(config, events, Path(), log, StopSwitch(events))
     supervisor.note_step()
-    await supervisor._wait_until_hung(Group(None, log, 0))
+    await supervisor._wait_until_hung(
+        Group(None, log, 0), supervise._RankWarnings(Spec.warnings_path, events)
+    )
     records = [*EventTail(tmp_path / "events.jsonl").read()]
     assert [(r["event"], r["silent_s"] * 64) for r in records] == [
         *(("group-stalled", silence) for silence in (2, 4, 8)),

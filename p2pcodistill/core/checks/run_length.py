@@ -2,32 +2,31 @@
 
 from __future__ import annotations
 
-from p2pcodistill.core.codistill.progress import Progress
+import functools
+
+from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.run_clock import RunClock
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.core.words import counted
 
 FAR_OFF = 1.5
 """The factor by which the real length may differ from the planned one."""
 
 
-class LengthWarnings:
-    """Those of the student of `context`."""
+class RunLength(Check):
+    """Warns once. A run that `has_budget` is planned in tokens."""
 
-    def __init__(self, context: Context, clock: RunClock, progress: Progress) -> None:
-        self._config, self._report, self._clock, self._progress = (
-            context.config,
-            context.report,
-            clock,
-            progress,
+    def __init__(self, context: Context, clock: RunClock, *, has_budget: bool) -> None:
+        self._config, self._clock = context.config, clock
+        self._warn = functools.partial(context.warn, topic="length")
+        self._goes_by_progress = context.config.wait_s > 0 or context.config.averaging_share == "auto"
+        keyword = "num_tokens" if has_budget else "num_steps"
+        self._advice = (
+            f"Sites are compared by the planned length, so they learn more if {keyword}= is near the real one"
         )
-        goes_by_progress = context.config.wait_s > 0 or context.config.averaging_share == "auto"
-        self._may_warn = goes_by_progress and bool(context.teachers.teachers)
 
     def after_update(self, step: int) -> None:
-        """Call this after every update."""
-        if not self._may_warn:
+        if not self._goes_by_progress:
             return
         length = self._clock.length(step)
         if self._clock.is_assumed(step):
@@ -41,12 +40,11 @@ class LengthWarnings:
             )
 
     def after_training(self, step: int) -> None:
-        """Call this once, unless the site was asked to stop."""
         clock = self._clock
         length, exchanges = clock.length(step), counted(clock.num_exchanges, "exchange")
         num_put_off = clock.num_put_off + clock.is_put_off
         is_links_fault = clock.num_exchanges < min(2 * num_put_off, self._config.fewest_exchanges)
-        if self._may_warn and 0 < FAR_OFF * step < length and not clock.is_assumed(step):
+        if self._goes_by_progress and 0 < FAR_OFF * step < length and not clock.is_assumed(step):
             why = "; the links had no time for more exchanges" * is_links_fault
             self._warn(
                 f"training stopped early, after {step} of {length:.0f} planned steps and {exchanges}{why}. {self._advice}"
@@ -56,14 +54,3 @@ class LengthWarnings:
                 f"the links only had time for {exchanges}. With --wait, training takes longer, and sites learn more from "
                 "each other"
             )
-
-    @property
-    def _advice(self) -> str:
-        keyword = "num_tokens" if self._progress.budget_tokens else "num_steps"
-        return (
-            f"Sites are compared by the planned length, so they learn more if {keyword}= is near the real one"
-        )
-
-    def _warn(self, why: str) -> None:
-        self._may_warn = False
-        self._report(WorkerWarned(why))

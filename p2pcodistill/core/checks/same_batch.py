@@ -6,20 +6,20 @@ dropout lets the logits of one batch differ.
 
 from __future__ import annotations
 
-import logging
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.strategies.base import Batch, Context
-from p2pcodistill.core.strategies.checks.dry_run import may_pass
 from p2pcodistill.core.strategies.offers import TakesShare
 from p2pcodistill.core.teachers.bank import own_containers
 from p2pcodistill.core.teachers.batch import KeptBatch
 from p2pcodistill.core.teachers.copying import leaving_no_trace, same_random_numbers
 from p2pcodistill.core.teachers.sharding import reshard
+from p2pcodistill.core.teachers.trial_runs import may_pass
 
 _NUM_MISMATCHES = 8
 """So many updates have to show a mismatch before any shows a match, among the first `_MAX_UPDATES`."""
@@ -34,7 +34,7 @@ _WARNING = (
 )
 
 
-class SameBatch:
+class SameBatch(Check):
     """Looks at one batch of each of the first updates. All ranks do so equally often, since a pass may need them all."""
 
     def __init__(self, context: Context) -> None:
@@ -45,8 +45,8 @@ class SameBatch:
         self._finding: int | None = None
         self._put_off: tuple[Tensor, KeptBatch] | None = None
 
-    def check(self, batch: Batch) -> None:
-        """Call this after the dry run, which shows whether the logits also depend on a carried state."""
+    def after_loss(self, batch: Batch, term: Tensor | None) -> None:
+        """The dry run has shown whether the logits also depend on a carried state."""
         bank = self._context.teachers
         if not self._num_left or self._finding is not None:
             return
@@ -60,7 +60,7 @@ class SameBatch:
             self._finding = _UNKNOWN
             self._put_off = _pattern(batch.logits), KeptBatch(batch.inputs, None, None, bank.device)
 
-    def after_update(self) -> None:
+    def after_update(self, step: int) -> None:
         """On every rank: draw the conclusion."""
         if not self._num_left:
             return
@@ -75,8 +75,7 @@ class SameBatch:
         self._num_mismatches += finding == _MISMATCH
         if self._num_mismatches == _NUM_MISMATCHES:
             self._num_left = 0
-            logging.getLogger("p2pcodistill").warning("%s", _WARNING)
-            self._context.judge.warn("other batch", _WARNING)
+            self._context.warn(_WARNING)
 
     def _compare(self, given: Tensor, inputs: Any) -> int:
         model, forward, bank = self._context.model, self._context.forward, self._context.teachers

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from torch import nn
 
+from p2pcodistill.core.checks.base import Check
 from p2pcodistill.errors import ConfigError
 
 
@@ -15,3 +16,15 @@ def refuse_opacus(model: nn.Module) -> None:
             "noise, a restart repeats it, and distillation, the gate and buffers pass private data on without any. Remove "
             "make_private, and use the table [privacy] instead (docs/how-to/differential-privacy.md)"
         )
+
+
+class LateOpacus(Check):
+    """A script may wrap its model after it has joined."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model, self._is_checked = model, False
+
+    def after_update(self, step: int) -> None:
+        if not self._is_checked:
+            refuse_opacus(self._model)
+            self._is_checked = True

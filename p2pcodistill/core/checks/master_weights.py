@@ -1,64 +1,50 @@
-"""Finds optimizers that update master copies of a model's weights, whether or not the script has named them."""
+"""Refuses optimizers that update master copies of a model's weights, whether or not the script has named them. Each of
+their steps overwrites whatever other sites have changed in the model."""
 
 from __future__ import annotations
 
-import functools
-import itertools
-import threading
-import weakref
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from p2pcodistill.core.checks.base import Check
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
-from p2pcodistill.core.strategies.optimizers import Optimizers
+from p2pcodistill.core.strategies.optimizers import Optimizers, watch_optimizers
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.errors import ConfigError
 
+MAX_WATCHED_UPDATES = 8
+"""The weights may not move in the first updates: the learning rate begins at 0, or a `GradScaler` skips them."""
 _NUM_SOUGHT = 16
 """So many numbers in a row tell a copy of a weight from any other tensor."""
 _SEARCHED_AT_ONCE = 1 << 22
 
 
-class _Steps:
-    """When each optimizer of this process has last made a step. Wrappers such as ZeRO's have one of PyTorch's inside."""
+class MasterWeights(Check):
+    """Judges the `named` optimizers of `part`; without any, those that make steps from now on."""
 
-    def __init__(self) -> None:
-        self._lock, self._times = threading.Lock(), itertools.count()
-        self._last: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
-        # The hook stays: removing it could disturb another thread's step.
-        register_optimizer_step_post_hook(self._record)
-
-    def _record(self, optimizer: Optimizer, *_: object) -> None:
-        with self._lock:
-            self._last[optimizer] = next(self._times)
-
-    def now(self) -> int:
-        return next(self._times)
-
-    def since(self, time: int) -> list[Optimizer]:
-        with self._lock:
-            return [optimizer for optimizer, last in self._last.items() if last > time]
-
-
-_steps = functools.cache(_Steps)
-
-
-def watch_optimizers(named: Optimizers | None) -> Callable[[], Optimizers]:
-    """A function that returns the `named` optimizers; without any, those that have made steps since this call."""
-    since = _steps().now() if named is None else 0
-    return lambda: named or Optimizers(_steps().since(since))
-
-
-class MasterWeights:
-    """Judges the `named` optimizers of one of `num_ranks`; without any, those that make steps from now on."""
-
-    def __init__(self, named: Optimizers | None, num_ranks: int) -> None:
-        self._named, self._num_ranks = named, num_ranks
+    def __init__(self, part: ModelPart, ranks: Ranks, named: Optimizers | None) -> None:
+        self._part, self._ranks, self._named = part, ranks, named
         self._optimizers = watch_optimizers(named)
+        self._num_updates = 0
+        self._refuse()
 
-    def are_in_use(self, parameters: Collection[Tensor]) -> bool:
+    def after_update(self, step: int) -> None:
+        self._num_updates += 1
+        if self._num_updates <= MAX_WATCHED_UPDATES:
+            self._refuse()
+
+    def _refuse(self) -> None:
+        if self._ranks.min_max(self._are_in_use(self._part.parameters().values()))[1]:
+            raise ConfigError(
+                "the optimizer updates master copies of the weights, and each step would erase what the other sites have "
+                "added to the model: keep the weights in float32 (with autocast, or a MixedPrecisionPolicy of FSDP2), and "
+                "build the optimizer on the model's own parameters, after moving or sharding the model"
+            )
+
+    def _are_in_use(self, parameters: Collection[Tensor]) -> bool:
         """Whether an optimizer at this rank has master copies of these `parameters`."""
         optimizers = self._optimizers()
         own = {id(each) for each in parameters}
@@ -82,7 +68,7 @@ class MasterWeights:
                 _contains(each, sought) for each in foreign if not _is_of_second_model(each, weight)
             )
         # ZeRO gives each rank a share of the copies. A loss with a few parameters of its own has far fewer.
-        return sum(map(torch.numel, left_out)) <= 2 * sum(map(torch.numel, foreign)) * self._num_ranks
+        return sum(map(torch.numel, left_out)) <= 2 * sum(map(torch.numel, foreign)) * self._ranks.world_size
 
 
 def _is_of_second_model(tensor: Tensor, weight: Tensor) -> bool:

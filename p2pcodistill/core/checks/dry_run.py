@@ -6,48 +6,67 @@ also looks for several mistakes that would not fail, but teach nonsense.
 
 from __future__ import annotations
 
-import logging
 import sys
-from collections.abc import Iterator
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.core.checks.base import Check
+from p2pcodistill.core.checks.inference import WHERE
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.strategies.checks.inference import WHERE
+from p2pcodistill.core.strategies.base import Batch, Context
+from p2pcodistill.core.strategies.distillation import Distillation
 from p2pcodistill.core.teachers.bank import TeacherBank, all_tensors
-from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.head_logits import HeadLogits, gather_like
-from p2pcodistill.core.teachers.outputs import Outputs
+from p2pcodistill.core.teachers.outputs import Outputs, are_probabilities
+from p2pcodistill.core.teachers.trial_runs import functions_behind, in_one_line, may_pass
 from p2pcodistill.errors import ConfigError
 
-_logger = logging.getLogger("p2pcodistill")
-_PASSING = (torch.OutOfMemoryError, torch.AcceleratorError, MemoryError)
-_PASSING_TEXTS = (
-    "gloo",  # another rank has failed
-    "NCCL",
-    "CUDA",
-    "CUBLAS",
-    "cuDNN",
-    "CUDNN",
-    "unable to find an engine",  # also without memory for a workspace
-)
 _MIN_GRAPHS = 32
 _REARRANGING = ("Alias", "View", "Squeeze", "Select", "Slice", "Permute", "MaskedFill", "ToCopy")
 
 
-def dry_run(
-    student: nn.Module,
-    bank: TeacherBank,
-    gate: Gate,
-    config: CodistillationConfig,
-    *,
-    logits: Tensor,
-    inputs: Any,
-    targets: Any,
-) -> None:
-    """Run a teacher of each kind on this batch, whatever its weights are. Raises ConfigError, which tells what to change."""
+class ClassAxis(Check):
+    """Refuses a class axis that the first logits lack, or from which `teacher_batch_share` would be cut."""
+
+    def __init__(self, context: Context) -> None:
+        self._gate, self._share = context.gate, context.config.teacher_batch_share
+
+    def before_loss(self, batch: Batch) -> Batch:
+        if self._gate.has_batches:
+            return batch
+        axis, logits = self._gate.outputs.class_axis, batch.logits
+        if axis != -1 and not -logits.ndim <= axis < logits.ndim:
+            raise ConfigError(
+                f"class_axis={axis} is no axis of outputs of the shape {tuple(logits.shape)}: correct it"
+            )
+        if self._share < 1 and logits.ndim > 1 and axis % logits.ndim == 0:
+            raise ConfigError(
+                "codistillation.teacher_batch_share needs the batch on the first axis: remove the key"
+            )
+        return batch
+
+
+class DryRun(Check):
+    """Runs a teacher of each kind on the first rows that `distillation` would give it, whatever its weights are."""
+
+    def __init__(self, context: Context, distillation: Distillation) -> None:
+        self._context, self._distillation = context, distillation
+
+    def before_loss(self, batch: Batch) -> Batch:
+        context = self._context
+        if not context.gate.has_batches:
+            rows = self._distillation.trial_rows(batch)
+            _dry_run(context, rows.logits, rows.inputs, rows.targets)
+            context.gate.has_batches = True
+            if self._distillation.fit is not None:
+                context.judge.check_forward(rows.inputs)
+        return batch
+
+
+def _dry_run(context: Context, logits: Tensor, inputs: Any, targets: Any) -> None:
+    student, bank, gate, config = context.model, context.teachers, context.gate, context.config
     # Between its two passes, a sharded student has other parameters than its own, and its state must not be read.
     is_sharded = bank.student.is_sharded
     if not is_sharded and not bank.fits_student():
@@ -64,7 +83,7 @@ def dry_run(
     if (
         not is_sharded and behind and not behind & own
     ):  # which working copies of the weights would explain, too
-        _logger.warning(
+        context.warn(
             "the logits given to loss do not depend on the weights given to p2pcodistill.join, which peers learn from: if "
             "the model was replaced since, for example by loading it, call join after that"
         )
@@ -143,12 +162,6 @@ def _run_teacher(
         )
 
 
-def may_pass(error: Exception) -> bool:
-    """Whether this may not happen again after a restart, because the script is not at fault."""
-    of_device = isinstance(error, RuntimeError) and any(text in str(error) for text in _PASSING_TEXTS)
-    return of_device or isinstance(error, _PASSING)
-
-
 def _version_of(tensor: Tensor) -> int:
     """How often the tensor has been changed in place, as far as PyTorch counts it."""
     return 0 if tensor.is_inference() else tensor._version
@@ -200,13 +213,6 @@ def _is_sigmoid_of(probabilities: Tensor, logits: Tensor) -> bool:
     )
 
 
-def are_probabilities(logits: Tensor) -> bool:
-    """Whether the first positions have distributions instead of logits. Those that a mask has blanked do not count."""
-    first_PC = logits.flatten(0, -2)[:64].float()
-    first_PC = first_PC[first_PC.ne(0).any(-1)]
-    return len(first_PC) > 0 and bool((first_PC >= 0).all() and ((first_PC.sum(-1) - 1).abs() < 0.01).all())
-
-
 def _foreign_weights(bank: TeacherBank, name: str, inputs: Any) -> set[int]:
     """The ids of the parameters into which a gradient would flow from a teacher's logits. Its own need none."""
     try:
@@ -224,20 +230,3 @@ def _weights_behind(logits: Tensor, given: list[Tensor]) -> set[int]:
     leaves = (getattr(function, "variable", None) for function in functions_behind(logits, given))
     # Reentrant checkpointing also passes dummies.
     return {id(leaf) for leaf in leaves if isinstance(leaf, nn.Parameter)} - {id(tensor) for tensor in given}
-
-
-def functions_behind(result: Tensor, given: list[Tensor]) -> Iterator[torch.autograd.graph.Node]:
-    """The autograd graph from `result` back to the `given` tensors."""
-    waiting, seen = [result.grad_fn], {tensor.grad_fn for tensor in given}
-    while waiting:
-        function = waiting.pop()
-        if function is not None and function not in seen:
-            yield function
-            seen.add(function)
-            waiting.extend(before for before, _ in function.next_functions)
-
-
-def in_one_line(error: Exception) -> str:
-    """Its kind, and the first line of what it says."""
-    reason = str(error).partition("\n")[0]
-    return f"{type(error).__name__}: {reason}"

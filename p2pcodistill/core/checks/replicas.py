@@ -1,33 +1,23 @@
-"""Refuses two set-ups that would train on without an error, and yield a wrong model.
-
-An optimizer with master weights overwrites whatever other sites have changed in the model. And ranks that hold different
-parts of a model as plain tensors, as in Megatron, would all be taken for copies of rank 0.
-"""
+"""Refuses ranks that hold different parts of a model as plain tensors, as in Megatron. They would all be taken for copies
+of rank 0, and yield a wrong model without an error."""
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import hashlib
-import logging
-from collections.abc import Callable, Iterator
 
 import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.rate import sample_places
-from p2pcodistill.core.codistill.erased_writes import ErasedWrites
-from p2pcodistill.core.codistill.master_weights import MasterWeights
+from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.distributed.devices import is_capturing
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded
-from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.sharding import replicated_by_ddp
 from p2pcodistill.errors import ConfigError
 
-MAX_WATCHED_UPDATES = 8
-"""The weights may not move in the first updates: the learning rate begins at 0, or a `GradScaler` skips them."""
 MAX_UNMOVED_UPDATES = 100
 """Some checks wait until the weights move, which in bf16 can take a part of the warm-up."""
 _NUM_SAMPLES = 64
@@ -41,71 +31,38 @@ _USE_DTENSORS = (
 )
 
 
-class SetupChecks:
-    """Checks the student `part` when it joins, and in its first updates. `optimizers` are None if they are not known. They
-    only matter if the student `takes_weights` from other sites. All ranks create it and call it. It raises
-    ConfigError."""
+class Replicas(Check):
+    """Compares the student `part` between several `ranks` when it joins, and in its first updates."""
 
-    def __init__(
-        self,
-        part: ModelPart,
-        ranks: Ranks,
-        optimizers: Optimizers | None,
-        warn: Callable[[str], None],
-        *,
-        takes_weights: bool,
-    ) -> None:
+    def __init__(self, part: ModelPart, ranks: Ranks) -> None:
         self._part, self._ranks = part, ranks
-        self._warn = warn
-        self._masters = MasterWeights(optimizers, ranks.world_size) if takes_weights else None
-        self._writes: ErasedWrites | None = None
         self._num_updates = 0
-        self._compares_ranks = ranks.world_size > 1
+        self._is_done = False
         self._before: Tensor | None = None
-        self._gradients: _FirstGradients | None = None
         self._replaced: set[str] | None = None
         """The weights in which the ranks differed when the site first took the weights of other sites."""
-        if self._compares_ranks:
-            self._require_same_tensors()
-            self._joined_with = self._sample()
-            self._refuse_marked_shards()
-        self._refuse_masters()
-        if self._compares_ranks:
-            weights = self._plain_weights()
-            self._gradients = _FirstGradients(
-                {name: weights[name] for name in self._differing(self._joined_with)}
-            )
+        self._require_same_tensors()
+        self._joined_with = self._sample()
+        self._refuse_marked_shards()
+        weights = self._plain_weights()
+        self._gradients: _FirstGradients | None = _FirstGradients(
+            {name: weights[name] for name in self._differing(self._joined_with)}
+        )
 
-    def after_update(self) -> None:
-        """Call it before anything else changes the weights."""
+    def after_update(self, step: int) -> None:
         self._num_updates += 1
-        if self._num_updates <= MAX_WATCHED_UPDATES:
-            self._refuse_masters()
-        if self._masters is not None:
-            self._warn_of_erased_writes()
         if self._gradients is not None:
             gradients, self._gradients = self._gradients.take(), None
             self._refuse_unmarked_shards(gradients)
-        if self._compares_ranks and (self._have_moved_alike() or self._num_updates == MAX_UNMOVED_UPDATES):
-            self._compares_ranks = False
+        self._is_done = self._is_done or self._have_moved_alike() or self._num_updates == MAX_UNMOVED_UPDATES
 
-    def before_update(self) -> None:
-        """Call it when nothing else changes the weights before the next update."""
-        if self._compares_ranks:
-            self._before = self._sample()
-        if self._writes is not None:
-            self._writes.before_update()
-
-    @contextlib.contextmanager
-    def polling(self) -> Iterator[None]:
-        """Between two steps, the site may write into the weights in this context."""
+    def before_poll(self) -> None:
         if self._gradients is not None and self._replaced is None:
             self._replaced = {*self._differing(self._sample())}
-        yield
-        if self._writes is not None:
-            self._writes.before_update()
 
-    # --- ranks -------------------------------------------------------------------------------------------------------
+    def before_update(self) -> None:
+        if self._num_updates and not self._is_done:
+            self._before = self._sample()
 
     def _plain_weights(self) -> dict[str, Tensor]:
         return {
@@ -193,30 +150,6 @@ class SetupChecks:
         if sample.shape != self._joined_with.shape:
             return torch.ones(len(sample), dtype=torch.bool, device="cpu")
         return (sample != self._joined_with).any(dim=1)
-
-    # --- optimizers --------------------------------------------------------------------------------------------------
-
-    def _refuse_masters(self) -> None:
-        if self._masters is None:
-            return
-        if self._ranks.min_max(self._masters.are_in_use(self._part.parameters().values()))[1]:
-            raise ConfigError(
-                "the optimizer updates master copies of the weights, and each step would erase what the other sites have "
-                "added to the model: keep the weights in float32 (with autocast, or a MixedPrecisionPolicy of FSDP2), and "
-                "build the optimizer on the model's own parameters, after moving or sharding the model"
-            )
-
-    def _warn_of_erased_writes(self) -> None:
-        """This is no refusal, because a solver that finds the site's optimum anew in each update looks the same."""
-        self._writes = self._writes or ErasedWrites(self._part.parameters())
-        if (name := self._writes.after_update()) is not None:
-            warning = (
-                f"an update has erased what the other sites had added to {name!r}. If the script keeps master copies of "
-                "the weights, this site learns nothing from the others: keep the weights in float32 (with autocast, or a "
-                "MixedPrecisionPolicy of FSDP2), and update the model's own parameters"
-            )
-            logging.getLogger("p2pcodistill").warning("%s", warning)  # only rank 0 reaches the site's log
-            self._warn(warning)
 
 
 class _FirstGradients:

@@ -7,19 +7,18 @@ own loss. Scripts without any evidence have always been distilled as classifiers
 
 from __future__ import annotations
 
-import logging
 from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
+from p2pcodistill.core.checks.base import Check
+from p2pcodistill.core.checks.loss_gradient import LossGradient
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.strategies.base import Batch, Context
-from p2pcodistill.core.strategies.checks.loss_gradient import LossGradient
 from p2pcodistill.core.teachers.head_logits import as_head_logits
 from p2pcodistill.core.teachers.outputs import CHOICES, Outputs
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 
 MAX_DOUBTFUL_BATCHES = 100
@@ -27,7 +26,6 @@ MAX_DOUBTFUL_BATCHES = 100
 WHERE = "to p2pcodistill.join, codistil or the Lightning callback (a task has them as attributes)"
 _TOLERANCE = 0.01
 _NO_DISTRIBUTIONS = "the targets are neither classes nor distributions over them"
-_logger = logging.getLogger("p2pcodistill")
 
 
 class _Doubt(NamedTuple):
@@ -38,7 +36,7 @@ class _Doubt(NamedTuple):
     """`square` ones are classes that fit two axes, which a batch of another length may tell apart."""
 
 
-class Inference:
+class Inference(Check):
     """Checks that the student's outputs are classes on the last axis. A site that never `distils` can do without.
 
     Each method raises ConfigError, which names the argument to pass. After the first update, none waits for the device
@@ -46,7 +44,7 @@ class Inference:
     """
 
     def __init__(self, context: Context, *, distils: bool) -> None:
-        self._model, self._gate, self._report = context.model, context.gate, context.report
+        self._model, self._gate, self._warn = context.model, context.gate, context.warn
         self._distils, self._interval_steps = distils, context.config.exchange_interval_steps
         # The squared error of the site's file is right for any outputs.
         self._num_left = 0 if context.config.loss == "squared-error" else MAX_DOUBTFUL_BATCHES
@@ -55,7 +53,7 @@ class Inference:
         self._several: tuple[Tensor, ConfigError] | None = None
         """Once targets have been one-hot: whether later ones had several labels in a row, and what to say then."""
 
-    def check(self, batch: Batch) -> Batch:
+    def before_loss(self, batch: Batch) -> Batch:
         """Look at a batch, unless earlier ones have settled it. Returns the batch to distil on."""
         is_known = self._gate.outputs.kind is not None or as_head_logits(batch.logits) is not None
         if not self._num_left or is_known:
@@ -80,6 +78,7 @@ class Inference:
             self._several = torch.tensor(False, device="cpu"), _refusal(_NO_DISTRIBUTIONS)
         if self._has_warned or not self._distils:
             return batch
+        self._has_warned = True
         self._warn(
             f"the model's outputs are taken for logits of classes on the last axis, but {doubt.why}: to confirm or correct "
             f"this, pass {CHOICES} {WHERE}"
@@ -89,26 +88,6 @@ class Inference:
         gradient = LossGradient(batch.logits)
         self._watched = gradient, doubt, logits.shape
         return batch._replace(logits=gradient.set_apart(batch.logits))
-
-    def check_beside_shared(self, batch: Batch) -> None:
-        """The same for a site that only distils on shared examples. Just the targets of its own batches can tell."""
-        logits, targets = batch.logits, batch.targets
-        if not (self._num_left and isinstance(targets, Tensor) and targets.shape == logits.shape):
-            return
-        self._num_left -= 1
-        if logits.ndim != 2 or self._follows_one_hot(batch, None):
-            return
-        error = ConfigError(
-            f"shared= is for classifiers, but {_NO_DISTRIBUTIONS}: exchange weights instead, and pass outputs=, or if they "
-            "do stand for classes, give loss no targets"
-        )
-        if _are_distributions(targets):
-            self._several = torch.tensor(False, device="cpu"), error
-        elif bool(((targets == 0) | (targets == 1)).all()):
-            raise error
-        else:  # nothing here uses the targets, and a classifier's may be votes, weights or signs
-            self._warn(str(error))
-            self._num_left = 0
 
     def after_update(self, step: int) -> None:
         """Judge what the backward pass, and the targets since the last exchange, have shown."""
@@ -154,12 +133,6 @@ class Inference:
         self._gate.outputs, self._num_left = Outputs("none"), 0
         if self._gate.criterion is None and has_targets:
             self._warn(f"the gate cannot compare losses, as {error}")
-
-    def _warn(self, why: str) -> None:
-        """Also at the node, since few people read the log of a script that runs well."""
-        self._has_warned = True
-        _logger.warning("%s", why)
-        self._report(WorkerWarned(why))
 
     def _doubt(self, logits: Tensor, targets: Any, mask: Tensor | None) -> _Doubt | None:
         """None if this batch makes classes certain."""
@@ -226,6 +199,30 @@ class Inference:
         last = layers[-1]
         width = last.out_channels if isinstance(last, _ConvNd) else last.out_features
         return width != logits.shape[-1] and (logits.ndim > 3 or width == logits.shape[1])
+
+
+class InferenceBesideShared(Inference):
+    """The same for a site that only distils on shared examples. Just the targets of its own batches can tell."""
+
+    def before_loss(self, batch: Batch) -> Batch:
+        logits, targets = batch.logits, batch.targets
+        if not (self._num_left and isinstance(targets, Tensor) and targets.shape == logits.shape):
+            return batch
+        self._num_left -= 1
+        if logits.ndim != 2 or self._follows_one_hot(batch, None):
+            return batch
+        error = ConfigError(
+            f"shared= is for classifiers, but {_NO_DISTRIBUTIONS}: exchange weights instead, and pass outputs=, or if they "
+            "do stand for classes, give loss no targets"
+        )
+        if _are_distributions(targets):
+            self._several = torch.tensor(False, device="cpu"), error
+        elif bool(((targets == 0) | (targets == 1)).all()):
+            raise error
+        else:  # nothing here uses the targets, and a classifier's may be votes, weights or signs
+            self._warn(str(error))
+            self._num_left = 0
+        return batch
 
 
 def _are_distributions(targets: Tensor) -> bool:

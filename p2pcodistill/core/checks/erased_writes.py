@@ -1,18 +1,20 @@
 """Finds master weights that no optimizer shows, by what they do: the next update erases what the site has written.
 
 A sample of a weight is taken after each update, and again once the site has done its part of the step. The weights
-are only read, so nothing is found before the site's first exchange.
+are only read, so nothing is found before the site's first exchange. It is a warning and no refusal, because a solver that
+finds the site's optimum anew in each update looks the same.
 """
 
 from __future__ import annotations
 
 import collections
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.distributed.shards import to_local
 
 _NUM_RUNS, _RUN = 16, 32
@@ -25,34 +27,44 @@ _MAX_SURVIVED, _MAX_JUDGED = 2, 32
 """A weight is no longer watched once so many writes have survived, or have been judged."""
 
 
-class ErasedWrites:
-    """Watches the first, a middle and the last of the trained `parameters`, at this rank alone."""
+class ErasedWrites(Check):
+    """Watches some of the `parameters` from the first update on, at this rank alone, until it has warned."""
 
-    def __init__(self, parameters: Mapping[str, Tensor]) -> None:
-        sizes = {
-            name: own.numel()
-            for name, weight in sorted(parameters.items())
-            if weight.requires_grad and _is_readable(own := to_local(weight).detach())
-        }
-        least = max(_MIN_NUMBERS, min(_NUM_RUNS * _RUN, max(sizes.values(), default=0)))
-        names = [name for name, size in sizes.items() if size >= least]
-        chosen = [names[0], names[len(names) // 2], names[-1]] if names else []
-        self._watches = {name: _Watch(parameters[name]) for name in chosen}
+    def __init__(self, parameters: Callable[[], Mapping[str, Tensor]], warn: Callable[[str], None]) -> None:
+        self._parameters, self._warn = parameters, warn
+        self._watches: dict[str, _Watch] | None = None
 
     def before_update(self) -> None:
-        """Call it whenever the site may have written into the weights."""
-        for watch in self._watches.values():
+        for watch in (self._watches or {}).values():
             watch.note_written()
 
-    def after_update(self) -> str | None:
-        """The name of a weight whose write an update has erased. Only the first one is reported."""
+    def after_update(self, step: int) -> None:
+        if self._watches is None:
+            self._watches = _watches_of(self._parameters())
         for name, watch in [*self._watches.items()]:
             if watch.after_update():
                 self._watches.clear()
-                return name
+                self._warn(
+                    f"an update has erased what the other sites had added to {name!r}. If the script keeps master copies "
+                    "of the weights, this site learns nothing from the others: keep the weights in float32 (with autocast, "
+                    "or a MixedPrecisionPolicy of FSDP2), and update the model's own parameters"
+                )
+                return
             if watch.is_done:
                 del self._watches[name]
-        return None
+
+
+def _watches_of(parameters: Mapping[str, Tensor]) -> dict[str, _Watch]:
+    """Of the first, a middle and the last of those that are trained."""
+    sizes = {
+        name: own.numel()
+        for name, weight in sorted(parameters.items())
+        if weight.requires_grad and _is_readable(own := to_local(weight).detach())
+    }
+    least = max(_MIN_NUMBERS, min(_NUM_RUNS * _RUN, max(sizes.values(), default=0)))
+    names = [name for name, size in sizes.items() if size >= least]
+    chosen = [names[0], names[len(names) // 2], names[-1]] if names else []
+    return {name: _Watch(parameters[name]) for name in chosen}
 
 
 class _Sample(NamedTuple):

@@ -1,0 +1,67 @@
+"""The hooks at which the codistiller calls its checks. A check raises ConfigError, or warns."""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+from p2pcodistill.core.teachers.batch import Batch
+
+
+class Check:
+    """Its constructor is the hook for `join`. All ranks make the same calls, except for those of a batch. Every `step` is
+    the number of completed updates."""
+
+    def before_loss(self, batch: Batch) -> Batch:
+        """With each training batch. Returns the batch that the strategies get."""
+        return batch
+
+    def after_loss(self, batch: Batch, term: Tensor | None) -> None:
+        """With the script's own `batch`, and the teachers' `term` of its loss."""
+
+    def after_update(self, step: int) -> None:
+        """Before the site changes any weights."""
+
+    def before_poll(self) -> None:
+        """The site is waiting for others, and may be about to write into the weights."""
+
+    def before_update(self) -> None:
+        """The site has written all that it will before the next update, unless it polls again."""
+
+    def after_training(self, step: int) -> None:
+        """Once, unless the site was asked to stop."""
+
+
+class Checks(Check):
+    """Several checks, in the order in which they are added."""
+
+    def __init__(self, *checks: Check) -> None:
+        self._checks = [*checks]
+
+    def add(self, *checks: Check) -> None:
+        """Call these, too."""
+        self._checks += checks
+
+    def before_loss(self, batch: Batch) -> Batch:
+        for check in self._checks:
+            batch = check.before_loss(batch)
+        return batch
+
+    def after_loss(self, batch: Batch, term: Tensor | None) -> None:
+        for check in self._checks:
+            check.after_loss(batch, term)
+
+    def after_update(self, step: int) -> None:
+        for check in self._checks:
+            check.after_update(step)
+
+    def before_poll(self) -> None:
+        for check in self._checks:
+            check.before_poll()
+
+    def before_update(self) -> None:
+        for check in self._checks:
+            check.before_update()
+
+    def after_training(self, step: int) -> None:
+        for check in self._checks:
+            check.after_training(step)
