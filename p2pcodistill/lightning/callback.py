@@ -27,13 +27,7 @@ from p2pcodistill.federated.codistiller import Codistiller, idle_codistiller
 from p2pcodistill.federated.own_model.events import OTHER_MODEL_TESTED
 from p2pcodistill.lightning.budget import Budget
 from p2pcodistill.lightning.checkpoints import Checkpoints
-from p2pcodistill.lightning.ending import (
-    end_training,
-    on_trial,
-    save_last,
-    save_results,
-    validate,
-)
+from p2pcodistill.lightning.ending import end_training, on_trial, save_last, save_results, validate
 from p2pcodistill.lightning.length import updates_left
 from p2pcodistill.lightning.other_callbacks import Bracket
 from p2pcodistill.lightning.validation import ValidationLoss, logged_figures

@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2pcodistill.core.codistill.validations import Validation
 from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
@@ -76,61 +76,66 @@ class Checkpoints:
         """Within this context, the module has the weights of the kept checkpoint. Yields whether these are other ones
         than the final weights. `validate` logs their loss, if that is not known."""
         codistiller, validations = self._codistiller, self._codistiller.validations
-        saver = self._savers[0] if self._savers else None
-        if saver and saver.monitor and codistiller.has_global_model and not self._is_last_the_best:
-            why = "the global model is in last.ckpt: the best checkpoint of ModelCheckpoint has earlier weights of this site"
-            codistiller.context.warn(why, topic="checkpoint")
-        if saver is None or codistiller.has_global_model or not (saver.monitor or self._may_be_edited):
-            yield False
-            return
-        path = self._trainer.strategy.broadcast(saver.best_model_path or saver.last_model_path)
-        state = self._trainer.lightning_module.state_dict()
-        is_final = (
-            self._best_step == self._trainer.global_step
-            and self._is_last_the_best
-            and not self._may_be_edited
-        )
-        is_readable = not (is_final or codistiller.context.teachers.student.is_sharded)
-        other = _other_tensors(path, state, self._best_step) if is_readable else None
-        lowest, _ = codistiller.context.ranks.min_max(-1 if other is None else int(bool(other)))
-        if other is None or lowest < 1:
-            if lowest < 0 and saver.monitor and saver.best_model_path and not self._is_last_the_best:
-                codistiller.context.warn(
-                    f"{Path(path).name}, the best checkpoint of ModelCheckpoint, cannot be read back here, so all "
-                    f"figures are of the last weights, which {KEPT_MODEL_FILE} in the run folder gets",
-                    topic="checkpoint",
-                )
-            yield False
-            return
+        path, other = self._kept_checkpoint()
+        state = self._trainer.lightning_module.state_dict() if other else {}
+        figures, logged = dict(self._trainer.callback_metrics), validations.last
         final = on_host({name: state[name] for name in other})
-        figures = dict(self._trainer.callback_metrics)
         copy_into(state, other)
         try:
-            validations.note_change()
-            if not validations.is_current(codistiller.num_steps):
+            if other:
+                validations.note_change()
+                if not validations.is_current(codistiller.num_steps):
+                    validate()
+                if codistiller.ending.is_compared or codistiller.ending.has_changed:
+                    self._warn(
+                        f"{KEPT_MODEL_FILE} and all figures are of {Path(path).name}, the best checkpoint that "
+                        "ModelCheckpoint keeps, and not of the last weights, which the module has"
+                    )
+            elif self._may_be_edited and codistiller.is_connected and not codistiller.has_global_model:
                 validate()
-            if codistiller.ending.is_compared or codistiller.ending.has_changed:
-                self._tell(path)
-            yield True
+                if logged and validations.last and abs(logged.val_loss - validations.last.val_loss) > 1e-4:
+                    self._warn(
+                        f"{KEPT_MODEL_FILE} and all figures are of the last weights, and not of those that a callback has "
+                        "validated: to keep its moving average, list it before Codistillation"
+                    )
+            yield bool(other)
         finally:
             copy_into(state, final)
             self._trainer.callback_metrics.update(figures)
+
+    def _kept_checkpoint(self) -> tuple[str, dict[str, Tensor]]:
+        """Its path, and its tensors that differ from the module's. There are none unless every rank has found some."""
+        context, has_global_model = self._codistiller.context, self._codistiller.has_global_model
+        saver = self._savers[0] if self._savers else None
+        if saver and saver.monitor and has_global_model and not self._is_last_the_best:
+            self._warn(
+                "the global model is in last.ckpt: the best checkpoint of ModelCheckpoint has earlier weights of this site"
+            )
+        if saver is None or has_global_model or not (saver.monitor or self._may_be_edited):
+            return "", {}
+        path = self._trainer.strategy.broadcast(saver.best_model_path or saver.last_model_path)
+        is_final = self._best_step == self._trainer.global_step and self._is_last_the_best
+        is_readable = (self._may_be_edited or not is_final) and not context.teachers.student.is_sharded
+        other = _other_tensors(path, self._trainer.lightning_module, self._best_step) if is_readable else None
+        lowest, _ = context.ranks.min_max(-1 if other is None else int(bool(other)))
+        if lowest < 0 and saver.monitor and saver.best_model_path and not self._is_last_the_best:
+            self._warn(
+                f"{Path(path).name}, the best checkpoint of ModelCheckpoint, cannot be read back here, so all "
+                f"figures are of the last weights, which {KEPT_MODEL_FILE} in the run folder gets"
+            )
+        return path, other if other and lowest == 1 else {}
 
     @property
     def _is_last_the_best(self) -> bool:
         best, last = self._of_best, self._codistiller.validations.newest
         return (best and best.event) == (last and last.event)
 
-    def _tell(self, path: str) -> None:
-        self._codistiller.context.warn(
-            f"{KEPT_MODEL_FILE} and all figures are of {Path(path).name}, the best checkpoint that ModelCheckpoint "
-            "keeps, and not of the last weights, which the module has",
-            topic="checkpoint",
-        )
+    def _warn(self, why: str) -> None:
+        self._codistiller.context.warn(why, topic="checkpoint")
 
 
-def _other_tensors(path: str, state: dict[str, Tensor], step: int | None) -> dict[str, Tensor] | None:
-    """Those of the checkpoint that differ from `state`. None if it is elsewhere, holds objects that need pickle, or is
+def _other_tensors(path: str, module: nn.Module, step: int | None) -> dict[str, Tensor] | None:
+    """Those of the checkpoint that differ from the module's. None if it is elsewhere, holds objects that need pickle, or is
     not of this `step` yet, since another thread writes it."""
     try:
         checkpoint = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
@@ -139,6 +144,7 @@ def _other_tensors(path: str, state: dict[str, Tensor], step: int | None) -> dic
             return None
     except Exception:  # a plugin may have written any format
         return None
+    state = module.state_dict()
     return {
         name: each
         for name, each in saved.items()

@@ -11,6 +11,7 @@ from lightning.pytorch.callbacks import Checkpoint
 from torch import nn
 
 from p2pcodistill.core.diagnostics import warn
+from p2pcodistill.core.teachers.copying import on_host
 from p2pcodistill.core.teachers.part import ModelPart
 
 DISREGARDED = (
@@ -32,10 +33,7 @@ class Bracket:
 
     def keep(self, part: ModelPart) -> None:
         """The weights of `part` are the global model now. Lightning's own averages become that model, too."""
-        self._kept = (
-            part,
-            {name: tensor.detach().to("cpu", copy=True) for name, tensor in part.state().items()},
-        )
+        self._kept = part, on_host(part.state())
         if any(type(each).on_save_checkpoint is not Callback.on_save_checkpoint for each in self._others):
             self._added[1].on_save_checkpoint = _save_present_weights
         for callback in self._others:

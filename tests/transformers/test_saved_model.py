@@ -201,6 +201,22 @@ def test_a_site_is_told_if_lightning_keeps_other_weights_than_the_final_mean(
     assert sites.is_warned_of(".ckpt")
 
 
+@pytest.mark.parametrize("is_average_first", [False, True])
+def test_without_checkpoints_the_figure_is_of_what_is_written_and_not_of_a_moving_average(
+    is_average_first: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sites, callbacks = Sites("codistil", tmp_path, monkeypatch), [lightning_integration.Codistillation()]
+    callbacks.insert(not is_average_first, WeightAveraging())
+    quiet = dict.fromkeys(
+        ("logger", "enable_progress_bar", "enable_model_summary", "enable_checkpointing"), False
+    )
+    trainer = lightning.Trainer(callbacks=callbacks, max_epochs=4, accelerator="cpu", **quiet)
+    trainer.fit(module := Module(), DataLoader(FEW, 16), DataLoader(ROWS, 128))
+    assert sites.told("evaluated")[-1].val_loss == pytest.approx(sites.afterwards[0])
+    assert (sites.afterwards[0] == loss_of(module.state_dict())) == is_average_first
+    assert sites.is_warned_of("moving average") != is_average_first
+
+
 def test_a_best_checkpoint_that_needs_pickle_is_not_read_and_the_figure_is_of_what_is_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
