@@ -18,7 +18,7 @@ from p2pcodistill.core.codistill.codistiller import POLL_S
 from p2pcodistill.core.codistill.training_log import Number
 from p2pcodistill.core.codistill.validations import Validations
 from p2pcodistill.core.diagnostics import note
-from p2pcodistill.core.strategies.base import Evaluate, unmeasured
+from p2pcodistill.core.distributed.shards import is_sharded
 from p2pcodistill.core.teachers.bank import map_tensors
 from p2pcodistill.core.teachers.head_logits import HeadLogits
 from p2pcodistill.errors import ConfigError
@@ -31,6 +31,7 @@ from p2pcodistill.federated.own_model.events import (
     ComparisonSpoilt,
     StartFingerprinted,
 )
+from p2pcodistill.federated.results.changes import is_plain
 
 _NUM_SAMPLED = 1 << 14
 _MAX_CHOSEN_SEED = 1 << 40
@@ -52,7 +53,6 @@ class SimulatedCodistiller(Codistiller):
         super().__init__(*arguments, **options)
         self._joined_weights = self._fingerprint_weights()
         self._first_weights: str | None = None
-        self._final_weights: tuple[torch.dtype, str | None] | None = None
         self._first_batch: str | None = None
         self._inputs: dict[bool, str | None] = {}  # of the first call with gradients, and of that without
         self._has_stepped = False
@@ -113,19 +113,12 @@ class SimulatedCodistiller(Codistiller):
             )
         )
 
-    def finish(self, evaluate: Evaluate = unmeasured, *, has_trainer: bool = False) -> None:
-        """See `Codistiller`."""
-        super().finish(evaluate, has_trainer=has_trainer)
-        if self.has_global_model:
-            self._final_weights = self._dtype, self._fingerprint_weights()
-
     def log(self, *, loss: Number | None = None, val_loss: Number | None = None, **metrics: Number) -> None:
         """See `Codistiller`."""
-        if val_loss is not None and self._final_weights is not None:
-            dtype, weights = self._final_weights
-            if dtype == self._dtype and weights != self._fingerprint_weights():
-                self.context.warn(OTHER_MODEL_LOGGED)
-                self.report(ComparisonSpoilt(OTHER_MODEL_LOGGED))
+        is_of_global = val_loss is not None and self.has_global_model and not self.context.judge.is_asking
+        if is_of_global and self.validations.has_left_result():
+            self.context.warn(OTHER_MODEL_LOGGED)
+            self.report(ComparisonSpoilt(OTHER_MODEL_LOGGED))
         super().log(loss=loss, val_loss=val_loss, **metrics)
 
     def close(self) -> None:
@@ -133,10 +126,6 @@ class SimulatedCodistiller(Codistiller):
         if not self.validations.is_closed:
             atexit.register(_tell_late_restoring, self.validations)
         super().close()
-
-    @property
-    def _dtype(self) -> torch.dtype:
-        return next(self.context.model.parameters()).dtype
 
     def _fingerprint_weights(self) -> str | None:
         own_name, local = own_names(self.context.model), self.context.teachers.student.local
@@ -187,12 +176,7 @@ def _fingerprint(nested: Any) -> str | None:
     hashes: list[bytes] = []
 
     def add(tensor: Tensor) -> Tensor:
-        if torch.nn.parameter.is_lazy(tensor):
-            return tensor
-        is_ordinary = (
-            type(tensor).__torch_dispatch__ is Tensor.__torch_dispatch__ and tensor.layout == torch.strided
-        )
-        if is_ordinary and tensor.ndim and not (tensor.is_nested or tensor.is_meta):
+        if is_plain(tensor) and tensor.ndim and not (tensor.is_nested or is_sharded(tensor)):
             # An odd stride does not always hit the same column.
             sample = tensor.detach().as_subclass(Tensor).flatten()[:: tensor.numel() // _NUM_SAMPLED | 1]
             hashes.append(hashlib.sha256(repr(sample.tolist()).encode()).digest())

@@ -12,7 +12,7 @@ from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.assembly.simulated import SimulatedCodistiller
 from p2pcodistill.assembly.this_site import Simulation
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.core.telemetry.training_events import Evaluated, WorkerWarned
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.own_model.events import OTHER_MODEL_LOGGED
 from p2pcodistill.simulation.board import MemoryBoard
@@ -42,3 +42,4 @@ def test_a_loop_that_logs_its_best_checkpoint_for_the_global_model_is_warned(
     codistiller.log(val_loss=0.9)
     assert WorkerWarned(OTHER_MODEL_LOGGED) in events
     codistiller.close()
+    assert [each.val_loss for each in events if isinstance(each, Evaluated)][-1] == 1.0

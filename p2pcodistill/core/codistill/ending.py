@@ -83,9 +83,7 @@ class Ending:
         self._running: Iterator[None] | None = None
         self._conclusion, self._is_compared = conclusion, is_compared
         self._is_unpublished = self._has_trainer = self._has_changed = False
-        self._ended_step: int | None = (
-            None  # a restart from the weights that were chosen then does not choose again
-        )
+        self._ended_step: int | None = None  # a restart from its weights does not choose again
         self._concluded_step: int | None = None
 
     def state_dict(self) -> dict[str, Any]:
@@ -184,10 +182,8 @@ class Ending:
         if self._concluded_step == step:
             return
         self._concluded_step = step
-        if (
-            self._conclusion.write(step, has_changed=self._has_changed and not self._has_trainer)
-            or self._has_trainer
-        ):
+        has_file = self._conclusion.write(step, has_changed=self._has_changed and not self._has_trainer)
+        if has_file or self._has_trainer or collaboration.endings:
             self._validations.fix_result(step, is_scripts=not self._has_trainer)
         for _ in self._conclusion.test(step):
             collaboration.stop_vote.poll()

@@ -131,14 +131,15 @@ class Validations:
         """Whether the script has trained on after the file was written."""
         return self._result is not None and self._is_scripts and self._result[0] != step
 
+    def has_left_result(self) -> bool:
+        """Whether the module has other weights by now than those of the result."""
+        result = self._result and self._result[1]
+        return bool(result and not are_alike(result, on_host(self._sampler.take())))
+
     def has_other_model(self) -> bool:
         """Whether the script has put other validated weights into the module than those of the `last` validation."""
-        if (
-            not self._is_scripts
-            or self._collaboration.endings
-            or self._pid != os.getpid()
-            or self.last is None
-        ):
+        is_decided = self._collaboration.endings or not self._is_scripts
+        if is_decided or self._pid != os.getpid() or self.last is None:
             return False
         found = self._find(on_host(self._sampler.take()))
         return found is not None and abs(found.event.val_loss - self.last.val_loss) > 0  # which NaN is not
@@ -151,13 +152,14 @@ class Validations:
         """What should be the `last` validation after `step` updates: that of the kept weights, if they have had one.
 
         A global model is the result, whatever the script does to its copy. A forked process has no say."""
-        if self.last is None or self._collaboration.endings or self._pid != os.getpid():
+        result = self._result[1] if self._result and self._result[0] == step else None
+        if self.last is None or (self._collaboration.endings and not result) or self._pid != os.getpid():
             return self.last
-        sample = (
-            self._result[1] if self._result and self._result[0] == step else on_host(self._sampler.take())
-        )
+        sample = on_host(self._sampler.take()) if result is None else result
         if (found := self._find(sample)) is not None:
             return replace(found.event, step=self.last.step if found is self.newest else step)
+        if self._collaboration.endings:  # the node sees by itself that the global model has no figure
+            return replace(self.last, is_outdated=self.has_left_result())
         # Updates since the last validation explain other weights, too.
         is_replaced = self.last.step == step and bool(sample)
         return replace(self.last, is_outdated=self._has_changed or is_replaced)
