@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.distributed.shards import to_local
@@ -9,15 +10,18 @@ from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.sharding import reshard
 
 
+def norm_statistics(model: nn.Module) -> list[Tensor]:
+    """The running means and variances of its norms."""
+    buffers = (each for part in model.modules() if isinstance(part, _NormBase) for each in part.buffers())
+    return [each for each in buffers if each.is_floating_point() and not nn.parameter.is_lazy(each)]
+
+
 def has_diverged(context: Context) -> bool:
     """On every rank: whether a trained weight or a norm's statistic is not finite on any of them. Other tensors may be
     infinite by design, as masks are."""
     model = context.model
     reshard(model)
-    tensors = [
-        *(weight for weight in model.parameters() if weight.requires_grad),
-        *(each for part in model.modules() if isinstance(part, _NormBase) for each in part.buffers()),
-    ]
+    tensors = [*(weight for weight in model.parameters() if weight.requires_grad), *norm_statistics(model)]
     is_finite = all(to_local(tensor.detach()).isfinite().all() for tensor in tensors)
     return not context.ranks.min_max(int(is_finite))[0]
 

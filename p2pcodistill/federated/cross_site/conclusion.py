@@ -12,6 +12,7 @@ from torch.nn.modules.loss import _Loss
 
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
 from p2pcodistill.core.codistill.ending import Conclusion
+from p2pcodistill.core.strategies.averaging.batch_norm import share_statistics
 from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.divergence import has_diverged
@@ -68,6 +69,7 @@ class WriteAndTest(Conclusion):
         if cross_site is None and self.tester.test is None:
             return
         self.tester.begin()
+        share_statistics(context)
         if cross_site is not None and self.only_tests:
             context.report(EvaluatingStarted())
             yield from cross_site.evaluate(expects_consensus=False)
@@ -107,7 +109,7 @@ class WriteAndTest(Conclusion):
         if self.cross_site is not None and self._averaging is not None and context.link is not None:
             start = context.link.start.describe().tolist()
             averaged = self._averaging.trained_names()
-            also = sorted({*_also_learnt(part, changed)} - {*averaged})
+            also = sorted(_also_learnt(part, changed, averaged))
         return weights.Header(
             digest=digest[: events.DIGEST_CHARS],
             kind="kept",
@@ -121,12 +123,11 @@ class WriteAndTest(Conclusion):
         )
 
 
-def _also_learnt(part: ModelPart, changed: dict[str, Tensor]) -> Iterator[str]:
+def _also_learnt(part: ModelPart, changed: dict[str, Tensor], averaged: list[str]) -> Iterator[str]:
     """What belongs into the consensus, although averaging leaves it alone: complex weights, and moving averages. These have
     the shape of a trained weight, which tells them from settings such as a threshold."""
-    shapes = {each.shape for each in changed.values() if each.requires_grad}
-    for name in (changed.keys() & part.tensors().keys()) - buffers_of(part.module, _Loss):
+    shapes = {changed[name].shape for name in averaged if name in changed}
+    for name in (changed.keys() & part.tensors().keys()) - {*averaged, *buffers_of(part.module, _Loss)}:
         tensor = changed[name]
-        is_average = tensor.is_floating_point() and not tensor.requires_grad and tensor.shape in shapes
-        if is_average or tensor.is_complex():
+        if tensor.is_complex() or (tensor.is_floating_point() and tensor.shape in shapes):
             yield name

@@ -53,7 +53,27 @@ def rank_main(rank: int, root: Path) -> None:
             with torch.no_grad():
                 assert math.isclose(each(ROWS).sum(), tested.figures["size"], rel_tol=1e-5)
         site.close()
+    check_statistics(rank, root)
     dist.destroy_process_group()
+
+
+def check_statistics(rank: int, folder: Path) -> None:
+    """Each rank's batch norm has seen other rows, and all have to test the model of the file."""
+
+    def test(model):
+        dist.all_reduce(size := model(ROWS).sum())
+        return {"size": size / 2}, len(ROWS)
+
+    model, result = nn.BatchNorm1d(3), ResultSpec(run_folder=folder, run="trial", site="a")
+    site = make_codistiller(
+        model, EACH_STEP, exchange=ScriptedExchange(), teachers=[], result=result, test=test
+    )
+    model(ROWS + 1 + rank)
+    site.step()
+    site.finish()
+    size = load_weights(nn.BatchNorm1d(3), folder).eval()(ROWS).sum().item()
+    assert math.isclose(site.tested[0].figures["size"], size, rel_tol=1e-5)
+    site.close()
 
 
 def test_ddp_and_fsdp2_write_the_same_small_file(tmp_path):

@@ -12,7 +12,9 @@ from torch import Tensor
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.distributed.meeting import has_any_failed
+from p2pcodistill.core.distributed.shards import is_sharded
 from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.strategies.divergence import norm_statistics
 from p2pcodistill.core.teachers.batch import Batch, KeptBatch
 from p2pcodistill.core.teachers.copying import leaving_no_trace, same_random_numbers
 from p2pcodistill.core.teachers.sharding import reshard
@@ -65,12 +67,12 @@ class FreshStatistics:
     def _measure(self, norms: list[_NormBase]) -> None:
         context, failure = self._context, None
         batches = self._batches[: context.ranks.min_max(len(self._batches))[0]]
-        is_sharded = context.teachers.student.is_sharded
+        has_shards = context.teachers.student.is_sharded
         try:
             with (
-                _uncompiled(),
+                compiler_stance("force_eager"),  # each momentum would cost one of Dynamo's eight graphs
                 same_random_numbers(context.teachers.device),
-                leaving_no_trace(context.model, keeps_hooks=is_sharded),
+                leaving_no_trace(context.model, keeps_hooks=has_shards),
             ):
                 for count, batch in enumerate(batches, 1):
                     for norm in norms:
@@ -78,7 +80,7 @@ class FreshStatistics:
                     with batch.opened() as (inputs, _, _):
                         context.forward(context.model, inputs, None)
         except Exception as error:  # the script's `forward` need only work on teachers
-            if is_sharded:
+            if has_shards:
                 raise
             failure = error
         reshard(context.model)
@@ -90,6 +92,10 @@ class FreshStatistics:
             )
 
 
-def _uncompiled() -> contextlib.AbstractContextManager[object]:
-    """Each momentum would cost a compiled part one of the eight graphs that Dynamo keeps."""
-    return compiler_stance("force_eager")
+def share_statistics(context: Context) -> None:
+    """On every rank: take the running statistics of rank 0, which the kept model's file gets. A figure that the ranks
+    compute together would otherwise be of several models."""
+    for each in norm_statistics(context.model) if context.ranks.world_size > 1 else ():
+        if not is_sharded(each):
+            context.ranks.broadcast(on_host := each.data.cpu())
+            each.data.copy_(on_host)

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import tells_last
+from p2pcodistill.core.strategies.averaging.batch_norm import share_statistics
 from p2pcodistill.core.strategies.averaging.moves import Move, Origin, floats_of, running_statistics
 from p2pcodistill.core.strategies.averaging.trials import MeanTrials
 from p2pcodistill.core.strategies.base import Context, Evaluate
@@ -45,7 +46,7 @@ class FinalMean:
         assert context.link is not None, "there are teachers"
         self._student, self._bank, self._trials = context.teachers.student, context.teachers, trials
         self._link, self._limits, self._ranks = context.link, context.limits, context.ranks
-        self._num_steps, self._clock = num_steps, context.clock
+        self._context, self._num_steps, self._clock = context, num_steps, context.clock
         self._config, self._report = context.config, context.report
         self._deadline_s = context.clock() + context.config.final_average_wait_s
         self._has_reported = False
@@ -158,6 +159,7 @@ class FinalMean:
             if teachers[0] not in alike:
                 self._link.start.adopt(self._bank.teachers[teachers[0]].start, self._student.read())
         self._set_statistics(own_fresh if best is None else statistics.get(best, []))
+        share_statistics(self._context)
         if alike and math.isnan(own_loss):
             why = "its validation gives no number (NaN) to choose by"
             self._report(FinalMeanTried(step, [], None, None, False, why, is_skipped=True))
