@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from p2pcodistill.core.teachers.sharding import has_shards
 
 Sample: TypeAlias = dict[str, Tensor]
-"""A few numbers of some trained tensors, by name. It is empty if they cannot be read, as in a sharded model."""
+"""A few numbers of some trained tensors and running statistics, by name. It is empty for a sharded model."""
 _NUM_TENSORS, _NUM_NUMBERS = 4, 32
 
 
@@ -27,12 +27,13 @@ class Sampler:
             return {}
         weights = {
             name: each
-            for name, each in self._model.named_parameters()
+            for name, each in (*self._model.named_parameters(), *self._model.named_buffers())
             if not nn.parameter.is_lazy(each) and type(each.data) is Tensor and not each.is_meta
         }
         if not self._names:
             trained = [name for name, each in weights.items() if each.requires_grad]
-            self._names = trained[:_NUM_TENSORS] + trained[_NUM_TENSORS:][-_NUM_TENSORS:]
+            means = [name for name in weights if name.endswith("running_mean")]
+            self._names = trained[:_NUM_TENSORS] + trained[_NUM_TENSORS:][-_NUM_TENSORS:] + means[-1:]
         return {
             name: weights[name].detach().flatten()[:: weights[name].numel() // _NUM_NUMBERS | 1].clone()
             for name in self._names

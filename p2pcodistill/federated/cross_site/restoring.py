@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.fx import GraphModule
 from torch.nn.utils import parametrize
 
 from p2pcodistill.core.distributed.shards import is_sharded, to_local
@@ -54,7 +55,12 @@ class Backup:
 class _ModuleBackup:
     def __init__(self, module: nn.Module) -> None:
         self._module, self._class, self._attributes = module, type(module), dict(vars(module))
-        self._members = {*module._parameters, *module._buffers, *module._modules}
+        # TorchScript keeps these in tables of its own.
+        self._tensors = [
+            (table, *item) for table in (module._parameters, module._buffers) for item in table.items()
+        ]
+        self._members = {name for _, name, _ in self._tensors} | {*dict(module._modules.items())}
+        self._graph = copy.deepcopy(module.graph) if isinstance(module, GraphModule) else None
         # Among these are its submodules, parameters, buffers and hooks.
         self._containers: list[tuple[Any, Any]] = [
             (each, copy.copy(each))
@@ -83,6 +89,10 @@ class _ModuleBackup:
         for container, content in ((vars(self._module), self._attributes), *self._containers):
             container.clear()
             (container.extend if isinstance(container, list) else container.update)(content)
+        for table, name, tensor in self._tensors:
+            table[name] = tensor
+        if isinstance(self._module, GraphModule) and self._graph is not None:
+            self._module.graph = self._graph
 
 
 class _TensorBackup:
@@ -90,7 +100,9 @@ class _TensorBackup:
         self._tensor, self._requires_grad = tensor, tensor.requires_grad
         self._memory = tensor.data if is_plain(tensor) and not is_sharded(tensor) else None
         self._values = to_local(tensor).data.to("cpu", copy=True) if is_copied and is_plain(tensor) else None
-        self._mark = self._take_mark()
+        self._mark, self._gradient = self._take_mark(), None
+        if tensor.is_leaf:  # out of reach of a cast, and of a backward pass
+            self._gradient, tensor.grad = tensor.grad, None
 
     def _take_mark(self) -> tuple[Any, ...]:
         tensor = self._tensor
@@ -104,8 +116,8 @@ class _TensorBackup:
                 tensor.data = self._memory
             if tensor.requires_grad != self._requires_grad:
                 tensor.requires_grad_(self._requires_grad)
-            if tensor.is_leaf and tensor.grad is not None and self._memory is not None:
-                tensor.grad.data = tensor.grad.data.to(tensor)
+            if tensor.is_leaf:
+                tensor.grad = self._gradient
             if values is not None and not values.equal((local := to_local(tensor).data).cpu()):
                 with torch.inference_mode():
                     local.copy_(values)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable
 
 import torch
 from torch import Tensor, nn
@@ -45,21 +45,18 @@ class Changes:
 
     def __init__(self, model: nn.Module, ranks: Ranks) -> None:
         self._ranks = ranks if has_shards(model) else Ranks()
-        reshard(model)
-        with in_training_mode(model):
-            self.start = self._checksums(
-                {name: each for name, each in own_tensors(model) if not each.requires_grad}
-            )
+        self.start = self._checksums(model, lambda _, tensor: not tensor.requires_grad)
         """Training checkpoints keep this, since a resumed script may load its weights before it joins."""
 
     def unchanged(self, model: nn.Module) -> set[str]:
         """The names of the tensors that are as at the start, in the model or a copy of it."""
-        reshard(model)
-        with in_training_mode(model):
-            now = self._checksums({name: each for name, each in own_tensors(model) if name in self.start})
+        now = self._checksums(model, lambda name, _: name in self.start)
         return {name for name in now if now[name] == self.start[name]}
 
-    def _checksums(self, tensors: Mapping[str, Tensor]) -> dict[str, int]:
-        sums = torch.tensor([0, *map(checksum_of, tensors.values())], device="cpu")
+    def _checksums(self, model: nn.Module, is_watched: Callable[[str, Tensor], bool]) -> dict[str, int]:
+        reshard(model)
+        with in_training_mode(model):
+            tensors = {name: each for name, each in own_tensors(model) if is_watched(name, each)}
+            sums = torch.tensor([0, *map(checksum_of, tensors.values())], device="cpu")
         self._ranks.all_reduce(sums)
         return dict(zip(tensors, sums[1:].tolist(), strict=True))

@@ -63,9 +63,8 @@ def load_weights(
     with in_training_mode(module):
         own = dict(own_tensors(module))
         sources = {name: name for name in file.names} | file.header.aliases
-        if (
-            not sources.keys() <= own.keys()
-        ):  # a `state_dict` may have names of its own, which the consensus uses
+        # A `state_dict` may have names of its own, which the consensus uses.
+        if not sources.keys() <= own.keys():
             known = {*map(id, own.values())}
             own |= {
                 name: each for name, each in own_state(module, keep_vars=True).items() if id(each) in known
@@ -94,7 +93,7 @@ def _open(path: Path, which: str) -> WeightsFile:
 
 
 def _require_places(file: WeightsFile, sources: Mapping[str, str], own: Mapping[str, Tensor]) -> None:
-    frozen = (name for name, sample in file.header.unchanged.items() if sample)
+    frozen = [name for name, sample in file.header.unchanged.items() if sample]
     if unknown := {*sources, *frozen} - own.keys():
         advice = _AS_AT_JOIN
         if inner := _prefix(sources, own):
@@ -102,8 +101,14 @@ def _require_places(file: WeightsFile, sources: Mapping[str, str], own: Mapping[
         elif outer := _prefix(own, [*sources, *file.header.unchanged]):
             advice = f"pass the module that has this one as {outer!r}"
         raise ConfigError(f"the model has no {some_of(unknown)} of {file.path}: {advice}")
+    first_names = {id(own[name]): name for name in frozen}
     for name, source in sources.items():
         tensor, saved = own[name], file.tensor(source)
+        first = first_names.setdefault(id(tensor), name)
+        if isinstance(tensor, nn.Parameter) and sources.get(first) != source:
+            raise ConfigError(
+                f"the model ties {name!r} to {first!r}, but {file.path} does not: {_AS_AT_JOIN}"
+            )
         if not is_plain(tensor):
             raise ConfigError(f"the model's {name!r} is lazy, packed or not in memory: {_AS_AT_JOIN}")
         if tensor.shape != saved.shape or not torch.can_cast(saved.dtype, tensor.dtype):

@@ -229,6 +229,7 @@ DESTROYERS = {
     "shrink": lambda model: setattr(model[0].weight, "data", torch.zeros(1)),
     "assign": lambda model: model.load_state_dict(state_of(model), assign=True),
     "hook": lambda model: model.register_forward_hook(lambda *_: torch.zeros(1)),
+    "backward pass": lambda model: torch.enable_grad()(lambda: model(ROWS).sum().backward())(),
     "patch forward": lambda model: setattr(model[2], "forward", lambda rows: rows),
     "remove weight norm": lambda model: nn.utils.parametrize.remove_parametrizations(model[3], "weight"),
     "add weight norm": lambda model: nn.utils.parametrizations.weight_norm(model[0]),
@@ -259,8 +260,10 @@ def test_a_test_that_reaches_the_model_by_itself_leaves_no_trace(tmp_path, habit
     a = Member(tmp_path, "a", model := partly_frozen(), test=test, published="trained").train()
     b = Member(tmp_path, "b", partly_frozen(), published="trained").train()
     state, before, num_warnings = state_of(model), parts(), len(a.said(WorkerWarned))
+    gradient = model[2].weight.grad.clone()
     end(a, b)
     assert_same(state_of(model), state)
+    assert_same(model[2].weight.grad, gradient)
     assert parts() == before and model.training and len(a.said(WorkerWarned)) == num_warnings
     assert a.cells == pytest.approx({name: size - 1 for name, size in b.cells.items()}, abs=1e-5)
     assert score(model.eval())[0]["size"] == a.cells["a"]
@@ -327,13 +330,14 @@ def test_figures_that_are_not_of_the_given_weights_are_not_shown(
 def test_the_consensus_has_complex_weights_and_moving_averages(tmp_path, dtype):
     def build():
         model = network()
-        model[0].average = nn.Parameter(model[0].weight.clone(), requires_grad=False)
+        # The copies in PyTorch's `AveragedModel` still ask for a gradient.
+        model[0].average = nn.Parameter(model[0].weight.clone(), requires_grad=dtype == torch.complex64)
         model[0].fourier = nn.Parameter(torch.zeros(2, dtype=dtype))
         return model
 
     members = [Member(tmp_path, name, build()).train(num_steps) for name, num_steps in (("a", 4), ("b", 6))]
     for number, member in zip((1, 3), members, strict=True):
-        member.model[0].average.fill_(number)
+        member.model[0].average.data.fill_(number)
         member.model[0].fourier.data.fill_(number * 1j)
     end(*members)
     layer = p2pcodistill.load_weights(build(), tmp_path / "a", "consensus")[0]

@@ -30,11 +30,11 @@ def build(base=1.0):
 
 
 class Site:
-    def __init__(self, folder, model=None):
+    def __init__(self, folder, model=None, **options):
         self.model, self.exchange = model or build(), ScriptedExchange()
         result = ResultSpec(run_folder=folder, run="trial", site="a")
         self.codistiller = make_codistiller(
-            self.model, EACH_STEP, exchange=self.exchange, teachers=[], result=result
+            self.model, EACH_STEP, exchange=self.exchange, teachers=[], result=result, **options
         )
 
     def train(self, value=2.0):
@@ -95,6 +95,15 @@ def test_a_model_that_does_not_fit_is_refused_and_left_alone(tmp_path, make, wor
     torch.testing.assert_close(model.state_dict(), before)
 
 
+@pytest.mark.parametrize("other", ["base", "head"])
+def test_weights_that_only_the_model_ties_are_refused(tmp_path, other):
+    Site(tmp_path).train().finish()
+    model = build()
+    model.average.weight = model[other].weight
+    with pytest.raises(ConfigError, match=f"ties .*'{other}.weight'"):
+        load_weights(model, tmp_path)
+
+
 def test_missing_and_damaged_files_are_named(tmp_path):
     Site(tmp_path).train().finish()
     with pytest.raises(RunFolderError, match="--baseline"):
@@ -138,6 +147,14 @@ def test_the_last_figure_is_that_of_the_file_whatever_the_script_loads_later(tmp
     assert site.said(Evaluated)[-1].val_loss == 0.5 and "after finish()" in site.said(WorkerWarned)[-1].why
 
 
+def test_a_figure_from_before_other_running_statistics_is_not_that_of_the_file(tmp_path):
+    site = Site(tmp_path).train()
+    site.codistiller.log(val_loss=0.5)
+    site.model.norm(torch.eye(3))
+    site.finish().codistiller.close()
+    assert site.said(Evaluated)[-1].is_outdated
+
+
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bool])
 def test_a_large_mask_whose_entries_have_only_moved_is_in_the_file(tmp_path, dtype):
     model, other = build(), build()
@@ -147,6 +164,23 @@ def test_a_large_mask_whose_entries_have_only_moved_is_in_the_file(tmp_path, dty
     model.mask.copy_(model.mask.flip(1))
     site.finish()
     assert load_weights(other, tmp_path).mask.equal(model.mask)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+@pytest.mark.parametrize("convert", [torch.jit.script, torch.fx.symbolic_trace])
+def test_a_scripted_or_traced_model_is_put_back_after_its_test(tmp_path, convert):
+    def test(model):
+        size = model(torch.eye(3)).sum()
+        if convert is torch.fx.symbolic_trace:
+            rows, norm, _ = model.graph.nodes
+            norm.replace_all_uses_with(rows)
+            model.recompile()
+        model.double()
+        return {"size": size}, 3
+
+    (model := convert(nn.Sequential(nn.BatchNorm1d(3))))(torch.eye(3))
+    (tested,) = Site(tmp_path, model, test=test).finish().codistiller.tested
+    assert model.eval()(torch.eye(3)).sum() == tested.figures["size"]
 
 
 def test_updates_after_the_file_are_told(tmp_path):
