@@ -182,7 +182,7 @@ class CorePlan(Generic[ConfigT]):
         if weight == self._config.codistillation.weight or not self.teachers:
             return None
         return (
-            f"this run keeps the fixed codistillation.weight of {weight} that it has had so far: to fit the teachers' "
+            f"this run keeps the fixed codistillation.weight of {weight} that it has had so far: to fit the distillation "
             'weights instead, set it to "fitted"'
         )
 
