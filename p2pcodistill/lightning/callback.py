@@ -141,7 +141,10 @@ class Codistillation(Callback):  # type: ignore[misc]
             describe_site(codistiller, _site_of(trainer), self._options)
             module = trainer.lightning_module
             self._bracket = Bracket(
-                trainer, lambda: self._finish_validating(trainer, module), lambda: self._save(trainer, module)
+                trainer,
+                lambda: self._finish_validating(trainer, module),
+                lambda: self._save(trainer, module),
+                codistiller.context.warn,
             )
         if self._step > 0:
             # A checkpoint that was made without codistillation only tells the step.

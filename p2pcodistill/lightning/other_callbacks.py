@@ -10,7 +10,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import Checkpoint
 from torch import nn
 
-from p2pcodistill.core.diagnostics import warn
+from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.teachers.copying import on_host
 from p2pcodistill.core.teachers.part import ModelPart
 
@@ -24,7 +24,10 @@ class Bracket:
     """Two more callbacks of `trainer`. When training ends, the first calls `before` ahead of all other callbacks, and the
     second calls `after` behind all but those that write checkpoints."""
 
-    def __init__(self, trainer: Trainer, before: Callable[[], None], after: Callable[[], None]) -> None:
+    def __init__(
+        self, trainer: Trainer, before: Callable[[], None], after: Callable[[], None], warn: Warner
+    ) -> None:
+        self._warn = warn
         self._trainer, self._added = trainer, (_AtEnd(before), _AtEnd(after))
         writing = [each for each in trainer.callbacks if isinstance(each, Checkpoint)]
         others = [each for each in trainer.callbacks if not isinstance(each, Checkpoint)]
@@ -42,7 +45,7 @@ class Bracket:
                     average.module if isinstance(average, torch.optim.swa_utils.AveragedModel) else average
                 )
                 module.load_state_dict(part.module.state_dict(), strict=False)
-                warn(DISREGARDED)
+                self._warn(DISREGARDED)
 
     def restore(self) -> None:
         """Undo what has happened to the weights since `keep`."""
@@ -52,7 +55,7 @@ class Bracket:
         for name, tensor in part.state().items():
             if not torch.equal(tensor.detach().cpu(), kept[name]):
                 tensor.detach().copy_(kept[name])
-                warn(DISREGARDED)
+                self._warn(DISREGARDED)
 
     def remove(self) -> None:
         """Leave the trainer with the callbacks that it had."""
