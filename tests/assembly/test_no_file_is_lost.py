@@ -172,6 +172,15 @@ def test_logs_and_caches_go_on_working(home, code):
     assert play(Originals(None, [], home / "project"), "lone", code, [(begun_s, time.time())]) == ""
 
 
+@pytest.mark.parametrize(
+    ("name", "mode", "left"), [("a.log", "a", "12"), ("a.log", "w", "1"), ("a.csv", "a", "1")]
+)
+def test_of_the_users_files_a_run_only_adds_to_logs(home, name, mode, left):
+    (file := home / "project" / name).write_text("1")
+    play(Originals(None, [], home / "project"), "a", f"open('project/{name}', '{mode}').write('2')")
+    assert file.read_text() == left
+
+
 def test_a_link_to_nothing_is_not_written_through(home):
     (home / "project/latest").symlink_to(home / "gone")
     assert play(Originals(None, [], home / "project"), "a", "open(os.environ['PWD'] + '/latest', 'w')") == ""

@@ -96,7 +96,8 @@ def _require_no_collision(config: NodeConfig, originals: Originals, folder: Path
         raise SeparationError(
             "collided",
             f"the script would save over {file}, which {originals.journal.author_of(file)} has written: let it save to "
-            "a relative path, or in p2pcodistill.site().folder. If that is a cache, add its folder to group.shared_folders",
+            "a relative path, or in p2pcodistill.site().folder, and move that file away. If it is a cache, add its "
+            "folder to group.shared_folders",
         )
 
 

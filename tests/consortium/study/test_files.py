@@ -28,11 +28,13 @@ def run(tmp_path, monkeypatch):
     monkeypatch.chdir(project)
     for name in ("train.py", "rows.csv", "notes.txt"):
         (project / name).write_text("original")
-    table = StudyConfig(max_runs=9, parameters={"fold": {"min": 0, "max": 9}})
+    table = StudyConfig(max_runs=9, parameters={"fold": {"min": 0, "max": 9}, "way": {"choices": ("sgd",)}})
 
     def of(number, **group):
         study = NodeConfig(name="a", study=table, group=GroupConfig(script=Path("train.py"), **group))
-        config = config_of_run(study, project, number, Entry(values={"fold": number}, members=("a", "b")))
+        config = config_of_run(
+            study, project, number, Entry(values={"fold": number, "way": "sgd"}, members=("a", "b"))
+        )
         config.run_folder.parent.mkdir(parents=True, exist_ok=True)
         for name in ("lock", "study.json"):  # by which the search for the user's files skips the mirrors
             (config.run_folder.parent / name).touch()
@@ -65,7 +67,7 @@ def test_a_killed_run_finds_its_own_files_and_the_next_run_none_of_them(run, tmp
         assert [path.read_text() for path in Path().iterdir()] == ["original"] * 3
 
 
-def play(run, number, code, **group):
+def play(run, number, code, meanwhile=lambda: None, **group):
     """Launch `code` in a run, with the events that a node would log."""
     folder, mirror = run(number, **group)
 
@@ -79,6 +81,7 @@ def play(run, number, code, **group):
     with mirror:
         log("node-started", "group-started", "group-joined")
         done = subprocess.run([sys.executable, "-c", f"import os\n{code}"], capture_output=True, text=True)
+        meanwhile()
         log("group-exited")
     require_separate(folder)
     assert not done.returncode, done.stderr
@@ -149,10 +152,13 @@ def test_what_a_program_has_written_counts(run, tmp_path):
         ("Arguments(output_dir=f'@/{fold}', seed=0\n)", "0/model.safetensors", False),
         ("f'@/{fold}best.pt'", "0best.pt", False),
         ("['@/fold0.pt', '@/fold1.pt'][fold]", "fold0.pt", False),
-        ("'@/scores.csv'", "scores.csv", False),
+        ("Path('@', choice('adam', 'sgd'), 'models', 'best.pt')", "sgd/models/best.pt", False),
+        ("savefig('@/curve.png')", "curve.png", True),
+        ("to_csv('@/scores.csv')", "scores.csv", True),
+        ("'@/train.log'", "train.log", False),
     ],
 )
-def test_a_fixed_path_for_all_models_is_refused_before_the_launch(run, tmp_path, text, saved, collides):
+def test_a_fixed_path_for_all_runs_is_refused_before_the_launch(run, tmp_path, text, saved, collides):
     Path("train.py").write_text(text.replace("@", str(out := tmp_path / "my out")))
     Path("settings.yaml").write_text(f"folder: {out}\n")
     play(run, 1, caching(out / saved, 1))
@@ -160,6 +166,50 @@ def test_a_fixed_path_for_all_models_is_refused_before_the_launch(run, tmp_path,
         pass
     with pytest.raises(SeparationError, match=saved) if collides else contextlib.nullcontext(), run(2)[1]:
         pass
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "os.path.exists(@) or open(@, 'w').write('heading'); open(@, 'a').write('row')",
+        "import logging; logging.basicConfig(filename=@, filemode='w'); logging.error('row')",
+    ],
+)
+def test_all_runs_may_append_or_log_to_one_file(run, tmp_path, code):
+    Path("train.py").write_text(code := code.replace("@", repr(str(tmp_path / "scores.csv"))))
+    play(run, 1, code)
+    play(run, 2, code)
+    assert (tmp_path / "scores.csv").read_text().count("row") == (1 if "logging" in code else 2)
+
+
+def test_a_script_that_has_changed_to_a_relative_path_is_launched(run, monkeypatch):
+    monkeypatch.setenv("PWD", str(Path.cwd()))
+    play(run, 1, caching(Path("best.pt").absolute(), 1))
+    Path("train.py").write_text(code := "open('best.pt', 'w').write('2')")
+    play(run, 2, code)
+    assert Path("best.pt").read_text() == "1"
+
+
+def test_a_refusal_in_a_shared_folder_does_not_advise_to_share_it(run):
+    code = "open('cache/x.pt', 'w').write('1')"
+    play(run, 1, code, shared_folders=(Path("cache"),))
+    with pytest.raises(SeparationError, match="use a cache that exists"):
+        play(run, 2, code, shared_folders=(Path("cache"),))
+
+
+@pytest.mark.parametrize("name", [".venv/lib/site-packages/new/entry_points.txt", ".git/index"])
+def test_what_the_user_installs_or_commits_during_a_run_is_not_its_output(run, monkeypatch, name):
+    monkeypatch.setattr(folders, "_MAX_MIRRORED_FILES", 0)
+    (file := Path(name).absolute()).parent.mkdir(parents=True)
+    play(run, 1, "os.system('true')", meanwhile=lambda: file.write_text("new"))
+    assert play(run, 2, f"print(open({name!r}).read())") == "new"
+
+
+def test_the_code_that_transformers_has_cached_serves_all_runs(run, tmp_path):
+    code = caching(tmp_path / ".cache/modules/modeling.py", 1)
+    module = "dict(os=os, __name__='transformers.dynamic_module_utils')"
+    code = f"exec(compile({code!r}, '/site-packages/x.py', 'exec'), {module})"
+    assert [play(run, fold, code) for fold in (1, 2)] == ["1", "1"]
 
 
 def test_a_refused_write_ends_the_run_without_a_restart(run, tmp_path):

@@ -9,7 +9,7 @@ import traceback
 _CACHING = re.compile(
     r"(torch\.(hub|_inductor|_dynamo|utils\.cpp_extension)|triton|numba|torchvision\.datasets\.utils|sklearn\.datasets"
     r"|huggingface_hub\.(file_download|_snapshot_download)|datasets\.(load|builder)|joblib\.memory|filelock"
-    r"|wandb|mlflow|coverage)\b"
+    r"|transformers\.dynamic_module_utils|tiktoken|nltk\.downloader|pooch|wandb|mlflow|coverage)\b"
 )
 _SAVING = re.compile(
     r"(numpy|scipy|pandas|pyarrow|joblib|dill|torch|safetensors|fsspec"

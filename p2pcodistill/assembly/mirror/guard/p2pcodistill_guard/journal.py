@@ -10,6 +10,8 @@ from pathlib import Path
 JOURNAL_FILE = "written.jsonl"
 LIBRARY = ""
 """In place of a run: a library has made the file for itself."""
+_LOG_MARK = "(log)"
+"""Nothing lies below a file, so this name stands for no path."""
 
 
 class Journal:
@@ -45,6 +47,14 @@ class Journal:
             if file.stat().st_mtime > (self.folder / writer / "events.jsonl").stat().st_mtime:
                 return None
         return writer
+
+    def is_log(self, file: Path) -> bool:
+        """Whether a run has appended or logged to `file`, as the next one may."""
+        return str(file / _LOG_MARK) in self.writers()
+
+    def note_log(self, file: Path) -> None:
+        """A run is about to append or log to `file`."""
+        self.note(file / _LOG_MARK, LIBRARY)
 
     def note(self, path: Path, writer: str) -> None:
         """The run of the name `writer` is about to make `path`."""

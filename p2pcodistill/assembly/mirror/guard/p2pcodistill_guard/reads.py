@@ -11,12 +11,16 @@ from .run import Run, real
 
 INHERITED_FILE = "inherited"
 """In the run's folder: the path of such a file."""
+_OF_TOOLS = {"site-packages", "dist-packages", ".git"}
+"""A user installs and commits while a run lasts, and these folders often lie in the project."""
 
 
 def is_inherited(run: Run, path: Path, *, is_database: bool) -> bool:
     """Outside the project, libraries keep files of their own. So only databases count there, and what the script's own
     code opens. Raises OSError."""
-    if path.suffix in (".py", ".lock") or not has_changed(path, run.launches) or not path.is_file():
+    if path.suffix in (".py", ".lock") or _OF_TOOLS.intersection(path.parts):
+        return False
+    if not has_changed(path, run.launches) or not path.is_file():
         return False
     if run.holds(path) or run.is_shared(path) or real(path).parts[1] in ("proc", "sys") or run.is_new(path):
         return False

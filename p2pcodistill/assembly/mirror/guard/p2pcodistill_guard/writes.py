@@ -44,6 +44,8 @@ def before_write(run: Run, path: Path, change: Change) -> None:
         _require_allowed(run, path, change)
     else:
         before_making(run, original)
+    if not run.holds(path) and (change == "append" or callers.is_logging()):
+        run.journal.note_log(original)
 
 
 def before_making(run: Run, path: Path) -> None:
@@ -98,8 +100,14 @@ def _detach(run: Run, link: Path, *, keeps_content: bool) -> None:
 
 def _require_allowed(run: Run, path: Path, change: Change) -> None:
     with contextlib.suppress(FileNotFoundError):  # another process has just removed it
-        if not _is_allowed(run, path, change):
-            raise GuardPermissionError(refusal(real(path)))
+        if _is_allowed(run, path, change):
+            return
+        if run.is_shared(path):
+            raise GuardPermissionError(
+                f"{real(path)} would be changed, but even in group.shared_folders, your files and the tensors of other "
+                "runs stay: let the script use a cache that exists, and save all else in p2pcodistill.site().folder"
+            )
+        raise GuardPermissionError(refusal(real(path)))
 
 
 def _is_allowed(run: Run, path: Path, change: Change) -> bool:
@@ -127,7 +135,7 @@ def _is_allowed(run: Run, path: Path, change: Change) -> bool:
     if file.suffix == ".lock" or (is_of_a_run and run.is_shared(file)):
         return True
     if run.is_of_project(path) and not is_of_a_run:
-        return False
+        return change == "append" and is_log(file)
     if change == "append" or not file.stat().st_size:
         return True
     if change == "update" and content == "other" and not is_of_a_run:
