@@ -59,7 +59,7 @@ def show_study(results: StudyResults, *, as_json: bool, stream: TextIO) -> None:
     for comparison in Comparison.all_of(results)[:1]:
         console.print(comparison.table())
         findings += comparison.findings()
-    print(*map(escaped, [*findings, *_notes(results), *_holdups(results)]), sep="\n", file=stream)
+    print(*map(escaped, [*findings, *_notes(results), *_alerts(results)]), sep="\n", file=stream)
 
 
 def report_study(results: StudyResults, out: Path, stream: TextIO) -> None:
@@ -76,7 +76,7 @@ def report_study(results: StudyResults, out: Path, stream: TextIO) -> None:
         headline=_headline(results),
         notes=[*_notes(results)],
         tables=_tables(results, results.figures[:MAX_TABLES]),
-        holdups=[*_holdups(results)],
+        alerts=[*_alerts(results)],
     )
     write_summary(results.as_json(), out)
     written = [*_write_runs(results, out / RUNS_FILE), *write_tables(models, "runs", out), *pictures]
@@ -161,7 +161,13 @@ def _table(results: StudyResults, figure: str) -> FittedTable:
     return FittedTable(next(titles, "Runs"), columns, ends=frozenset(ends))
 
 
-def _holdups(results: StudyResults) -> Iterator[str]:
+def _alerts(results: StudyResults) -> Iterator[str]:
+    """What casts doubt on the means, and what holds the study up."""
+    runs = [of.run for group in results.groups for of in group.complete]
+    runs += [run for run in results.study.runs if run.state == "running"]
+    for site, why in dict.fromkeys(pair for run in runs for pair in run.doubts.items()):
+        numbers = [run.number for run in runs if run.doubts.get(site) == why]
+        yield f"The figures of {_runs(numbers)} are in doubt because of {site}: {why}. Its node names the file."
     for result in results.runs:
         for site, why in result.awaited.items():
             yield f"Run {result.run.number} waits for {site}: {why}."

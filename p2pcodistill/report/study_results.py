@@ -118,6 +118,7 @@ class RunResult:
             "members": run.members,
             "repeats": run.repeats,
             "failures": self.failures,
+            "doubts": dict(run.doubts),
             "awaited": self.awaited,
             "untested": self.untested,
             "outstanding": self.outstanding,

@@ -96,6 +96,15 @@ def test_a_card_does_not_hide_the_cause_of_a_failure() -> None:
     assert "group.shared_folders" in status(first, replace(failed, failures={"lima": ERRORS["inherited"]}))
 
 
+def test_a_doubt_stands_above_the_means_until_its_run_is_repeated(tmp_path: Path) -> None:
+    runs = [run(number, number, 1, doubts={"lima": "it may know"}) for number in (1, 2)]
+    report_study(results(*runs), tmp_path, io.StringIO())
+    top = (tmp_path / "report.html").read_text("utf-8").partition("<svg")[0]
+    assert "runs 1, 2 are in doubt because of lima: it may know" in top
+    assert status(*runs, as_json=True)["runs"][0]["doubts"] == {"lima": "it may know"}
+    assert "run 2 are in doubt" in status(*runs, run(3, 1, 1, repeats=1))
+
+
 def test_the_lead_sees_why_a_run_is_incomplete_until_and_after_it_is_repeated() -> None:
     told = status(*folds())
     assert "mean 0.1 2 of 3 complete 2.000 3.000 4.000 3.000" in " ".join(told.split())

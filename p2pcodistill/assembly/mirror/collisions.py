@@ -16,9 +16,10 @@ _OF_TRANSFORMERS = re.compile(r"(/checkpoint-\d+)?/(adapter_)?model(-\d+-of-\d+)
 
 
 def foreseen_collision(originals: Originals, run_folder: Path, varying: Collection[str]) -> Path | None:
-    """Another run's file, other than a log, whose whole path the script, its arguments, its settings and the environment spell out.
+    """Another run's file whose whole path the script, its arguments, its settings and the environment spell out.
 
-    A path that ends with one of the `varying` words, such as `fold`, or is joined from one, is taken to differ between runs."""
+    Logs do not count. A path that ends with one of the `varying` words, such as `fold`, or is joined from one, is taken
+    to differ between runs."""
 
     def varies(text: str) -> bool:
         return any(re.search(rf"(?i)(?<![a-z]){re.escape(word)}(?![a-z])", text) for word in varying)

@@ -18,13 +18,13 @@ from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.cli.baseline import ScriptBaseline
 from p2pcodistill.cli.consortium.study_run import (
     config_of_run,
+    doubts_in,
     in_mirror,
     mirrored_config,
     require_separate,
-    tell_doubts,
 )
 from p2pcodistill.cli.mirror import run_guarded
-from p2pcodistill.cli.output import drop_output
+from p2pcodistill.cli.output import drop_output, tell
 from p2pcodistill.consortium.cards.card import TOPIC_NAME, Card, allowed_card, full_card
 from p2pcodistill.consortium.study.decisions import OVER, Step, outcome_in_words, pause_in_words
 from p2pcodistill.consortium.study.documents import Entry, Stage, run_name
@@ -83,6 +83,7 @@ class Following:
         self._stop = StopSwitch()
         self._outcomes, self._waiting = self._outcomes_now(), ""
         self._refusals: set[tuple[object, object]] = set()
+        self._doubts: set[tuple[int, str]] = set()
 
     async def run(self) -> int:
         """Follow until a signal comes, and return the exit status for that. Raises UserError and OSError."""
@@ -196,16 +197,13 @@ class Following:
             )
             if node.warning is not None:
                 print(f"p2pcodistill: {node.warning}", file=sys.stderr)
-            outcome = await run_guarded(
-                node, originals, lambda: require_separate(self._folder.run_folder(number))
-            )
+            outcome = await run_guarded(node, originals, lambda: self._heed_guard(number))
         return outcome.reason == "finished" and self._follower.own.marks[number].stage == "trained"
 
     async def _conclude(self, number: int, entry: Entry, membership: StudyMembership) -> Stage | None:
         """Tell what has come of a run, and train its baseline. Returns None if a signal has stopped that."""
         name, state, folder = self._config.name, self._state_of(number), self._folder.run_folder(number)
-        require_separate(folder)
-        tell_doubts(folder)
+        self._heed_guard(number)
         for told in (*tell_teaching(name, state), *tell_averaging(name, state), *tell_endings(name, state)):
             _print(told)
         for told in kept_lines(folder, state):
@@ -218,6 +216,15 @@ class Following:
                 self._stop.press(signal.Signals(status - 128))
                 return None
         return "finished"
+
+    def _heed_guard(self, number: int) -> None:
+        """Tell this site and the others of each new doubt. Raises SeparationError."""
+        require_separate(folder := self._folder.run_folder(number))
+        for cause, words in doubts_in(folder):
+            if (number, cause) not in self._doubts:
+                self._doubts.add((number, cause))
+                self._follower.tell_cause(number, cause)
+                tell(f"p2pcodistill: {words}")
 
     def _state_of(self, number: int) -> SiteState:
         return read_state(RunPaths(self._folder.run_folder(number)).events)

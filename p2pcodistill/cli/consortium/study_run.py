@@ -18,17 +18,16 @@ from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.reads import INHERITE
 from p2pcodistill.assembly.mirror.originals import Originals, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles
 from p2pcodistill.cli.mirror import environment, hidden_folder, originals_of
-from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.study.documents import Entry, run_name
 from p2pcodistill.core.runfolder import RunPaths
-from p2pcodistill.errors import SeparationError, UserError, escaped
+from p2pcodistill.errors import SeparationError, UserError
 from p2pcodistill.federated.privacy.config import ledger_of
 from p2pcodistill.federated.privacy.ledger import charged_before
 
 _DOUBTS = {
-    INHERITED_FILE: "which has changed during an earlier run: unless you did that, let the script keep it in "
-    "p2pcodistill.site().folder, or add its folder to group.shared_folders",
-    REPLACED_FILE: "and has then saved under that name: if the file is from a trial, it may know this run's test rows, "
+    "changed": "which has changed during an earlier run: if you did that, `touch` it between two runs. Otherwise, let "
+    "the script keep it in p2pcodistill.site().folder, or add its folder to group.shared_folders",
+    "replaced": "and has then saved under such a name: if the file is from a trial, it may know this run's test rows, "
     "so move it away, and have the run repeated",
 }
 
@@ -107,8 +106,8 @@ def require_separate(folder: Path) -> None:
         raise SeparationError(*json.loads(note.read_bytes()))
 
 
-def tell_doubts(folder: Path) -> None:
-    """Name the files of which only the user can know whether the run in `folder` should have read them."""
-    for name, words in _DOUBTS.items():
-        if (note := folder / name).exists():
-            tell(escaped(f"p2pcodistill: the script has read {os.fsdecode(note.read_bytes())}, {words}"))
+def doubts_in(folder: Path) -> Iterator[tuple[str, str]]:
+    """The cause and the words for each file of which only the user can know whether the run should have read it."""
+    for cause, note in (("changed", folder / INHERITED_FILE), ("replaced", folder / REPLACED_FILE)):
+        if note.exists() and (file := note.read_bytes()):  # the guard may be writing it
+            yield cause, f"the script has read {os.fsdecode(file)}, {_DOUBTS[cause]}"

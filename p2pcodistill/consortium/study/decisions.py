@@ -20,7 +20,16 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from p2pcodistill.assembly.config.study import StudyConfig
 from p2pcodistill.consortium.members import short_digest
-from p2pcodistill.consortium.study.documents import ERRORS, FAILURES, Entry, Mark, Queue, Stage, Standing
+from p2pcodistill.consortium.study.documents import (
+    DOUBTS,
+    ERRORS,
+    FAILURES,
+    Entry,
+    Mark,
+    Queue,
+    Stage,
+    Standing,
+)
 from p2pcodistill.errors import ConfigError
 
 RunState: TypeAlias = Literal["queued", "waiting", "running", "complete", "incomplete", "cancelled"]
@@ -61,6 +70,11 @@ class Board:
     def failures(self, number: int) -> dict[str, str]:
         """The members because of which a run cannot become complete, and why."""
         return {site: why for site in self.stages(number) if (why := self._failure(number, site))}
+
+    def doubts(self, number: int) -> dict[str, str]:
+        """The members whose scripts may have known another run, and why."""
+        causes = {site: self.causes.get(site, {}).get(number) for site in self.queue.numbered[number].members}
+        return {site: DOUBTS[cause] for site, cause in causes.items() if cause in DOUBTS}
 
     def untested(self, number: int) -> dict[str, str]:
         """The members that only test, and have not done so in a run, and why."""

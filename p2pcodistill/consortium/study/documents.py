@@ -41,6 +41,13 @@ ERRORS = {
     "cache in group.shared_folders",
 }
 """By cause: what is said in place of the words for the stage `error`."""
+DOUBTS = {
+    "replaced": "its script has loaded weights and saved under their name, so they may be from a trial that knows the "
+    "test rows",
+    "changed": "its script has read a file that has changed during an earlier run, outside the site's "
+    "group.shared_folders",
+}
+"""By cause: why a run that goes on may have wrong figures."""
 
 
 class Document(BaseModel):
@@ -125,7 +132,7 @@ class Standing(Document):
 
 
 class Causes(Document):
-    """Why runs have ended with an `error` at a site. Nodes of 0.8.0 would refuse a standing that told it."""
+    """Why runs have an `error` at a site, or are in doubt. Nodes of 0.8.0 would refuse a standing that told it."""
 
     of_runs: dict[RunNumber, Annotated[str, Field(max_length=32)]] = Field(default_factory=dict)
 

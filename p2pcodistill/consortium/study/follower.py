@@ -202,7 +202,7 @@ class Follower:
         self._sign(STANDING, self.site, standing, self._identity)
 
     def tell_cause(self, number: int, cause: str) -> None:
-        """Say why the site is about to mark a run with `error`."""
+        """Say why a run is in doubt, or why the site is about to mark it with `error`."""
         causes = self.held.causes.get(self.site, {}) | {number: cause}
         self._sign(CAUSES, self.site, Causes(of_runs=causes), self._identity)
 

@@ -43,6 +43,8 @@ class StudyRun:
     """Those of them that have not tested it so far, and why."""
     training: tuple[str, ...] = ()
     """The members whose last word is that they train it."""
+    doubts: Mapping[str, str] = field(default_factory=dict)
+    """The members whose scripts may have known another run, and why."""
 
     @property
     def trainers(self) -> tuple[str, ...]:
@@ -102,6 +104,7 @@ def read_study(folder: Path) -> Study:
                 cards=read_cards(cards_in(folder / name)),
                 testers=tuple(site for site in entry.members if site in board.testers),
                 untested=board.untested(number),
+                doubts=board.doubts(number),
                 training=tuple(site for site, stage in board.stages(number).items() if stage == "begun"),
             )
         )

@@ -10,13 +10,14 @@ import time
 from pathlib import Path
 
 import pytest
+import safetensors.torch
 import torch
 
 from p2pcodistill.assembly.config import GroupConfig, NodeConfig
 from p2pcodistill.assembly.config.study import StudyConfig
 from p2pcodistill.assembly.mirror import folders
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.journal import Journal
-from p2pcodistill.cli.consortium.study_run import config_of_run, in_mirror, require_separate, tell_doubts
+from p2pcodistill.cli.consortium.study_run import config_of_run, doubts_in, in_mirror, require_separate
 from p2pcodistill.consortium.study.documents import Entry
 from p2pcodistill.errors import ConfigError, SeparationError
 
@@ -85,7 +86,6 @@ def play(run, number, code, meanwhile=lambda: None, **group):
         log("group-exited")
     require_separate(folder)
     assert not done.returncode, done.stderr
-    tell_doubts(folder)
     return done.stdout.strip()
 
 
@@ -203,6 +203,7 @@ def test_what_the_user_installs_or_commits_during_a_run_is_not_its_output(run, m
     (file := Path(name).absolute()).parent.mkdir(parents=True)
     play(run, 1, "os.system('true')", meanwhile=lambda: file.write_text("new"))
     assert play(run, 2, f"print(open({name!r}).read())") == "new"
+    assert not [*doubts_in(run(2)[0])]
 
 
 def test_the_code_that_transformers_has_cached_serves_all_runs(run, tmp_path):
@@ -246,10 +247,21 @@ def test_a_trial_may_serve_as_a_pretrained_model_but_is_not_resumed(run):
 
 
 @pytest.mark.slow
-def test_saving_over_the_loaded_weights_is_warned_of(run, capsys):
-    torch.save({}, "last.pt")
-    play(run, 1, "import torch; torch.save(torch.load('last.pt'), 'last.pt')")
-    assert "from a trial" in "".join(capsys.readouterr())
+@pytest.mark.parametrize(
+    ("code", "causes"),
+    [
+        ("torch.save(torch.load(f='epoch-9.pt'), 'epoch-10.pt')", ["replaced"]),
+        ("save_file(load_file('last.safetensors'), 'last.safetensors')", ["replaced"]),
+        ("torch.save(torch.load('epoch-9.pt'), 'own.pt'); torch.save(torch.load('own.pt'), 'own.pt')", []),
+        ("torch.save(torch.load('row-1.pt'), 'row-2.pt')", []),
+    ],
+)
+def test_saving_under_the_name_of_the_loaded_weights_casts_doubt(run, code, causes):
+    torch.save({"model": (weights := torch.nn.Linear(1, 1).state_dict())}, "epoch-9.pt")
+    torch.save({"image": torch.ones(1)}, "row-1.pt")
+    safetensors.torch.save_file(weights, "last.safetensors")
+    play(run, 1, f"import torch; from safetensors.torch import *; {code}")
+    assert [*dict(doubts_in(run(1)[0]))] == causes
 
 
 @pytest.mark.slow

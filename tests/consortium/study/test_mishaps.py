@@ -3,6 +3,7 @@
 import contextlib
 
 import pytest
+import torch
 from consortium.study.sites import Sites
 from helpers.patience import LIMIT_S
 
@@ -16,6 +17,8 @@ if p2pcodistill.site().only_tests:
     p2pcodistill.join(model, test=test).finish()
     sys.exit()
 codistiller = p2pcodistill.join(model, num_steps=12, validate=loss_of, test=test)
+if os.path.exists("trial.pt"):
+    torch.save(torch.load("trial.pt"), "trial.pt")
 open("joined", "w").close()
 while not os.path.exists("go"):
     time.sleep(0.1)
@@ -36,6 +39,7 @@ def test_a_run_outlasts_its_testers_and_a_dead_node_comes_back_to_other_members(
     sites = Sites(desks, declared, "{fold}", SCRIPT, tokyo="--cards", lima=tester, oslo=tester)
     (desks.folder("oslo") / "train.py").write_text("import not_installed")
     (desks.folder("perth") / "train.py").touch()
+    torch.save(torch.nn.Linear(1, 1).state_dict(), desks.folder("tokyo") / "trial.pt")
     works = [sites.folder(name) / "trial-001/work/trial" for name in ("berlin", "tokyo")]
 
     def status(words=""):
@@ -45,6 +49,9 @@ def test_a_run_outlasts_its_testers_and_a_dead_node_comes_back_to_other_members(
         sites.submit("fold=0")
         sites.start("berlin", "tokyo", "oslo")
         sites.until(lambda: all((work / "joined").exists() for work in works))
+        sites.until(
+            lambda: "run 1 are in doubt because of tokyo" in status() and "trial.pt" in sites.log("tokyo")
+        )
         sites.until(lambda: "crashing" in sites.runs()[0].untested["oslo"])
         sites.stop("oslo")
         desks.admit(desks.accept("perth", "--script train.py --arguments {fold}"))

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -29,16 +30,18 @@ class Fold:
         self._run = run
         self._names = {Path(path).name for path in run.journal.writers()}
         """Spares most files of a data set the search for their writer."""
-        self._checkpoints: dict[Path, Path] = {}
-        """The originals of what the script has loaded, but not written."""
+        self._last_loaded: Path | None = None
+        """The original of what the script has last loaded, but not written."""
+        self._models: dict[tuple[Path, str], Path] = {}
+        """Those of such files that have a model, by `_series_of` their paths."""
         self._states: list[tuple[object, Path]] = []
-        """A small object of each optimizer's or codistiller's state in these."""
+        """A small object of each optimizer's or codistiller's state in such files."""
 
     def before_read(self, path: Path) -> None:
         """Stop if the journal says that another run has made `path`. Raises OSError."""
         run = self._run
         if path.name == ".metadata" and (file := self._original_of(path)):  # torch.distributed.checkpoint
-            self._checkpoints[path] = file.parent
+            self._last_loaded = file.parent
         if not (path.name in self._names or path.is_symlink()) or not (file := self._original_of(path)):
             return
         if run.is_shared(file) or file.suffix == ".lock" or is_log(file) or callers.is_caching():
@@ -70,28 +73,25 @@ class Fold:
 
     def before_replacing(self, path: Path) -> None:
         """Weights alone do not tell whether they are pretrained or from a trial. To save over them hints at a trial."""
-        if file := self._checkpoints.get(path):
+        if file := self._models.get(_series_of(path)):
             (self._run.folder / REPLACED_FILE).write_bytes(bytes(file))
 
     def after_load(self, path: Path, loaded: object) -> None:
-        """`torch.load` has read `path`. A pretrained model may come with states, so only their use counts."""
+        """`torch.load` or safetensors has read `path`. A pretrained model may come with states, so only their use counts."""
         with contextlib.suppress(OSError):
             if file := self._original_of(path):
-                self._checkpoints[path] = file
-                self._find_states(loaded, file, _MAX_DEPTH)
-
-    def _find_states(self, part: object, file: Path, depth: int) -> None:
-        if isinstance(part, dict) and (mark := _mark_of(part)) is not None:
-            self._states.append((mark, file))
-        elif depth and isinstance(part, dict | list | tuple) and len(part) <= _MAX_ENTRIES:
-            for each in part.values() if isinstance(part, dict) else part:
-                self._find_states(each, file, depth - 1)
+                self._last_loaded = file
+                for part in _parts_of(loaded, _MAX_DEPTH):
+                    if isinstance(part, dict) and (mark := _mark_of(part)) is not None:
+                        self._states.append((mark, file))
+                    elif _is_model(part):
+                        self._models[_series_of(path)] = file
 
     def before_resuming(self, state: Mapping[str, Any], is_of_other_run: bool = False) -> None:
         """An optimizer or the codistiller is about to load `state`."""
         files = [file for mark, file in self._states if mark is _mark_of(state)]
         if files or is_of_other_run:
-            file = next(reversed([*self._checkpoints.values(), *files]), "a checkpoint")
+            file = files[-1] if files else self._last_loaded or "a checkpoint"
             self.stop(
                 "resumed",
                 f"the script resumes from {file}, which this run has not written, and which may know its test rows: move "
@@ -118,6 +118,25 @@ class Fold:
             os.write(2, os.fsencode(f"p2pcodistill: {words}\n"))
         finally:
             os._exit(2)
+
+
+def _parts_of(loaded: object, depth: int) -> Iterator[object]:
+    yield loaded
+    if depth and isinstance(loaded, dict | list | tuple) and len(loaded) <= _MAX_ENTRIES:
+        for each in loaded.values() if isinstance(loaded, dict) else loaded:
+            yield from _parts_of(each, depth - 1)
+
+
+def _is_model(part: object) -> bool:
+    """Whether this is a module or its `state_dict`, and no cached data."""
+    if isinstance(part, dict):
+        return any(str(name).rpartition(".")[2].startswith("weight") for name in part)
+    return hasattr(type(part), "state_dict")
+
+
+def _series_of(path: Path) -> tuple[Path, str]:
+    """A script that has resumed from `epoch-7.pt` saves `epoch-8.pt`."""
+    return path.parent, re.sub(r"\d+", "0", path.name)
 
 
 def _mark_of(state: Mapping[str, Any]) -> object:

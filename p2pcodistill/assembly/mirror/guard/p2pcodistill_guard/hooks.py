@@ -48,6 +48,7 @@ class Guard:
         if self._fold is not None:
             self._wrappers += [
                 ("torch.serialization", "load", self._load),
+                ("safetensors.torch", "load_file", self._load),
                 ("torch.optim.optimizer", "Optimizer.load_state_dict", self._resume),
             ]
 
@@ -125,9 +126,12 @@ class Guard:
         self._audit("open", (next(iter(given or options.values()), None), "r", os.O_RDONLY))
         return read(*given, **options)
 
-    def _load(self, load: Callable[..., Any], /, f: Any, *given: Any, **options: Any) -> Any:
-        loaded = load(f, *given, **options)
-        if self._fold and (path := _path_of(f) or _path_of(getattr(f, "name", None))):
+    def _load(self, load: Callable[..., Any], /, *given: Any, **options: Any) -> Any:
+        loaded, file = (
+            load(*given, **options),
+            given[0] if given else options.get("f", options.get("filename")),
+        )
+        if self._fold and (path := _path_of(file) or _path_of(getattr(file, "name", None))):
             self._fold.after_load(path, loaded)
         return loaded
 
