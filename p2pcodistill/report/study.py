@@ -112,8 +112,8 @@ def _runs(numbers: Sequence[int]) -> str:
 
 
 def _group_in_words(group: Replicates) -> str:
-    numbers = [str(result.run.number) for result in group.complete]
-    runs = f"{'mean of runs' if numbers[1:] else 'run'} {', '.join(numbers)}{_without(group)}"
+    numbers = [result.run.number for result in group.complete]
+    runs = f"{'mean of ' if numbers[1:] else ''}{_runs(numbers)}{_without(group)}"
     values = ", ".join(f"{name}={value}" for name, value in group.values.items())
     return escaped(f"{runs} ({values})" if values else runs)
 

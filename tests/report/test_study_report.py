@@ -246,6 +246,11 @@ def test_the_picture_has_each_fold_and_their_mean() -> None:
     assert [mean.get_segments()[0][0, 1] for mean in berlin.collections] == pytest.approx([0.8, 0.7, 0.6])
 
 
+def test_a_heat_map_of_many_folds_has_a_short_title(tmp_path: Path) -> None:
+    report_study(results(*(run(number, number, 1) for number in range(1, 10))), tmp_path, io.StringIO())
+    assert "mean of runs 1 to 9 (rate=0.1)" in (tmp_path / "pictures/cross-site-1-auc.svg").read_text("utf-8")
+
+
 def test_the_page_begins_with_one_picture_and_one_table(tmp_path: Path) -> None:
     metric = "../<b>$精度&"
     empty = run(3, 2, 1, cards={"lima": scored("void", own=math.nan)})
