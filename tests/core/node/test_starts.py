@@ -125,6 +125,12 @@ def test_after_a_burn_in_the_start_is_only_offered_if_the_file_presumes_a_common
     assert fetched(**keys) > 0.8
 
 
+@pytest.mark.parametrize("keys", [{"averaging_share": "auto", "wait_s": 600.0}, {"averaging_share": 0.5}])
+def test_a_site_that_starts_from_a_teacher_keeps_its_own_initial_weights_to_itself(keys: Any) -> None:
+    assert CodistillationConfig(**keys).shares_start
+    assert not CodistillationConfig(**keys, start="teacher").shares_start
+
+
 @pytest.mark.parametrize("kind", ["join", "replace"])
 def test_and_for_a_latecomer_or_a_site_that_has_lost_its_folder(fetched: Any, kind: str) -> None:
     assert fetched(faults=[{"kind": kind, "sites": ("b",), "at_s": 4.0}]) < 0.2
