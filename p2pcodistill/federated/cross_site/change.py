@@ -31,8 +31,9 @@ from p2pcodistill.errors import MalformedError, RefusedError
 from p2pcodistill.federated.results import weights
 from p2pcodistill.federated.results.weights import Header
 
-_STEPS_PER_RMS = 64
-"""At least. So no weight is rounded by more than 1/128 of the change (rms) of its tensor."""
+_STEPS_PER_RMS = 16
+"""At least. So no weight is rounded by more than 1/32 of the change (rms) of its tensor, and the error (rms) is half of
+what an averaged checkpoint may have."""
 _MAX_MOVED_SHARE = 0.25
 """A tensor that has moved by more of its size is not rounded."""
 _MAX_SIZE_SHARE = 0.4

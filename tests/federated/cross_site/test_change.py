@@ -15,6 +15,9 @@ from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.federated.cross_site.change import rebuild, save_with_change
+from p2pcodistill.federated.cross_site.folder import Guess, Offer, read_note
+from p2pcodistill.federated.cross_site.standing import Standing
+from p2pcodistill.federated.global_model.checkpoints.store import digest_of_file
 from p2pcodistill.federated.results.weights import Header
 
 STORED = Path(__file__).parent / "stored/weights.change"
@@ -47,7 +50,7 @@ def test_the_same_start_gives_the_same_file_within_the_stated_rounding(tmp_path,
     rebuild(tmp_path / "change", StartFrame(frame_of(start)), tmp_path / "guess")
     assert (tmp_path / "guess").read_bytes() == (tmp_path / "sent").read_bytes()
     sent = load_file(tmp_path / "sent")
-    torch.testing.assert_close(sent, kept, atol=0.0105 / 128, rtol=torch.finfo(dtype).eps)
+    torch.testing.assert_close(sent, kept, atol=0.0105 / 32, rtol=torch.finfo(dtype).eps)
     assert all(torch.equal(sent[name], kept[name]) for name in ("frozen", "bias", "count"))
 
 
@@ -67,6 +70,13 @@ def test_weights_that_have_moved_far_are_sent_as_they_are(tmp_path):
 def test_a_stored_change_is_read(tmp_path):
     rebuild(STORED, StartFrame(frame_of(STORED_START)), tmp_path / "guess")
     torch.testing.assert_close(load_file(tmp_path / "guess"), STORED_KEPT, rtol=0, atol=0)
+
+
+def test_the_stored_notes_about_a_change_are_read():
+    offered = read_note(STORED.with_name("change-offer.json"), Offer)
+    stated = Standing.decode(STORED.with_name("change-standing.json").read_bytes())
+    assert offered.change == stated.change and stated.changes == (digest_of_file(STORED),)
+    assert read_note(STORED.with_name("change-guess.json"), Guess).pieces == (0, 2)
 
 
 @given(

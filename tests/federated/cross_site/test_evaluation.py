@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import itertools
 import math
 import re
 import shutil
@@ -30,6 +31,7 @@ from p2pcodistill.federated.cross_site.folder import (
     CrossSiteFolder,
     CrossSiteSpec,
     KeptFile,
+    Offer,
     read_note,
     write_note,
 )
@@ -414,6 +416,47 @@ def test_a_script_without_a_node_gets_its_figures_once():
     codistiller.finish()
     (own,) = codistiller.tested
     assert (own.kind, own.num_rows, own.figures["mode"]) == ("own", 3, 0) and math.isnan(own.figures["auc"])
+
+
+class StartingExchange(ScriptedExchange):
+    start_path = None
+
+    def hold_start(self, start):
+        pass
+
+    def begin_with(self, start, run_steps, *, is_awaited):
+        pass
+
+
+def wide_members(root, monkeypatch, **keys):
+    monkeypatch.setitem(globals(), "ScriptedExchange", StartingExchange)
+    monkeypatch.setitem(globals(), "AVERAGING", AVERAGING.model_copy(update=keys))
+    model = network(width=256).insert(2, nn.Linear(256, 256))
+    members = [Member(root, name, copy.deepcopy(model), members="ab") for name in "ab"]
+    for member in members:
+        member.train(rate=1e-3).codistiller.finish()
+    return {member: read_note(member.folder.offer, Offer) for member in members}
+
+
+def test_changes_alone_give_one_consensus_and_the_cells_of_the_saved_files(tmp_path, monkeypatch):
+    offers = wide_members(tmp_path, monkeypatch, averaging_share=0.5)
+    hashes = {member.name: offer.hash for member, offer in offers.items()}
+    for member, other in itertools.permutations(offers):
+        change = offers[other].change
+        shutil.copy(other.folder.file_of(other.name, change.hash, "change"), member.folder.members)
+        changes = {other.name: (hashes[other.name], change.hash)}
+        write_note(member.folder.arrivals, Arrivals(hashes=hashes, awaited=(), changes=changes))
+        for _ in range(3):
+            member.codistiller.poll()
+    a, b = offers
+    assert a.folder.consensus.read_bytes() == b.folder.consensus.read_bytes()
+    assert_same(load_file(a.folder.kept), state_of(a.model))
+    assert b.cells["a"] == pytest.approx(score(a.model.eval())[0]["size"].item(), rel=1e-3)
+
+
+@pytest.mark.parametrize("keys", [{}, {"averaging_share": 0.5, "start": "teacher"}])
+def test_no_change_gives_away_a_start_that_the_file_keeps_at_home(tmp_path, monkeypatch, keys):
+    assert [offer.change for offer in wide_members(tmp_path, monkeypatch, **keys).values()] == [None, None]
 
 
 def test_the_files_of_0_8_0_give_the_same_consensus_and_the_kept_model(tmp_path):
