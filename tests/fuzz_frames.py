@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import functools
+import io
 import json
 import math
 import mmap
@@ -40,6 +41,7 @@ from p2pcodistill.core.checkpoint.codec.decoder import decode_frame, read_codes
 from p2pcodistill.core.checkpoint.codec.entropy import compress_raw, compress_symbols
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.core.checkpoint.manifest import Manifest, Version
+from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
 from p2pcodistill.core.gossip.codec import decode_message, encode_message
 from p2pcodistill.core.gossip.messages import (
     Announce,
@@ -450,6 +452,25 @@ def try_frame(rng: random.Random) -> str:
     return "decoded, unchanged" if frame == seed.frame else "decoded, correct"
 
 
+@functools.cache
+def own_start() -> StartFrame:
+    """Initial weights like the tensors of most seeds."""
+    held = decode_frame(seeds()[0].frame, None, max_bytes=MAX_BYTES)
+    write_start(
+        ((name, each.to(held.dtypes[name])) for name, each in held.tensors.items()), frame := io.BytesIO()
+    )
+    return StartFrame(frame.getvalue())
+
+
+def try_start(rng: random.Random) -> str:
+    """A student sees nothing but the footer of a teacher's initial weights."""
+    own_start().imitate(
+        mutate_frame(rng, rng.choice(seeds()).frame), guess := io.BytesIO(), max_bytes=MAX_BYTES
+    )
+    assert guess.tell() <= MAX_BYTES + 8
+    return "a start, guessed"
+
+
 def mutate_packed(rng: random.Random, packed: bytes) -> bytes:
     """Change the bytes or the fields of a msgpack array."""
     if rng.random() < 0.5:
@@ -484,7 +505,7 @@ def try_message(rng: random.Random) -> str:
 def outcome_of(seed: int, index: int) -> str:
     """The result of one mutation. Raises every error that is not a refusal."""
     rng = random.Random(f"{seed}/{index}")
-    attempt = rng.choices([try_frame, try_manifest, try_message], [90, 5, 5])[0]
+    attempt = rng.choices([try_frame, try_start, try_manifest, try_message], [85, 5, 5, 5])[0]
     try:
         return attempt(rng)
     except RefusedError as error:
@@ -503,7 +524,7 @@ def work(seed: int, first: int, step: int, last: int, state_path: Path) -> None:
     torch.set_num_threads(1)
     for good in seeds():
         decode_frame(good.frame, copy_of(good.base), max_bytes=MAX_BYTES)
-    bombs(), strange_pieces()
+    bombs(), strange_pieces(), own_start()
     pages = int(Path("/proc/self/statm").read_text().split()[0])
     limit = pages * resource.getpagesize() + MAX_ADDRESS_BYTES
     resource.setrlimit(resource.RLIMIT_AS, (limit, limit))

@@ -69,16 +69,24 @@ class StartFrame:
     def tensor(self, name: str) -> Tensor:
         """A new tensor on the host."""
         tensor = decode_tensor(*self._entries[name])
-        if isinstance(
-            self._frame, mmap.mmap
-        ):  # or all that has been read would count as this process's memory
-            self._frame.madvise(mmap.MADV_DONTNEED)
+        self._release()
         return tensor
 
     def part(self, names: Iterable[str]) -> bytes:
-        """A frame of some tensors, for the rank that owns them."""
-        write_start(((name, self.tensor(name)) for name in names), frame := io.BytesIO())
+        """A frame of some tensors, for the rank that owns them. Its pieces are only copied, so it has no checksum."""
+        writer = FrameWriter(frame := io.BytesIO())
+        for entry, pieces in map(self._entries.__getitem__, names):
+            for piece in pieces:
+                writer.add_piece(bytes(piece))
+            writer.end_tensor(entry.name, entry.dtype, entry.wire_dtype, entry.shape, entry.encoding)
+        writer.finish(0, None, 0, {})
+        self._release()
         return frame.getvalue()
+
+    def _release(self) -> None:
+        """Otherwise, all that has been read would count as this process's memory."""
+        if isinstance(self._frame, mmap.mmap):
+            self._frame.madvise(mmap.MADV_DONTNEED)
 
     def before(self, name: str, tensor: Tensor) -> Tensor:
         """What this `tensor` of a snapshot was at step 0. Releases up to 0.8.0 load that step like any other."""

@@ -78,15 +78,12 @@ class KeptStart:
 
     def settle(self, *, is_resumed: bool = False) -> None:
         """The script has loaded what it begins with, so the node need not wait any longer with the teachers' starts."""
-        with contextlib.suppress(OSError, ValueError, RefusedError):
-            if self._path is not None and (not is_resumed or self._is_start(self.frame)):
-                self._path.with_suffix(".new").replace(self._path)
-            elif (
-                self._path is not None
-                and self._is_start(earlier := _open(self._path))
-                and earlier.is_intact()
-            ):
-                self.frame = earlier
+        if self._path is not None:
+            with contextlib.suppress(OSError, ValueError, RefusedError):
+                if not is_resumed or self._is_start(self.frame):
+                    self._path.with_suffix(".new").replace(self._path)
+                elif self._is_start(earlier := _open(self._path)) and earlier.is_intact():
+                    self.frame = earlier
         self.close(has_finished=False)
         if self._exchange is not None:
             self._exchange.hold_start(self.frame)

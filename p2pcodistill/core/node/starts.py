@@ -65,14 +65,9 @@ class Starts:
 
     async def take(self, ready: ReferenceReady, source: Path | bytes) -> None:
         """Store what matches of the ranks' guess, and let its download go on."""
-        self._unanswered_s = None
+        self._unanswered_s, answered = None, (ready.origin, ready.incarnation, ready.step)
         for frame_id, held in self._held.items():
-            manifest = held.signed.manifest
-            if held.wanted and (manifest.origin, *manifest.version) == (
-                ready.origin,
-                ready.incarnation,
-                ready.step,
-            ):
+            if held.wanted and (held.wanted.origin, *held.signed.version) == answered:
                 del self._held[frame_id]
                 stored = await self._world.aside(store_matching, self._world.store, held.signed, source)
                 await self._feed(FetchBegun(frame_id, stored))

@@ -14,5 +14,6 @@ def test_mutated_frames_are_refused_or_decoded_correctly(capfd: pytest.CaptureFi
         "ChecksumError",
         "NonFiniteError",
         "decoded, correct",
+        "a start, guessed",
     ):
         assert outcome in told.out, "a fuzzer that never gets that far tests little"

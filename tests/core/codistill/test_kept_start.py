@@ -31,6 +31,7 @@ from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import RefusedError
 
 MAX_BYTES = 1 << 20
+STORED = Path(__file__).parent / "stored"
 
 
 @dataclass
@@ -111,6 +112,18 @@ def test_a_guess_is_right_in_any_precision(moved: float, dtype: torch.dtype) -> 
     own, body, footer = _keyframe(moved, dtype)
     own.imitate(footer, guess := io.BytesIO(), max_bytes=MAX_BYTES)
     assert guess.getvalue()[:-200] == body[:-200], "all but what the origin tells of itself"
+
+
+def test_stored_initial_weights_give_the_stored_keyframe() -> None:
+    own, keyframe = (
+        StartFrame((STORED / "initial-weights.frame").read_bytes()),
+        (STORED / "start.frame").read_bytes(),
+    )
+    assert own.is_intact() and torch.equal(own.tensor("weight"), torch.arange(6.0).view(2, 3) / 7)
+    size = start_footer_bytes_of((STORED / "start.codec").read_text())
+    own.imitate(keyframe[-size:], guess := io.BytesIO(), max_bytes=MAX_BYTES)
+    decoded = decode_frame(guess.getvalue() + keyframe[-size:], None, max_bytes=MAX_BYTES)
+    assert decoded.step == 0 and torch.equal(decoded.tensors["weight"], own.tensor("weight").half())
 
 
 def test_older_releases_cannot_take_the_start_for_the_last_weights() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -18,6 +19,7 @@ from torch import nn
 from benchmarks.large_models.teacher_fragments import EchoExchange, take_echo
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
+from p2pcodistill.core.codistill import kept_start
 from p2pcodistill.core.distributed.shards import cut_like, full_tensor, to_local
 from p2pcodistill.core.series.teachers import SeriesReader, SpreadTeacher
 from p2pcodistill.core.teachers.part import ModelPart
@@ -30,7 +32,9 @@ CASES: dict[str, dict[str, Any]] = {
     "shards": {"teacher_precision": "float16"},
     "average": {"published_average_decay": 0.5, "teacher_precision": "int8"},
     "indices": {},
-    "alone-at-the-end": {},
+    "start": {},
+    "shards-start": {},
+    "alone-at-the-end": {},  # the other ranks end with it
 }
 BELOW_THE_CUT = {"below-in-fp16": "fp16", "below-in-fp32": "fp32", "shards-below-in-fp32": "fp32"}
 """The keyframes of cases in which the model has nearly enough weights to be cut in any precision."""
@@ -72,11 +76,15 @@ def run_case(case: str, folder: Path, rank: int = 0, *, is_sharded: bool = False
     prepare = exchange.prepare
     exchange.prepare = lambda offer: references.append(prepare(offer)) or references[-1]
     config = CodistillationConfig(burn_in_steps=0, exchange_interval_steps=1, **CASES.get(case, {}))
-    codistiller = Codistiller(model, config, exchange=exchange, teachers=[{"echo": 1.0}])
-    for step in range(NUM_STEPS):
-        walk(model, step)
-        codistiller.step()
-        take_echo(codistiller, exchange)
+    with (
+        mock.patch.object(kept_start, "MIN_WEIGHTS", 0),
+        mock.patch.object(CodistillationConfig, "shares_start", case.endswith("start")),
+    ):
+        codistiller = Codistiller(model, config, exchange=exchange, teachers=[{"echo": 1.0}])
+        for step in range(NUM_STEPS):
+            walk(model, step)
+            codistiller.step()
+            take_echo(codistiller, exchange)
     with codistiller.context.teachers.opened("echo") as tensors:
         seen: dict[str, Any] = {"teacher": {name: tensor.clone() for name, tensor in tensors.items()}}
     if is_sharded:
@@ -130,7 +138,7 @@ def seen_by_ranks(folder: Path, case: str) -> list[dict[str, Any]]:
     return [torch.load(folder / f"{case}-{rank}.pt") for rank in range(NUM_RANKS)]
 
 
-@pytest.mark.parametrize("case", ["replicas", "shards", "average"])
+@pytest.mark.parametrize("case", ["replicas", "shards", "average", "start", "shards-start"])
 def test_the_number_of_ranks_changes_neither_frames_nor_teacher(
     folder: Path, tmp_path: Path, case: str
 ) -> None:
@@ -143,6 +151,15 @@ def test_the_number_of_ranks_changes_neither_frames_nor_teacher(
     assert not torch.equal(alone["teacher"]["0.weight"].float(), make_model()[0].weight)
     held = [sum(seen["held"].values()) for seen in ranks]
     assert sum(held) == sum(alone["held"].values()) and max(held) < 0.4 * sum(held)
+
+
+@pytest.mark.parametrize("case", ["start", "shards-start"])
+def test_the_owners_begin_their_chains_with_the_initial_weights(folder: Path, case: str) -> None:
+    frames, reader = seen_by_ranks(folder, case)[0]["frames"], SeriesReader(max_bytes=1 << 20)
+    for frame in frames[: len(frames) // (NUM_STEPS + 2)]:
+        reader.apply(frame)
+    for name, weight in make_model().named_parameters():
+        assert torch.equal(reader.reference().tensors[name].half(), weight.half())
 
 
 @pytest.mark.parametrize("case", BELOW_THE_CUT)

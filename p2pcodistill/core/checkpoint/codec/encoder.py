@@ -201,17 +201,8 @@ class FrameEncoder:
         require_finite(first.tensors)
         for name, tensor in first.tensors.items():
             start = before(name, tensor)
-            largest = largest_magnitude(name, start)
-            dtype = self._choose_wire_dtype(first, name, largest)
-            may_round = (
-                first.is_draft and self._config.keyframe != "fp32" and largest <= _LARGEST[torch.float16]
-            )
-            if (
-                may_round
-                and dtype == torch.float32
-                and is_codable(first, name)
-                and _outgrows_draft(start, tensor)
-            ):
+            dtype = self._choose_wire_dtype(first, name, largest_magnitude(name, start))
+            if self._may_draft(first, name, start, dtype) and _outgrows_draft(start, tensor):
                 start = start.half()
             tensors[name] = empty_tensor(tensor.shape, dtype, tensor.device).copy_(start.to(dtype))
         dtypes = {name: tensor.dtype for name, tensor in first.tensors.items()}
@@ -243,7 +234,11 @@ class FrameEncoder:
             for name, source in sources.items()
         }
         coded = self._find_int8(snapshot, tensors, threads)
-        drafted = self._draft(snapshot, tensors)
+        drafted = {
+            name: wire.copy_(sources[name].half())
+            for name, wire in tensors.items()
+            if self._may_draft(snapshot, name, sources[name], wire.dtype)
+        }
         plain = [name for name in tensors if name not in coded and name not in drafted]
         checksums = self._cast(snapshot, tensors, plain, threads)
         dtypes = {name: source.dtype for name, source in sources.items()}
@@ -382,21 +377,12 @@ class FrameEncoder:
             if self._choose_wire_dtype(snapshot, name, check_finite(name, largest)) == torch.float16
         }
 
-    def _draft(self, snapshot: Snapshot, wires: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Fill and return those of a draft's `wires` that are only fp32 for the sake of later frames. They get values of
-        fp16, whose spare bits compress to nothing. Raises NonFiniteError."""
-        if not snapshot.is_draft or self._config.keyframe == "fp32":
-            return {}
-        wide = {
-            name: wire
-            for name, wire in wires.items()
-            if wire.dtype == torch.float32 and is_codable(snapshot, name)
-        }
-        return {
-            name: wire.copy_(snapshot.tensors[name].half())
-            for name, wire in wide.items()
-            if largest_magnitude(name, snapshot.tensors[name]) <= _LARGEST[torch.float16]
-        }
+    def _may_draft(self, snapshot: Snapshot, name: str, values: Tensor, wire_dtype: torch.dtype) -> bool:
+        """Whether this tensor of a draft is only fp32 for the sake of later frames. It may then get its `values` in fp16,
+        whose spare bits compress to nothing. Raises NonFiniteError."""
+        if not snapshot.is_draft or self._config.keyframe == "fp32" or wire_dtype != torch.float32:
+            return False
+        return is_codable(snapshot, name) and largest_magnitude(name, values) <= _LARGEST[torch.float16]
 
     def _cast(
         self, snapshot: Snapshot, wires: dict[str, Tensor], names: list[str], threads: Threads
