@@ -114,6 +114,23 @@ def test_a_guess_is_right_in_any_precision(moved: float, dtype: torch.dtype) -> 
     assert guess.getvalue()[:-200] == body[:-200], "all but what the origin tells of itself"
 
 
+@pytest.mark.parametrize("size", [2, 100])
+def test_a_guess_is_right_if_rounding_would_not_change_the_size(size: int) -> None:
+    torch.manual_seed(0)
+    model = nn.ParameterList([torch.randn(size, size) / 10 for _ in range(8)]).requires_grad_(False)
+    for weight in model:
+        weight[0, 0] = 1e-6  # too small for float16 to hold all bits
+        weight.copy_(weight.bfloat16())
+    write_start(model.state_dict().items(), file := io.BytesIO())
+    own, start = StartFrame(file.getvalue()), Start(take_snapshot(model, 0))
+    for weight in model:
+        weight += 1e-5
+    first = replace(start.mark(take_snapshot(model, 1)), is_draft=True)
+    FrameEncoder(FramesConfig()).encode_start(first, 0, own.before, keyframe := io.BytesIO())
+    own.imitate(keyframe.getvalue(), guess := io.BytesIO(), max_bytes=MAX_BYTES)
+    assert guess.getvalue()[:-200] == keyframe.getvalue()[: guess.tell() - 200]
+
+
 def test_stored_initial_weights_give_the_stored_keyframe() -> None:
     own, keyframe = (
         StartFrame((STORED / "initial-weights.frame").read_bytes()),

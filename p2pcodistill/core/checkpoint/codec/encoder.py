@@ -202,7 +202,7 @@ class FrameEncoder:
         for name, tensor in first.tensors.items():
             start = before(name, tensor)
             dtype = self._choose_wire_dtype(first, name, largest_magnitude(name, start))
-            if self._may_draft(first, name, start, dtype) and _outgrows_draft(start, tensor):
+            if self._may_draft(first, name, start, dtype) and _gains_by_draft(start, tensor):
                 start = start.half()
             tensors[name] = empty_tensor(tensor.shape, dtype, tensor.device).copy_(start.to(dtype))
         dtypes = {name: tensor.dtype for name, tensor in first.tensors.items()}
@@ -481,12 +481,14 @@ def _is_too_coarse(snapshot: Snapshot, name: str, dtype: torch.dtype) -> bool:
     return rounding_rms > tolerance
 
 
-def _outgrows_draft(start: Tensor, tensor: Tensor) -> bool:
-    """Whether `_DRAFT_STEPS` updates like the first would move most weights further than a draft rounds them. Otherwise,
-    as with the rare words of an embedding, later frames would carry more rounding than learning."""
+def _gains_by_draft(start: Tensor, tensor: Tensor) -> bool:
+    """Whether a draft rounds most weights, and by less than `_DRAFT_STEPS` updates like the first would move them.
+    Students can only tell a rounded start by its size, which hardly changes for a small tensor, or one that comes from
+    bfloat16. And for the rare words of an embedding, later frames would carry more rounding than learning."""
     places = sample_places(start.numel(), MIN_SAMPLES)
     old, new = (each.view(-1)[places.to(each.device)].cpu() for each in (start, tensor))
-    return bool((_DRAFT_STEPS * (new - old).abs() > DRAFT_ROUNDING * old.abs()).float().mean() > 0.5)
+    gains = (old.half() != old) & (_DRAFT_STEPS * (new - old).abs() > DRAFT_ROUNDING * old.abs())
+    return int(gains.sum()) > MIN_SAMPLES / 2
 
 
 def encode_reference_keyframe(
