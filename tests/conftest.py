@@ -2,6 +2,7 @@
 
 import atexit
 import gc
+import logging
 import os
 import sys
 from collections.abc import Iterator
@@ -121,3 +122,12 @@ def shared_plots(monkeypatch: pytest.MonkeyPatch) -> None:
     from helpers.shared_plots import draw_forest_once  # late: most tests need no matplotlib
 
     monkeypatch.setattr("p2pcodistill.training.regression.forest.draw_forest", draw_forest_once)
+
+
+@pytest.fixture
+def warns_of_nothing(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    """The test fails if a rank in this process warns. Without a node, it may say that it trains alone."""
+    yield
+    ours = (each for each in caplog.get_records("call") if each.name.startswith("p2pcodistill"))
+    told = [each.getMessage() for each in ours if each.levelno >= logging.WARNING]
+    assert [why for why in told if "it trains alone" not in why] == []

@@ -127,6 +127,8 @@ def test_python_examples_run_as_printed(page: Path, code: str, tmp_path: Path) -
         )
         assert run.returncode == 0, run.stderr
         assert ("it trains alone" in run.stderr) == ("p2pcodistill.join(" in code)
+        if page.suffix == ".py":
+            assert [line for line in run.stderr.splitlines() if "it trains alone" not in line] == []
         if {path.name for path in tmp_path.iterdir()} <= {"train.py", "model.pt"}:
             break
 

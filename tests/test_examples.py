@@ -1,4 +1,4 @@
-"""Each example runs as it is, only with fewer steps, learns from a teacher, and ends with a model that can be loaded."""
+"""Each example runs as it is, only with fewer steps, learns from a teacher, warns of nothing, and ends with a model."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ import functools
 import re
 import runpy
 import sys
+import textwrap
 import warnings
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import peft
@@ -17,11 +19,20 @@ from core.codistill.scripted import EACH_STEP
 from torch import nn
 from transformers import AutoModelForSequenceClassification
 
+import p2pcodistill
+from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import GroupExited
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.report.site_result import site_warnings
 from p2pcodistill.simulation.board import MemoryBoard
+from p2pcodistill.simulation.copies import Copies
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 LOADED: dict[str, tuple[str, Callable[[str], object]]] = {
@@ -32,6 +43,12 @@ LOADED: dict[str, tuple[str, Callable[[str], object]]] = {
     "loop": ("loop/model", AutoModelForSequenceClassification.from_pretrained),
 }
 read_docstrings = functools.cache(runpy.run_path(str(EXAMPLES / "docstrings.py"))["read"])
+WAYS: dict[str, dict[str, Any]] = {
+    "codistilled": {},
+    "averaged": {"codistillation": CodistillationConfig(averaging_share="auto")},
+    "global": {"global_model": GlobalModelConfig()},
+}
+pytestmark = pytest.mark.usefixtures("warns_of_nothing")
 
 
 @pytest.mark.parametrize("name", LOADED)
@@ -85,6 +102,55 @@ def test_examples_learn_from_a_teacher_and_end_with_a_model(
     assert losses[0] > 0
     fits = [event.batches for event in events if event.name == "teachers-weighed"]
     assert fits[0].endswith("validation")
+
+
+class Script:
+    """A site that runs an example up to its `finish()`. Virtual time makes one update at a time, so it is a generator."""
+
+    def __init__(self, name: str, folder: Path, site: str, join: Callable[..., Codistiller]) -> None:
+        code = (EXAMPLES / f"{name}.py").read_text().replace("import p2pcodistill\n", "")
+        code = re.sub(r"(?<![\[:])\b1[05]00\b", "300", code)  # its steps, but no slice of its data
+        code = code.replace("codistiller.finish()", "return codistiller.finish()")
+        code = re.sub(r"(?m)^( +)codistiller\.step\(\)", r"\g<0>; yield True", code)
+        package = SimpleNamespace(
+            site=lambda: SimpleNamespace(number=int(site), num_sites=2, seed=0, folder=folder),
+            join=lambda model, optimizer=None, **options: join(model, optimizer=optimizer, **options),
+            Shared=p2pcodistill.Shared,
+            Strategy=p2pcodistill.Strategy,
+        )
+        names: dict[str, Any] = {"__name__": "__main__", "p2pcodistill": package}
+        exec(compile(f"def script():\n{textwrap.indent(code, '    ')}", name, "exec"), names)
+        self._updates = names["script"]()
+        next(self._updates)
+
+    def update(self) -> bool:
+        return next(self._updates, False)
+
+
+@pytest.mark.parametrize(
+    ("name", "way"),
+    [
+        ("minimal", "codistilled"),
+        ("minimal", "averaged"),
+        ("architectures", "averaged"),
+        ("own_heads", "averaged"),
+        ("fedprox", "codistilled"),
+        ("shared_examples", "codistilled"),
+        ("global_model", "global"),
+    ],
+)
+def test_two_sites_end_without_a_warning(name: str, way: str, tmp_path: Path) -> None:
+    states = {site: SiteState() for site in "01"}
+
+    def note(_time_s: float, site: str, event: Event) -> None:
+        states[site].update(to_record(event))
+
+    topology = build_topology("pair", [*states])
+    Copies(topology, functools.partial(Script, name, tmp_path), on_event=note, **WAYS[way]).run()
+    for state in states.values():
+        state.update(to_record(GroupExited(0, None)))  # virtual ranks are no processes
+        assert state.has_finished and state.staleness_steps
+        assert site_warnings(state) == []
 
 
 def test_the_table_that_the_example_on_branches_shows_is_the_one_that_it_prints(

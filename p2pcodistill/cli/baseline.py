@@ -26,14 +26,8 @@ from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.errors import GroupError, RunFolderError, UserError, escaped
 from p2pcodistill.federated.own_model.events import BaselineAdvanced
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.report.model_files import recommendation_lines
 from p2pcodistill.report.script_result import OLD_FILES, pass_on_late_warning, require_result
-from p2pcodistill.report.site_baseline import (
-    baseline_events,
-    baseline_lines,
-    compare_with_baseline,
-    mark_done,
-)
+from p2pcodistill.report.site_baseline import baseline_events, compare_with_baseline, mark_done
 from p2pcodistill.report.terminal.view import make_view
 from p2pcodistill.services.features import FEATURES
 
@@ -73,17 +67,12 @@ class ScriptBaseline:
         return environment({this_site.SIMULATION_VARIABLE: this_site.Simulation().model_dump_json()})
 
     async def conclude(self) -> int:
-        """After the run: train the baseline if it is lacking, and print the verdict. Returns the exit status of a signal
-        that has stopped it, or else 0, since the run has its model in any case."""
-        if not self.was_tried:
-            with lock_folder(self._run.path, "node"), contextlib.closing(EventLog(self._run.events)) as log:
-                if status := await self._measure(log.write):
-                    return status
-        history = SiteHistory.read(self._run.events)
-        if (entry := compare_with_baseline(self._run.path, history)) is not None:
-            named = recommendation_lines(self._run.path, history.state, entry["verdict"])
-            print(*map(escaped, baseline_lines(entry)), *named, sep="\n")
-        return 0
+        """After the run: train the baseline if it is lacking. Returns the exit status of a signal that has stopped it, or
+        else 0, since the run has its model in any case."""
+        if self.was_tried:
+            return 0
+        with lock_folder(self._run.path, "node"), contextlib.closing(EventLog(self._run.events)) as log:
+            return await self._measure(log.write)
 
     async def train_beside_node(self, report: Callable[[Event], None], stop: StopSwitch) -> None:
         """The `Afterwards` of the site's node, which is then still there to put the gain on its card."""

@@ -13,13 +13,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.cli.new_run import advising_new_run
-from p2pcodistill.cli.output import drop_output
 from p2pcodistill.cli.parsing import AVERAGE, Commands, add_set, require_file_first, seconds
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import NodeConfig
-    from p2pcodistill.assembly.state import SiteState
     from p2pcodistill.core.config.strict import Flags
     from p2pcodistill.core.node.workers.supervise import StopSwitch
     from p2pcodistill.core.telemetry.event import Event
@@ -33,7 +31,6 @@ _KEYS_OF_FLAGS: dict[str, tuple[str, ...]] = {
     "cross_site": ("cross_site",),
     "average": ("codistillation", "averaging_share"),
 }
-_UNMEASURED = "Whether this site has gained is unmeasured: repeat the command with --baseline, which only trains it alone."
 _COULD_AVERAGE = (
     "This site learns from its neighbours' predictions alone. Sites with the same architecture often gain more if all "
     "pass --average; codistillation.averaging_share = 0 hides this line."
@@ -175,15 +172,6 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.cli.models.evaluate_together import evaluating, print_evaluation, require_evaluable
         from p2pcodistill.core.node import Node
         from p2pcodistill.core.node.process import RESTARTING
-        from p2pcodistill.core.telemetry.state.ending import (
-            tell_averaging,
-            tell_endings,
-            tell_first_pass,
-            tell_lead,
-            tell_teaching,
-        )
-        from p2pcodistill.report.convergence import convergence_in_words
-        from p2pcodistill.report.model_files import kept_lines
         from p2pcodistill.report.terminal.view import make_view
         from p2pcodistill.services.features import FEATURES
         from p2pcodistill.training.tasks.data_summary import overview_of
@@ -217,7 +205,9 @@ def _node(options: argparse.Namespace) -> int:
                 "The run has finished, so only its baseline is trained. To extend the run, leave out --baseline; a new "
                 f"training needs another {'--run' if config.consortium is None else 'name, which the lead gives'}."
             )
-            return asyncio.run(baseline.conclude())
+            status = asyncio.run(baseline.conclude())
+            _show_result(options, config, base_folder)
+            return status
 
     tells_gain = baseline is not None and config.cards is not None and "gain" in config.cards.fields
     started_in = Path.cwd() if tells_gain else Path()  # the lone run changes the folder while the node runs
@@ -256,49 +246,16 @@ def _node(options: argparse.Namespace) -> int:
                         baseline.follow(node.trust.config)
         if outcome.reason == "finished" and options.evaluate:
             print_evaluation(node.run_folder)
-            if (lacking := node.state.rows_lacking) is None:
-                return 0
-            print(f"p2pcodistill: {escaped(lacking.in_words)}", file=sys.stderr)
-            return ConfigError.exit_status
-        if outcome.reason == "finished":
-            for told in (
-                *tell_teaching(config.name, node.state),
-                *tell_first_pass(config.name, node.state),
-                *tell_averaging(config.name, node.state),
-                *tell_lead(config.name, node.state),
-            ):
-                print(told)
-            if node.state.tested or node.state.consensus:
-                from p2pcodistill.report.federation import result_lines
-
-                print(*result_lines(node.run_folder, node.state), sep="\n")
-            for told in () if config.uses_task else kept_lines(node.run_folder, node.state):
-                print(told)
-            for told in tell_endings(config.name, node.state):
-                print(f"p2pcodistill: {told}", file=sys.stderr)
-            if (judged := node.state.convergence) is not None:
-                told = convergence_in_words(judged, str(options.file or "FILE"))
+            lacking = node.state.rows_lacking
+            for told in (*node.state.warnings, *([lacking.in_words] if lacking else ())):
                 print(f"p2pcodistill: {escaped(told)}", file=sys.stderr)
-            if node.state.steps_judged is not None:
-                print(f"p2pcodistill: {node.state.steps_judged.in_words}", file=sys.stderr)
-            if options.describe:
-                print_table_one(node.run_folder)
+            return 0 if lacking is None else ConfigError.exit_status
+        if outcome.reason == "finished" and options.describe:
+            print_table_one(node.run_folder)
         status = outcome.exit_status
-        # A node that was stopped while it stayed has its verdict all the same.
-        if baseline is not None and (baseline.was_tried or not status):
-            status = await baseline.conclude() or status
-        elif not status and _could_compare(config, node.state):
-            print(_UNMEASURED)
-        folder, here = node.run_folder, Path.cwd()
-        folder = folder.relative_to(here) if folder.is_relative_to(here) else folder
-        hint = (
-            "" if config.only_relays else f" (for a report: p2pcodistill report {shlex.quote(str(folder))})"
-        )
-        told = f"run folder: {folder}{hint}"
-        try:
-            print(told, flush=True)
-        except OSError:  # nobody reads the output any more, which must not change the exit status
-            drop_output()
+        if baseline is not None and not status:
+            status = await baseline.conclude()
+        _show_result(options, config, started_in / base_folder)
         return status
 
     with (
@@ -307,6 +264,13 @@ def _node(options: argparse.Namespace) -> int:
         baseline.comparing() if baseline else contextlib.nullcontext(),
     ):
         return asyncio.run(run())
+
+
+def _show_result(options: argparse.Namespace, config: NodeConfig, base_folder: Path) -> None:
+    from p2pcodistill.assembly.config import run_folder_of
+    from p2pcodistill.cli.node_result import show_result
+
+    show_result(config, run_folder_of(config, base_folder), options.file, has_model=not options.describe)
 
 
 @contextlib.contextmanager
@@ -324,12 +288,6 @@ def _importing_quickly() -> Iterator[None]:
         gc.freeze()
         if was_collecting:
             gc.enable()
-
-
-def _could_compare(config: NodeConfig, state: SiteState) -> bool:
-    """Whether a script has trained with others, and `--baseline` would be accepted."""
-    has_script = config.group.program is not None and config.job.listen is None
-    return has_script and bool(config.peers and state.has_finished and state.step) and config.privacy is None
 
 
 def _write_job_key(config: NodeConfig, base_folder: Path, path: Path) -> int:

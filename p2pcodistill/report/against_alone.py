@@ -164,14 +164,15 @@ def verdict_lines(entries: Sequence[Mapping[str, Any]], judge: str = "simulation
             if sites := [of["site"] for of in entries if of["arm"] == arm and of["verdict"] == outcome]:
                 told.append(f"{sites_in_words(sites)} {words}")
         where = f" in the arm {arm}" if len(arms) > 1 else ""
-        sentences = [f"By the validation loss{where}, {'; '.join(told)}."] if told else []
-        if any(of["arm"] == arm and _may_be_chance(of) for of in entries):
-            sentences.append(f"With one seed, a change of under {_LARGE_CHANGE_RATIO:.0%} may be chance.")
+        opening = f"In the arm {arm}" if where else "By the validation loss"
+        sentences = [f"{opening}, {'; '.join(told)}."] if told else []
         untold = [of for of in entries if of["arm"] == arm and of["verdict"] == "unknown"]
         for why in dict.fromkeys(of["why"] for of in untold):
             named = sites_in_words([of["site"] for of in untold if of["why"] == why])
             sentences.append(f"The {judge} cannot tell whether {named} gained{where}, because {why}.")
         lines.append(" ".join(sentences))
+    if judge == "node" and any(map(_may_be_chance, entries)):  # a simulation says so below its table
+        lines[-1] += f" With one seed, a change of under {_LARGE_CHANGE_RATIO:.0%} may be chance."
     return lines
 
 

@@ -110,11 +110,9 @@ def _of_teachers(history: SiteHistory, outcome: str) -> Iterator[str]:
         state.learning.num_taught_steps(each) or each.num_averaged or each.adopted_step or each.has_written
         for each in teachers
     )
-    if not teachers or (has_learnt and outcome != "tie"):
+    if not teachers or has_learnt:
         return
-    if not has_learnt and ending_of(state).shortfalls:
+    if ending_of(state).shortfalls:
         yield "nothing was learnt from a neighbour: see the warnings"
-    elif any(each.doubt and each.resting for each in teachers):
-        yield "a neighbour was turned down without a fair trial: train for longer, or pass join a short validate="
     elif outcome != "tie":
         yield f"nothing was learnt from a neighbour, so the losses differ by chance: seed all generators with {_SEED}"

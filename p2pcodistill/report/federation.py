@@ -68,14 +68,6 @@ def overview_lines(overview: Overview) -> Iterator[str]:
         yield f"Shares of the weight in the global model: {', '.join(shares)}."
 
 
-def result_lines(folder: Path, state: SiteState) -> Iterator[str]:
-    """What a node says at its end of the tested models and the consensus model."""
-    overview = read_overview(folder, state)
-    if (table := overview.model_table) is not None:
-        yield from (*table.lines(), "")
-    yield from overview.table_notes
-
-
 def show_federation(folder: Path, *, as_json: bool, stream: TextIO) -> int:
     """Print how all members are doing, as the site of this run folder knows; returns the exit status."""
     if not (folder / EVENTS_FILE).is_file():

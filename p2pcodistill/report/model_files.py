@@ -7,40 +7,45 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from p2pcodistill.assembly.state import SiteState, read_state
-from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE
-from p2pcodistill.errors import escaped
+from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, RunPaths
 
 
-def kept_lines(folder: Path, state: SiteState) -> Iterator[str]:
-    """Of the site with this run `folder`."""
-    if state.kept_model is not None:
-        path = Path(state.kept_model.path)
-        yield from _named("The kept model is in", path, path.parent, "kept")
-        if state.kept_model.has_changed:
-            yield "p2pcodistill: finish() changed the weights; any file saved before lacks that."
-    if state.consensus is not None:
-        yield from _named("The consensus model is in", Path(state.consensus.path), folder, "consensus")
-
-
-def recommendation_lines(folder: Path, state: SiteState, verdict: str) -> Iterator[str]:
-    """Which of the run's model and that of its baseline to use."""
-    lone = read_state(folder / BASELINE_FOLDER / EVENTS_FILE).kept_model
-    has_lost = verdict.endswith(("worse", "diverged"))
-    if verdict.endswith("better"):
-        where = f": {_short(Path(state.kept_model.path))}" if state.kept_model else "."
-        yield escaped(f"Use the run's model, which validated better{where}")
-    if lone is not None:
-        words = "Use the lone model, which validated better:" if has_lost else "The lone model is in"
-        yield from _named(words, Path(lone.path), folder, "alone")
+def model_lines(folder: Path, state: SiteState, verdict: str | None) -> Iterator[str]:
+    """Of a script's site with this run `folder`. With the `verdict` of a baseline, the model to use comes first."""
+    lone = read_state(folder / BASELINE_FOLDER / EVENTS_FILE).kept_model if verdict else None
+    has_lost = verdict is not None and verdict.endswith(("worse", "diverged"))
+    has_gained = verdict is not None and verdict.endswith("better")
+    if has_lost and lone is not None:
+        yield from file_lines("Use the lone model:", Path(lone.path), folder, "alone")
     elif has_lost:
-        where = escaped(_short(folder / BASELINE_FOLDER))
-        yield f"Use the lone model, which validated better. What the lone script has saved is below {where}"
+        yield f"Use the lone model. What the lone script has saved is below {_short(folder / BASELINE_FOLDER)}"
+    if (kept := state.kept_model) is not None:
+        words = "Use the run's model:" if has_gained else "The run's model is in"
+        yield from file_lines(words, Path(kept.path), Path(kept.path).parent)
+        if kept.has_changed:
+            yield "finish() changed the weights, so any file that the script saved before differs."
+    elif has_gained:
+        yield "Use the run's model."
+    if lone is not None and not (has_lost or has_gained):
+        yield from file_lines("The lone model is in", Path(lone.path), folder, "alone")
+    if state.consensus is not None:
+        yield from file_lines("The consensus model is in", Path(state.consensus.path), folder, "consensus")
 
 
-def _named(words: str, file: Path, folder: Path, which: str) -> Iterator[str]:
+def task_model_lines(folder: Path, state: SiteState) -> list[str]:
+    """Of a built-in task: the model that the site's comparison recommends, or else that of the run."""
+    compared, saved = state.scores.compared, RunPaths(folder).model
+    files = [folder / compared.place] if compared and compared.place else [saved.with_suffix(""), saved]
+    if (file := next(filter(Path.exists, files), None)) is None:
+        return []
+    words = "That model is in" if compared and compared.place else "The model is in"
+    return [f"{words} {_short(file)}", f"  p2pcodistill.load_model({_short(file)!r})"]
+
+
+def file_lines(words: str, file: Path, folder: Path, which: str = "kept") -> list[str]:
+    """`words` and the `file`, and how `load_weights` finds it from the run `folder`."""
     more = "" if which == "kept" else f", {which!r}"
-    yield escaped(f"{words} {_short(file)}")
-    yield f"  p2pcodistill.load_weights(model, {_short(folder)!r}{more})"
+    return [f"{words} {_short(file)}", f"  p2pcodistill.load_weights(model, {_short(folder)!r}{more})"]
 
 
 def _short(path: Path) -> str:

@@ -8,18 +8,12 @@ from typing import Any
 
 from rich.filesize import decimal
 
-from p2pcodistill.core.telemetry.state.ending import (
-    averaging_in_words,
-    tell_endings,
-    tell_lead,
-    tell_teaching,
-)
+from p2pcodistill.core.telemetry.state.ending import cautions_of, tell_endings
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.report.arms import KINDS, ArmResult
 from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.figure_words import reasons_in_words
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.report.terminal.averaging import final_mean_in_words
 
 
 def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
@@ -34,9 +28,9 @@ def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
             if not summary["is_compared"] and history.state.regression is None:  # whose headline has them
                 found += [f"{site}: {fact}." for fact in history.state.facts]
             name = f"{site} ({arm.name}{of_seed(arm.seed, summary)})" if summary["is_compared"] else site
-            found += [f"{told}." for tell in (tell_endings, tell_lead) for told in tell(name, history.state)]
-            if "against_alone" not in summary or arm.seed != arms[0].seed:  # else `simulate` tells it
-                found += [f"{told}." for told in tell_teaching(name, history.state)]
+            found += [f"{told}." for told in tell_endings(name, history.state)]
+            if "against_alone" not in summary:  # else they are among the warnings of `simulate`
+                found += [f"{name}: {told}." for told in cautions_of(history.state)]
             found += [f"{name} {told}" for told in _on_training(history, summary["num_steps"])]
             found += [f"{name} {told}" for told in _on_exchange(history)]
     found += convergence_of_arms(arms, is_simulated=summary["is_compared"])
@@ -86,11 +80,6 @@ def _on_exchange(history: SiteHistory) -> Iterator[str]:
         yield f"could not connect to {whom}{teacher}: {relay} relayed its {what}."
     for origin, num_bytes in history.num_bytes_relayed.items():
         yield f"fetched {decimal(num_bytes)} of {what} of {origin} only to relay them to others."
-    for teacher, known in history.state.learning.teachers.items():
-        if told := averaging_in_words(teacher, known):
-            yield f"{told}."
-    if history.state.final_mean is not None:
-        yield f"{final_mean_in_words(history.state.final_mean)}."
     for teacher, gated in history.last_gatings.items():
         count = history.num_gatings[teacher]
         how_often = f" {count} times, the last time" if count > 1 else ""

@@ -7,16 +7,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TextIO
 
-from rich.console import Console, RenderableType
-from rich.text import Text
+from rich.console import RenderableType
 
-from p2pcodistill.errors import escaped
 from p2pcodistill.report.summary import Summary
+from p2pcodistill.report.terminal.last_screen import LastScreen
 
 SUMMARY_FILE = "summary.json"
 REPORT_FILE = "report.html"
 RESULT_FILE = "result.md"
-_MIN_PIPED_WIDTH = 100
 
 
 def write_summary(summary: Summary, folder: Path) -> None:
@@ -32,19 +30,8 @@ def tell(
     folder: Path,
     stream: TextIO,
     *,
-    story: Sequence[str] = (),
+    warnings: Sequence[str] = (),
 ) -> None:
-    """Print the lines of the story, the tables, the notes, and the paths of the files.
-
-    On a terminal, lines and notes are wrapped to fit; in pipes and files, each has one line.
-    """
-    console = Console(file=stream)
-    if not console.is_terminal:
-        console.width = max(console.width, _MIN_PIPED_WIDTH)
-    for line in ("", *story, "") if story else ():
-        console.print(Text(escaped(line)), soft_wrap=not console.is_terminal)
-    console.print(*tables)
-    for note in notes:
-        console.print(Text(escaped(note)), soft_wrap=not console.is_terminal)
-    # Not through the console, which would wrap the paths.
-    print(f"summary: {folder / SUMMARY_FILE}\nreport:  {folder / REPORT_FILE}", file=stream)
+    """Print the last screen of a command that has written a report into `folder`."""
+    paths = [f"summary: {folder / SUMMARY_FILE}", f"report:  {folder / REPORT_FILE}"]
+    LastScreen(tables, notes, warnings, paths).show(stream)

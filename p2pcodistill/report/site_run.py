@@ -12,19 +12,12 @@ from p2pcodistill.assembly.script import unread_by_scripts
 from p2pcodistill.consortium.cards.overview import idle_teachers
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.runfolder import CONFIG_FILE, EVENTS_FILE, PREDICTIONS_FILE
-from p2pcodistill.core.telemetry.state.ending import (
-    tell_averaging,
-    tell_endings,
-    tell_first_pass,
-    tell_lead,
-    tell_teaching,
-)
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.federation import overview_lines, read_overview
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.report.model_files import kept_lines, recommendation_lines
+from p2pcodistill.report.model_files import model_lines
 from p2pcodistill.report.model_tables import write_tables
 from p2pcodistill.report.notes import step_in_words
 from p2pcodistill.report.outgoing import OUTGOING_FILE, Outgoing
@@ -39,6 +32,7 @@ from p2pcodistill.report.recorded import (
 from p2pcodistill.report.regression import RegressionResults
 from p2pcodistill.report.results import REPORT_FILE, tell, write_summary
 from p2pcodistill.report.site_baseline import baseline_lines, compare_with_baseline, lone_arm
+from p2pcodistill.report.site_result import site_warnings
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.report.table import table
 
@@ -154,10 +148,10 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     overview = replace(read_overview(run.folder, history.state), examples=run.examples)
     regression = RegressionResults.read(run.folder, history.state) if history.state.is_exact else None
     outgoing = Outgoing.read(run.folder / EVENTS_FILE, run.examples)
-    advice = []
-    if (gain := compare_with_baseline(run.folder, history)) is not None:
-        advice = [*recommendation_lines(run.folder, history.state, gain["verdict"])]
-        summary["baseline"] = gain | {"advice": advice[:1]}
+    gain = compare_with_baseline(run.folder, history)
+    files = [*model_lines(run.folder, history.state, gain["verdict"] if gain else None)]
+    if gain is not None:
+        summary["baseline"] = gain | {"advice": files[:1]}
     lone = [lone_arm(run.folder, history.state.site)] if gain and not gain["why"] else []
     write_summary(summary | {"federation": overview.as_json()}, out)
     write_report(
@@ -172,13 +166,6 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
         regression=regression,
         outgoing=outgoing,
     )
-    endings = [
-        told
-        for site, history in run.results[0].sites.items()
-        for tell in (tell_teaching, tell_averaging, tell_first_pass, tell_lead, tell_endings)
-        for told in tell(site, history.state)
-    ]
-    warnings = [f"{overview.site} warns: {warning}" for warning in history.state.warnings]
     if overview.lacking:
         print(overview.lacking, end="\n\n", file=stream)
     for line in () if regression is None else regression.lines():
@@ -191,15 +178,13 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
         [table(summary)] if regression is None and overview.site not in overview.testing_members else [],
         [
             *run.unfinished,
-            *endings,
             *idle_teachers(history.state),
             *convergence_of_arms(run.results, is_simulated=False),
-            *warnings,
             *(baseline_lines(gain) if gain else ()),
-            *kept_lines(run.folder, history.state),
-            *advice,
+            *files,
             *write_tables({overview.run: models} if models else {}, "run", out),
         ],
         out,
         stream,
+        warnings=site_warnings(history.state),
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import mean
 
 from p2pcodistill.consortium.cards.overview import metric_in_words
-from p2pcodistill.report.against_alone import verdict_lines
+from p2pcodistill.report.against_alone import sites_in_words, verdict, verdict_lines
 from p2pcodistill.report.arms import KINDS, Kind
 from p2pcodistill.report.figure_words import byte_count, score
 from p2pcodistill.report.main_metric import NAMED_LOSSES
@@ -34,6 +34,26 @@ def story(summary: Summary) -> list[str]:
     ):
         return []
     return [_together(summary), _pooled(summary), _cost(summary)]
+
+
+def harmed_sites(summary: Summary) -> list[str]:
+    """A line that names the sites of a scenario that a mean would hide: those that ended worse than they did alone."""
+    compared, losses = summary["compared_arms"], {}
+    for arm in summary["arms"]:
+        for site, of in arm["sites"].items():
+            if of["finished"] and of["final_val_loss"] is not None:
+                losses[arm["name"], site, arm["seed"]] = of["final_val_loss"]
+    pairs: dict[str, list[tuple[float, float]]] = {}
+    for (name, site, seed), loss in losses.items():
+        alone = losses.get((compared.get("alone"), site, seed))
+        if name == compared.get("codistilled") and alone is not None:
+            pairs.setdefault(site, []).append((loss, alone))
+    told = [
+        f"{sites_in_words(sites)} {how}"
+        for outcome, how in (("worse", "ended worse"), ("probably worse", "probably ended worse"))
+        if (sites := [site for site, of in pairs.items() if verdict(of) == outcome])
+    ]
+    return [f"In the arm {compared['codistilled']}, {' and '.join(told)} than alone."] if told else []
 
 
 def _metric(summary: Summary) -> str | None:

@@ -8,24 +8,24 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from rich.console import RenderableType
-from rich.text import Text
 
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.topology.build import build_topology
-from p2pcodistill.errors import GroupError, RunFolderError, escaped
+from p2pcodistill.errors import GroupError, RunFolderError
 from p2pcodistill.report.against_alone import verdict_table
 from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms
 from p2pcodistill.report.columns import FittedTable
 from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.main_metric import LOGGED_UNIT
+from p2pcodistill.report.model_files import file_lines
 from p2pcodistill.report.model_tables import tables_of_arms, write_tables
 from p2pcodistill.report.recorded import loss_unit_of_task
 from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, tell, write_summary
-from p2pcodistill.report.story import story
+from p2pcodistill.report.story import harmed_sites, story
 from p2pcodistill.report.summary import Summary, summarise
 from p2pcodistill.report.table import table
 from p2pcodistill.simulation.files import SCENARIO_FILE, NodeFiles, node_files, simulator_events
@@ -41,7 +41,7 @@ from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE as SYNTHETIC_RESULT_FILE
 from p2pcodistill.simulation.scripts.doubts import doubts
-from p2pcodistill.simulation.scripts.ways import advice, teaching
+from p2pcodistill.simulation.scripts.ways import advice
 from p2pcodistill.simulation.search import describe_choice
 
 if TYPE_CHECKING:
@@ -99,7 +99,6 @@ def _report_training(
     )
     warnings = []
     if scenario.has_script:
-        remarks += teaching(arms)
         warnings = doubts(arms, summary["compared_arms"].get("alone"), read_shared_files(folder))
     best = [] if missing else advice(scenario, summary, arms)
     summary["notes"] = [
@@ -146,25 +145,31 @@ def _report_training(
         ]
         _write_result(out, scenario.title, comparison or table(summary), facts)
     told = [] if missing else story(summary)
-    tables: list[RenderableType] = [table(summary, follows_story=bool(told))]
+    tables: list[RenderableType] = []
+    for name, models in by_arm.items():
+        if summary.get("best_way") in (name, None):
+            tables.append("\n".join([f"Test figures of the arm {name}{means}:", *models.brief_lines()]))
     if comparison is not None:
-        tables = [arms_table(comparison), *([claims_table(comparison)] if comparison.settled else [])]
+        tables += [arms_table(comparison), *([claims_table(comparison)] if comparison.settled else [])]
+    elif scenario.links or not summary.get("against_alone"):
+        tables.append(table(summary, follows_story=bool(told)))
     if summary.get("against_alone"):
-        tables = [verdict_table(summary["ways"]), "", *tables]
-    for title, models in model_tables.items():
-        tables.append(Text("\n".join(["", f"{title}:", *models.lines(), ""])))
-    tell(
-        tables,
-        [*missing, *remarks, *convergence_of_arms(arms), *written],
-        out,
-        stream,
-        story=[*told, *best, *warnings],
-    )
-    if scenario.has_script:
-        jobs = sorted(make_jobs(scenario), key=lambda job: job.arm.name != summary.get("best_way"))
-        folders = [place.run_folder for job in jobs for place in node_files(job, folder)]
-        if path := next(filter(Path.exists, [*(each / KEPT_MODEL_FILE for each in folders), *folders]), None):
-            print(escaped(f"saved:   {path} (each arm and site has its own folder)"), file=stream)
+        tables.append(verdict_table(summary["ways"]))
+    elif not (missing or comparison):
+        told += harmed_sites(summary)
+    saved = _saved_lines(scenario, folder, summary.get("best_way")) if scenario.has_script else []
+    notes = [*missing, *remarks, *told, *best, *convergence_of_arms(arms), *saved, *written]
+    tell(tables, notes, out, stream, warnings=warnings)
+
+
+def _saved_lines(scenario: ScenarioConfig, folder: Path, best_way: str | None) -> list[str]:
+    """Where one site's model is, if possible of the `best_way`."""
+    jobs = sorted(make_jobs(scenario), key=lambda job: job.arm.name != best_way)
+    places = [place for job in jobs for place in node_files(job, folder)]
+    for place in places:
+        if (file := place.run_folder / KEPT_MODEL_FILE).exists():
+            return file_lines(f"Site {place.site}'s model is in", file, place.run_folder)
+    return [f"What the script has saved at site {places[0].site} is below {places[0].run_folder}"]
 
 
 def _first_codistilled(scenario: ScenarioConfig, arms: Sequence[ArmResult]) -> ArmConfig | None:

@@ -40,6 +40,7 @@ def archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     torch.set_num_threads(num_threads)
 
 
+@pytest.mark.usefixtures("warns_of_nothing")
 def test_the_example_downloads_once_and_learns(
     archive: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -110,6 +110,6 @@ async def test_the_example_with_monai_loads_the_model_that_it_has_tested(sites):
     for site in made:
         give_script(site, EXAMPLE, "--epochs", 10)
     assert await run(made, "--average") == [0, 0], berlin.log()
-    assert berlin.all("weights-averaged") and not berlin.all("worker-warned")
+    assert berlin.all("weights-averaged") and "Warning:" not in berlin.log(), berlin.log()
     dice = berlin.all("model-tested")[0]["figures"]["dice"]
     assert dice > 0.3 and (await last_line_of(EXAMPLE, "--load", berlin.run_folder)).endswith(f"{dice:.4f}")

@@ -36,7 +36,7 @@ async def test_two_trainers_teach_each_other(sites):
     made = sites.make("berlin", "tokyo")
     await train(sites, made, ending=WAITING)
     for site in made:
-        assert site.all("teacher-swapped"), site.log()
+        assert site.all("teacher-swapped") and not site.all("worker-warned"), site.log()
         assert [record for record in site.all("step-measured") if record["distillation_loss"] is not None]
 
 

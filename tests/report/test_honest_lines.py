@@ -27,7 +27,7 @@ from p2pcodistill.core.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.state.ending import ending_of, tell_lead, tell_teaching
+from p2pcodistill.core.telemetry.state.ending import cautions_of, ending_of
 from p2pcodistill.core.telemetry.training_events import (
     EndedAhead,
     Evaluated,
@@ -192,13 +192,6 @@ def test_the_link_is_not_blamed_for_a_neighbour_that_came_too_late(last: Event, 
     assert "too slow" not in told and "burn_in" not in told
 
 
-def test_an_early_measurement_is_told_as_one_of_predictions_and_without_the_last_frames_step() -> None:
-    rests = TeachersWeighed(50, dict.fromkeys(RING, 0.0), "validation")
-    state = state_of(*MET, *AVERAGED, rests, at(1000), TeacherSwapped(1000, "lagos", 1, 1001), *END)
-    told = tell_teaching("berlin", state)[0]
-    assert "the predictions of lagos" in told and "after 5% of its steps" in told
-
-
 def test_a_frame_past_the_last_step_is_no_step() -> None:
     state = state_of(
         *MET, *AVERAGED, *END, *(FramePublished(1, step, "delta", 10, 10) for step in (1001, 1002))
@@ -274,7 +267,7 @@ def test_a_neighbour_is_shown_by_its_progress_and_never_past_its_last_step() -> 
 
 def test_a_site_that_ends_far_ahead_names_the_flag() -> None:
     ahead = [*MET, *AVERAGED, EndedAhead(1000, {"lagos": 150}), *END]
-    (told,) = tell_lead("berlin", state_of(*ahead))
+    (told,) = cautions_of(state_of(*ahead))
     assert "lagos at step 150" in told and "--wait" in told and "--wait" in status_of(*ahead)
     assert not ending_of(state_of(*ahead)).is_fault
-    assert tell_lead("berlin", state_of(*ahead, GroupStarted(0, 1, 1))) == []
+    assert cautions_of(state_of(*ahead, GroupStarted(0, 1, 1))) == []

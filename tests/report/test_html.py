@@ -86,8 +86,8 @@ def test_several_seeds_get_a_column_and_a_band(make_arms, write):
     _, page = write(make_arms(seeds=(0, 1)))
     assert "means over 2 seeds" in page.text
     assert page.text.count(", mean of 2 seeds") == 2, "the tiles say so too"
-    assert page.tags.count("tr") == (1 + 3) + (1 + 2 * 5) + (1 + 2 * 2) + 1, (
-        "arms, all sites, those that exchange, a version"
+    assert page.tags.count("tr") == (1 + 3) + (1 + 2 * 5) + (1 + 2 * 2) + (1 + 2) + 1, (
+        "arms, all sites, those that exchange, their teachers under the first seed, a version"
     )
 
 

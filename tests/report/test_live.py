@@ -33,7 +33,6 @@ from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     SnapshotSkipped,
     StepMeasured,
-    TaskDescribed,
     TeacherExpired,
     TeacherGated,
     TeacherReadmitted,
@@ -190,23 +189,11 @@ def test_warnings_of_workers_are_shown_until_they_are_started_again(clock, strea
     assert stream.getvalue().splitlines()[0] == "pair berlin: warning: training on the CPU"
 
 
-@pytest.mark.parametrize("num_others", [0, 6])
-def test_the_last_screen_of_a_site_keeps_its_warnings(num_others: int) -> None:
-    warnings = [*(f"column {n} differs" for n in range(num_others)), "the result lacks the rows of lima"]
-    berlin = site_progress(*map(WorkerWarned, warnings), NodeStopped("berlin", "finished"))
+@pytest.mark.parametrize("reason", ["finished", "stopped", "failed"])
+def test_a_site_without_a_result_keeps_its_warnings_in_view(reason: str) -> None:
+    berlin = site_progress(WorkerWarned("column 3 differs"), NodeStopped("berlin", reason))
     lines = plain(screen("title", {"pair": {"berlin": berlin}}, 100, 24))
-    assert lines.count("! berlin warns: the result lacks the rows of lima") == 1
-    assert ("! `p2pcodistill status` shows 3 more warning(s)" in lines) == bool(num_others)
-
-
-def test_long_facts_do_not_cut_the_advice_off_a_warning_on_the_last_screen() -> None:
-    warning = WorkerWarned("the result lacks some rows, " * 6 + "so sum anew")
-    berlin = site_progress(
-        TaskDescribed(["a long fact " * 20] * 6), warning, NodeStopped("berlin", "finished")
-    )
-    lines = plain(screen("title", {"pair": {"berlin": berlin}}, 80, 24))
-    assert lines[-1].endswith("so sum anew") and len(lines) < 24
-    assert any(line.startswith("  berlin") for line in lines)
+    assert ("! berlin warns: column 3 differs" in lines) == (reason != "finished")
 
 
 def test_workers_that_fail_while_stopping_are_told_of(clock, stream):

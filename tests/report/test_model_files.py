@@ -8,7 +8,7 @@ import pytest
 from p2pcodistill.assembly.state import read_state
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.federated.results.events import ModelSaved
-from p2pcodistill.report.model_files import kept_lines, recommendation_lines
+from p2pcodistill.report.model_files import model_lines
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,7 @@ def test_the_file_of_the_better_model_is_named(tmp_path, monkeypatch, verdict, a
         with contextlib.closing(EventLog(folder / "events.jsonl")) as log:
             log.write(ModelSaved(5, str(folder / "kept"), has_changed=True))
     state = read_state(Path("run/events.jsonl"))
-    lines = [*recommendation_lines(Path("run"), state, verdict)]
+    lines = [*model_lines(Path("run"), state, verdict)]
     assert [line.partition(": ")[2] for line in lines if line.startswith("Use")] == advised
-    assert lines[-1].endswith("load_weights(model, 'run', 'alone')")
-    assert "saved before" in [*kept_lines(Path("run"), state)][-1]
+    assert "  p2pcodistill.load_weights(model, 'run')" in lines and "saved before" in " ".join(lines)
+    assert ("  p2pcodistill.load_weights(model, 'run', 'alone')" in lines) == (verdict != "better")

@@ -133,8 +133,17 @@ def test_what_came_of_averaging_weights_is_told(tmp_path):
         FinalMeanTried(200, ["tokyo"], 0.9, 1.0, True),
     )
     text = shown(write(tmp_path, *TRAINING, *averaged))
-    assert text == Naming("averaged", "tokyo", "1 of 2", "its loss is 3.1")
+    assert "from steps taught means final mean tokyo 25 of 25 1 of 2 kept" in " ".join(text.split())
     assert text == Naming("tokyo after the last step", "from 1.000 to 0.900")
+
+
+def test_on_a_terminal_lines_are_broken_between_words(tmp_path, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "50")
+    folder, terminal = write(tmp_path, *TRAINING), io.StringIO()
+    terminal.isatty = lambda: True
+    show_status(folder, as_json=False, stream=terminal)
+    assert max(map(len, terminal.getvalue().splitlines())) <= 50
+    assert "12.0 Mbit/s up, 8.0 Mbit/s down, 25 ms round trip" in " ".join(terminal.getvalue().split())
 
 
 def test_a_site_says_for_whose_last_weights_it_waits(tmp_path):

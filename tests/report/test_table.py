@@ -9,7 +9,7 @@ from rich.console import Console
 from rich.text import Text
 
 from p2pcodistill.report.results import tell
-from p2pcodistill.report.story import story
+from p2pcodistill.report.story import harmed_sites, story
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.report.table import headline, table
 
@@ -24,11 +24,11 @@ def test_the_headline_of_a_good_run(make_arms):
     )
 
 
-def test_three_plain_lines_come_before_the_table_which_does_not_repeat_them(make_arms, tmp_path):
+def test_three_plain_lines_follow_the_table_which_does_not_repeat_them(make_arms, tmp_path):
     summary, stream = summarise("pair", make_arms(), 2000), io.StringIO()
-    tell([table(summary, follows_story=True)], [], tmp_path, stream, story=story(summary))
-    _, *lines, _, title = stream.getvalue().splitlines()[:6]
-    assert lines == [
+    tell([table(summary, follows_story=True)], story(summary), tmp_path, stream)
+    _, title, *lines = stream.getvalue().splitlines()
+    assert lines[-5:-2] == [
         "Learning from each other, the sites' loss is 1.485; alone, it is 1.601. Lower is better.",
         "One site with everybody's data reaches 1.479.",
         "A site kept its data, sent 64.5 MB, and trained 1.3 times as long as alone.",
@@ -56,6 +56,13 @@ def test_there_is_no_story_if_an_arm_is_missing_unfinished_or_one_of_several(mak
     assert story(summarise("pair", [replace(arms[0], name="averaged"), *arms], 2000)) == []
     arms[1].sites["tokyo"].finished, arms[1].sites["tokyo"].evaluations = False, []
     assert story(summarise("pair", arms, 2000)) == []
+
+
+def test_a_site_that_the_mean_would_hide_is_said_to_have_ended_worse(make_arms):
+    arms = make_arms()
+    assert harmed_sites(summarise("pair", arms, 2000)) == []
+    arms[0].sites["tokyo"].evaluations.append((2000, 1.75))
+    assert harmed_sites(summarise("pair", arms, 2000)) == [Naming("site tokyo ended worse than alone")]
 
 
 def test_the_headline_of_nothing():

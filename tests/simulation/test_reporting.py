@@ -227,7 +227,7 @@ def test_the_run_of_a_single_site_is_reported(runs: dict[str, Path], tmp_path: P
     summary = json.loads((folder / "summary.json").read_text())
     final = summary["arms"][0]["sites"]["berlin"]["final_val_loss"]
     assert f"The held-out loss of berlin is {final:.3f} nats/byte in the end." in " ".join(shown.split())
-    assert [note.partition(" in ")[0] for note in summary["notes"]] == ["tokyo taught berlin"]
+    assert summary["notes"] == [] and "Who learnt from whom" in (folder / "report.html").read_text()
     assert "hidden_size" in (folder / "report.html").read_text()
     # A single site and a simulation with the same held-out text, which only the predictions show.
     comparison = told(folder, site_run(runs["both"], tmp_path, seed=1), runs["both"], out=tmp_path / "out")
@@ -242,7 +242,7 @@ def test_the_warnings_of_a_site_are_printed_with_its_figures(runs: dict[str, Pat
     events = EventLog(folder / "events.jsonl")
     events.write(WorkerWarned("the result lacks the rows of lima"))
     events.close()
-    assert "warns: the result lacks the rows of lima" in told(folder)
+    assert "Warning: the result lacks the rows of lima" in told(folder)
 
 
 def test_a_script_that_still_runs_is_not_finished(runs: dict[str, Path], tmp_path: Path) -> None:

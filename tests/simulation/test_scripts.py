@@ -267,7 +267,8 @@ def test_one_sites_gain_does_not_hide_anothers_harm() -> None:
         for place in node_files(job, RUN):
             write_events(place, events(losses[job.arm.name][int(place.site)], batch=place.site))
     report(scenario, RUN, stream := io.StringIO())
-    first, *lines = (" ".join(line.split()) for line in stream.getvalue().strip().splitlines())
+    lines = [" ".join(line.split()) for line in stream.getvalue().splitlines()]
+    (first,) = (line for line in lines if "than alone" in line)
     assert first == (
         "By the validation loss, site 1 ended worse than alone; site 0 ended better than alone; site 2 tied with "
         "training alone."
@@ -371,7 +372,6 @@ def swapped(step: int) -> TeacherSwapped:
         (taught() + events(1), events(1), "unknown", "nothing was learnt"),
         (taught(0) + events(1), events(1), "tie", "tied"),
         (taught(0) + events(1), events(2), "unknown", "chance"),
-        (taught(0, last_version=90) + events(1), events(1), "unknown", "fair trial"),
         (taught(1, last_version=90) + events(2), events(1), "worse", "worse"),
         ([GlobalModelJoined(["b"], 1.0, False), *events(1)], events(2), "unknown", "finish()"),
     ],
@@ -456,29 +456,28 @@ def test_a_site_that_loses_with_a_global_model_hears_on_which_rows(verdict: str)
     assert ("its own validation rows" in told) == (verdict == "worse")
 
 
-def test_advice_for_several_sites_is_given_once() -> None:
-    for text in (reported(1, 1, taught(0)), (RUN / "report.html").read_text()):
-        assert (text.count("as if alone"), text.count("That is normal")) == (4, 1)
+def test_the_result_of_four_sites_fits_on_a_screen() -> None:
+    output = reported(1.1, 0.9, taught(1, last_version=90), "--sites", "4")
+    assert sum(math.ceil(len(line) / 80) or 1 for line in output.splitlines()) < 24
+    assert "sites 0, 1, 2 and 3 ended worse than alone" in output and "taught" not in output
+    assert "Who learnt from whom" in (RUN / "report.html").read_text()
 
 
-def test_a_site_that_has_overtaken_its_teacher_learns_what_may_have_harmed_it() -> None:
-    fits = [TeachersWeighed(step, {"b": 0}, "validation") for step in (62, 86)]
-    output = reported(1.1, 0.9, taught(2) + fits)
-    assert "no longer helped at step 62" in output
-    assert "sites 0 (codistilled) and 1 (codistilled): it has overtaken" in output
+def test_the_keys_that_no_flag_sets_are_named_for_the_sites_files() -> None:
+    output = reported(0.9, 0.5, taught(1, last_version=90), "--set", "codistillation.burn_in_steps=5")
+    assert "write under [codistillation]: burn_in_steps = 5\n" in output
 
 
 def test_the_best_way_is_named_and_programs_get_one_verdict_for_each_site() -> None:
     output = reported(0.9, 0.5, taught(1, last_version=90))
     for told in (
         "best way was averaged",
-        '[codistillation]: averaging_share = "auto"',
-        "--average",
-        "b taught site 0",
-        "saved:   runs/latest/averaged-seed0/0/kept-model.safetensors",
+        "node --average --wait 600",
+        "runs/latest/averaged-seed0/0/kept-model.safetensors",
+        "p2pcodistill.load_weights(model, 'runs/latest/averaged-seed0/0')",
     ):
         assert told in output
-    assert "match alone" not in output, "one loss is no curve"
+    assert "steps to match alone</th>" not in (RUN / "report.html").read_text(), "one loss is no curve"
     summary = json.loads((RUN / "summary.json").read_text())
     assert [entry["arm"] for entry in summary["against_alone"]] == ["codistilled"] * 2
     assert (len(summary["ways"]), summary["best_way"]) == (4, "averaged")

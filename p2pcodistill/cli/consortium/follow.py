@@ -24,6 +24,7 @@ from p2pcodistill.cli.consortium.study_run import (
     require_separate,
 )
 from p2pcodistill.cli.mirror import run_guarded
+from p2pcodistill.cli.node_result import show_result
 from p2pcodistill.cli.output import drop_output, tell
 from p2pcodistill.consortium.cards.card import TOPIC_NAME, Card, allowed_card, full_card
 from p2pcodistill.consortium.study.decisions import OVER, Step, outcome_in_words, pause_in_words
@@ -39,7 +40,7 @@ from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths, lock_folder
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.telemetry.node_events import Refused
 from p2pcodistill.core.telemetry.records import Record
-from p2pcodistill.core.telemetry.state.ending import ending_of, tell_averaging, tell_endings, tell_teaching
+from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.errors import (
     AddressError,
     ConfigError,
@@ -49,7 +50,6 @@ from p2pcodistill.errors import (
     escaped,
     may_pass,
 )
-from p2pcodistill.report.model_files import kept_lines
 from p2pcodistill.report.terminal.plain import time_stamp
 from p2pcodistill.report.terminal.view import make_view
 from p2pcodistill.services.features import FEATURES
@@ -201,21 +201,18 @@ class Following:
         return outcome.reason == "finished" and self._follower.own.marks[number].stage == "trained"
 
     async def _conclude(self, number: int, entry: Entry, membership: StudyMembership) -> Stage | None:
-        """Tell what has come of a run, and train its baseline. Returns None if a signal has stopped that."""
-        name, state, folder = self._config.name, self._state_of(number), self._folder.run_folder(number)
+        """Train the baseline of a run, and tell what has come of it. Returns None if a signal has stopped that."""
         self._heed_guard(number)
-        for told in (*tell_teaching(name, state), *tell_averaging(name, state), *tell_endings(name, state)):
-            _print(told)
-        for told in kept_lines(folder, state):
-            _print(told)
-        if ending_of(state).is_fault:
-            return "isolated"
-        if self._config.trains_baseline and self._follower.board.state(number) not in OVER:
+        stage: Stage | None = "finished"
+        if ending_of(self._state_of(number)).is_fault:
+            stage = "isolated"
+        elif self._config.trains_baseline and self._follower.board.state(number) not in OVER:
             config = membership.among_members(config_of_run(self._config, self._base_folder, number, entry))
             if status := await ScriptBaseline(config, self._base_folder).conclude():
                 self._stop.press(signal.Signals(status - 128))
-                return None
-        return "finished"
+                stage = None
+        show_result(self._config, self._folder.run_folder(number), self._file)
+        return stage
 
     def _heed_guard(self, number: int) -> None:
         """Tell this site and the others of each new doubt. Raises SeparationError."""

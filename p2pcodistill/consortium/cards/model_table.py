@@ -12,7 +12,7 @@ from p2pcodistill.federated.cross_site.events import CONSENSUS, GLOBAL, LONE, MA
 from p2pcodistill.federated.cross_site.status import Cell, figure_in_words
 
 TABLE_FILE = "cross-site.csv"
-LINE_CHARS = 100
+LINE_CHARS = 80
 MAX_METRICS, MAX_ROWS = 2 * MAX_FIGURES, 300
 """Sites may name different figures and models. These limits keep the cards of a few from filling any page."""
 _ORDER = (MEMBER, OWN, CONSENSUS, GLOBAL, LONE)
@@ -111,6 +111,10 @@ class ModelTable:
                     block = first
                 block = [line + text.rjust(width) for line, text in zip(block, column, strict=True)]
             yield from ("", *block)
+
+    def brief_lines(self) -> list[str]:
+        """The `lines` of the first metric, for a last screen."""
+        return [*replace(self, metrics=self.metrics[:1]).lines()][1:]
 
     def columns(self) -> dict[str, list[Any]]:
         """For a spreadsheet: the tables of all metrics below each other, and then the numbers of test rows."""

@@ -301,8 +301,7 @@ class TeacherFit:
     def _tell(self, step: int) -> None:
         self._told_waiting = self._waiting()
         weights = self.weights | dict.fromkeys(sorted(self._told_waiting), 0.0)
-        is_first_pass = self.repeats.would_notice and not self._has_repeated
-        self._judge.report(TeachersWeighed(step, weights, self._last[0], is_first_pass, self.is_waiting))
+        self._judge.report(TeachersWeighed(step, weights, self._last[0], is_waiting=self.is_waiting))
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data. Measurements that are under way are left out."""

@@ -35,18 +35,11 @@ class Repeats:
         self._uncounted: list[Tensor] = []
         self.told_passes: float | None = None
         """The completed passes over the data, if the training loop knows them. All ranks know them, or none."""
-        self._has_tokens = False
-
-    @property
-    def would_notice(self) -> bool:
-        """Whether a second pass would show. Rows of numbers may come back with noise, and then pass for new."""
-        return self.told_passes is not None or self._has_tokens
 
     def add(self, inputs: Any) -> None:
         """Count a training batch."""
         if self.told_passes is not None or (rows_BN := _rows_of(inputs)) is None:
             return
-        self._has_tokens = not rows_BN.is_floating_point()
         if self._uncounted and not _are_alike(rows_BN, self._uncounted[0]):
             self._count()
         self._uncounted.append(rows_BN)

@@ -207,7 +207,7 @@ class TeachersWeighed(Event):
     weights: dict[str, float]
     batches: str
     is_first_pass: bool = False
-    """Whether the training batches have seemed new to the student so far."""
+    """Only the ranks of earlier releases set this, and nothing reads it."""
     is_waiting: bool = False
     """Whether the weights are only 0 because the student's validation loss has not risen yet."""
 

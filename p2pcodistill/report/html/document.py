@@ -47,6 +47,7 @@ from p2pcodistill.report.regression import RegressionResults
 from p2pcodistill.report.site_baseline import baseline_lines
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.table import has_pooled_read_less, headline, site_table
+from p2pcodistill.report.teaching import teaching_of_arms
 
 
 def write_report(
@@ -105,6 +106,7 @@ def write_report(
         has_level=not all(history.has_steps for arm in arms for history in arm.sites.values()),
         training=_site_table(summary, lambda values: _training_figures(values, summary)),
         exchange=_site_table(summary, lambda values: _exchange_figures(values, summary["has_global_model"])),
+        teaching=teaching_of_arms(arms, is_compared=summary["is_compared"]),
         models=_models(summary) if any(h.has_steps for arm in arms for h in arm.sites.values()) else "",
         pictures=_pictures(arms, summary)
         | {

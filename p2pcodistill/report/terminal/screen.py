@@ -95,9 +95,7 @@ def screen(
         )
         for line in lines_of(groups)
     ]
-    # These have room of their own: what to do comes at their end, and no later screen shows it.
-    lasting = _wrap(_lasting_warning_lines(groups), num_columns, num_rows // 4)
-    notices = _wrap(notices, num_columns, num_rows // 2) + lasting
+    notices = _wrap(notices, num_columns, num_rows // 2)
     max_body_lines = num_rows - 1 - len(lines) - NUM_HEADING_LINES - len(notices)
     folded = _groups_to_fold(groups, max_body_lines)
     shown = [(site, p) for group, sites in groups.items() if group not in folded for site, p in sites.items()]
@@ -333,6 +331,11 @@ def _named(groups: Groups) -> list[tuple[str, SiteState]]:
     ]
 
 
+def _unfinished(groups: Groups) -> list[tuple[str, SiteState]]:
+    """Of the others, the command's last screen tells the results and the warnings."""
+    return [(who, progress) for who, progress in _named(groups) if progress.state != "finished"]
+
+
 def _fact_lines(groups: Groups) -> list[Text]:
     """Only of a single site: those of a simulation would fill the screen."""
     progresses = [progress for _, progress in _named(groups)]
@@ -348,7 +351,7 @@ def _lacking_lines(groups: Groups) -> list[Text]:
 def _estimate_lines(groups: Groups, max_lines: int) -> list[Text]:
     """Those of a single site's regression."""
     progresses = [progress for _, progress in _named(groups)]
-    if len(progresses) != 1 or progresses[0].regression is None:
+    if len(progresses) != 1 or progresses[0].regression is None or not _unfinished(groups):
         return []
     lines = estimate_lines(progresses[0].regression, max_lines)
     return [Text(line, style="" if index else "dim") for index, line in enumerate(lines)]
@@ -357,7 +360,7 @@ def _estimate_lines(groups: Groups, max_lines: int) -> list[Text]:
 def _result_lines(groups: Groups) -> list[Text]:
     """With which global model sites have ended, and whether they have gained."""
     lines = []
-    for who, progress in _named(groups):
+    for who, progress in _unfinished(groups):
         if (model := progress.global_model) is not None and model.finished is not None:
             lines += [f"{who} {told}" for told in state_in_words(model, progress.site)]
         outcome = gain_in_words(progress), advice_in_words(progress)
@@ -377,27 +380,14 @@ def _fault_lines(groups: Groups) -> list[Text]:
 def _warning_lines(groups: Groups) -> list[Text]:
     """The last warnings in the order of their kinds, whichever site they are of."""
     by_kind: dict[str, list[str]] = {kind: [] for kind in troubles.KINDS}
-    for who, progress in _named(groups):
+    for who, progress in _unfinished(groups):
         for kind, words, lead in troubles.troubles_of(progress):
             if kind == "waiting" and _keeps_pace(progress):
                 continue
-            if progress.state not in ENDED or kind in ("publishing", "model", "stop"):
+            if progress.state not in ENDED or kind in ("publishing", "warning", "model", "stop"):
                 by_kind[kind].append(f"! {who}{lead} {words}")
     lines = [line for of_kind in by_kind.values() for line in of_kind]
     return [Text(printable(line), style="yellow") for line in lines[-MAX_WARNING_LINES:]]
-
-
-def _lasting_warning_lines(groups: Groups) -> list[Text]:
-    """Those of a single site that has ended. They may qualify its result, and this screen is the one that stays."""
-    sites = _named(groups)
-    if len(sites) != 1 or sites[0][1].state not in ENDED:
-        return []
-    who, progress = sites[0]
-    warnings = troubles.warnings_of(progress)
-    lines = [f"! {who} warns: {warning}" for warning in warnings[-MAX_WARNING_LINES:]]
-    if num_more := len(warnings) - len(lines):
-        lines.append(f"! `p2pcodistill status` shows {num_more} more warning(s)")
-    return [Text(printable(line, max_characters=600), style="yellow") for line in lines]
 
 
 def _peer_lines(groups: Groups) -> list[Text]:
@@ -450,7 +440,7 @@ def _averaging_lines(groups: Groups) -> list[Text]:
 def _weight_lines(groups: Groups) -> list[Text]:
     """Each teacher's fitted weight over the run so far. A full block stands for 2."""
     lines = []
-    for who, progress in _named(groups):
+    for who, progress in _unfinished(groups):
         for name, teacher in progress.learning.teachers.items():
             if weights := [weight for _, weight in teacher.weights]:
                 shown = weights[:: -math.ceil(len(weights) / MAX_BAR_CHARACTERS)][::-1]

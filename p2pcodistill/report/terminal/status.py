@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import textwrap
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
@@ -15,15 +16,17 @@ from typing import Any, TextIO
 
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.core.runfolder import EVENTS_FILE, is_locked
-from p2pcodistill.core.telemetry.state.ending import averaging_in_words, ending_of, tell_lead
+from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.core.telemetry.state.site import ENDED, printable
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
+from p2pcodistill.core.words import aligned_lines, counted
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.report.figure_words import byte_count, number
 from p2pcodistill.report.link_words import bottleneck_sentence, link_sentence
 from p2pcodistill.report.regression import estimate_lines
+from p2pcodistill.report.teaching import never_averaged, teaching_table
 from p2pcodistill.report.terminal import troubles
 from p2pcodistill.report.terminal.averaging import final_mean_in_words
 from p2pcodistill.report.terminal.progress import (
@@ -221,8 +224,11 @@ class SiteStatus:
                 "member" if state.has_global_model or state.is_exact else "teacher",
                 f"{name}: {self._teacher_in_words(name, teacher)}",
             )
-            if told := averaging_in_words(name, teacher):
-                yield "weights", told
+        if (taught := teaching_table([state])) is not None:
+            headings, *rows = aligned_lines([taught.headings, *taught.rows], numbers_from=1)
+            yield "learnt", headings
+            yield from (("", row) for row in rows)
+        yield from (("weights", told) for told in never_averaged(state))
         if state.final_mean is not None:
             yield "weights", final_mean_in_words(state.final_mean)
         if state.privacy is not None:
@@ -257,7 +263,6 @@ class SiteStatus:
         yield "disk", f"{free} free; the run folder takes {total} ({parts})"
         for shortfall in ending_of(state).shortfalls:
             yield "outcome", shortfall
-        yield from (("outcome", told) for told in tell_lead("it", state))
 
     def _teacher_in_words(self, name: str, teacher: TeacherState) -> str:
         end = self.state.global_model and self.state.global_model.finished
@@ -293,7 +298,7 @@ class SiteStatus:
             held = "the end of its run"  # its last checkpoint may be numbered one past the last step
         elif teacher.progress is not None:
             held += f" ({teacher.progress:.0%} of its run)"
-        return f"{held}, {duration(age_s)} old, {stale} steps behind its newest{resting}"
+        return f"{held}, {duration(age_s)} old, {counted(stale, 'step')} behind its newest{resting}"
 
     def _link_in_words(self, peer: str) -> str:
         state = self.state
@@ -316,6 +321,21 @@ def _why_not_teaching(teacher: TeacherState) -> str | None:
     return teacher.resting or (teacher.last_refusal or None if teacher.in_use is None else None)
 
 
+def _line(name: str, told: str, width: int | None) -> str:
+    """On a terminal of this `width`, it is broken between words, and goes on below its own beginning."""
+    heading = f"  {name:<10}"
+    if width is None:
+        return heading + told
+    return textwrap.fill(
+        told,
+        width,
+        initial_indent=heading,
+        subsequent_indent=" " * len(heading),
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
+
+
 def show_status(folder: Path, *, as_json: bool, stream: TextIO) -> int:
     """Print how the site of a run folder is doing, or each site of a simulation; returns the exit status.
 
@@ -336,7 +356,10 @@ def show_status(folder: Path, *, as_json: bool, stream: TextIO) -> int:
             return 0
         print(status.state.site or folder, file=stream)
         for name, told in status.lines():
-            print(f"  {name:<10}{told}", file=stream)
+            print(
+                _line(name, told, shutil.get_terminal_size().columns if stream.isatty() else None),
+                file=stream,
+            )
         return 0
     sites = sorted(path.parent for path in folder.glob(f"*/*/{EVENTS_FILE}"))
     if not sites:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.core.telemetry.state.ending import full_graph_advice
+from p2pcodistill.core.telemetry.state.ending import cautions_of, full_graph_advice
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.federated.cross_site.status import cross_site_news
 from p2pcodistill.federated.global_model.status import state_in_words
@@ -87,7 +87,8 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
 
 def warnings_of(state: SiteState) -> list[str]:
     """What still matters once the site has ended. A short screen shows the last ones."""
-    return [*state.notices.values(), *map(cross_site_news, state.untested.values()), *state.warnings]
+    untested = map(cross_site_news, state.untested.values())
+    return [*cautions_of(state), *state.notices.values(), *untested, *state.warnings]
 
 
 def unsaved_stop(state: SiteState) -> str | None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator, Sequence
 
-from p2pcodistill.core.telemetry.state.ending import ending_of
-from p2pcodistill.report.against_alone import sites_in_words, verdict
+from p2pcodistill.core.telemetry.state.ending import cautions_of, ending_of
+from p2pcodistill.report.against_alone import sites_in_words
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.fairness import MIN_STEPS_RATIO, unlike_starts
 from p2pcodistill.report.history import SiteHistory
@@ -54,6 +54,7 @@ def doubts(arms: Sequence[ArmResult], baseline: str | None, shared_files: Sequen
 
 def _of_site(history: SiteHistory) -> Iterator[str]:
     yield from ending_of(history.state).shortfalls
+    yield from cautions_of(history.state)
     yield from history.state.warnings
     if not (history.finished and history.evaluations):
         return
@@ -96,14 +97,6 @@ def _of_pair(together: SiteHistory, alone: SiteHistory) -> Iterator[str]:
     if fewer < MIN_STEPS_RATIO * more:
         yield f"it made {together.num_steps} steps, but {alone.num_steps} alone"
     loss = together.evaluations[-1][1]
-    if verdict([(loss, alone.evaluations[-1][1])]).endswith("worse"):
-        teachers = together.state.learning.teachers.values()
-        step = max((each.dropped_step or 0 for each in teachers), default=0)
-        if step and not any(each.weight for each in teachers):
-            yield (
-                "it has overtaken its teachers, which may have held it back until they were next measured: set its "
-                "codistillation.burn_in_steps to the step at which they no longer helped, or train for longer"
-            )
     best = min(each for _, each in alone.evaluations)
     if best + _OVERFITTED_RATIO * abs(best) < loss < alone.evaluations[-1][1]:
         yield "training alone overfits, and was better still at an earlier step: also try fewer steps"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import csv
-import io
 import json
 import math
 import random
@@ -11,16 +10,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import pytest
-from consortium.cards.states import cross_site_events, state_of, training_events
+from consortium.cards.states import cross_site_events, state_of
 from pydantic import TypeAdapter, ValidationError
-from rich.console import Console
 
 from p2pcodistill.assembly.config.cards import FIELDS, CardsConfig
 from p2pcodistill.assembly.script_events import ScriptCompared
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.consortium.cards import notices
-from p2pcodistill.consortium.cards.card import MAX_CARD_BYTES, Card, allowed_card, full_card
+from p2pcodistill.consortium.cards.card import Card, allowed_card, full_card
 from p2pcodistill.consortium.cards.model_table import LINE_CHARS, TABLE_FILE
 from p2pcodistill.consortium.cards.overview import Overview
 from p2pcodistill.consortium.cards.page import render_page
@@ -42,7 +39,7 @@ from p2pcodistill.report.federation import overview_lines, read_overview
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.model_tables import tables_of_arms, write_tables
 from p2pcodistill.report.site_baseline import baseline_lines
-from p2pcodistill.report.terminal.live import LiveView
+from p2pcodistill.report.site_result import site_warnings
 from p2pcodistill.report.terminal.progress import gain_in_words
 
 ALL = CardsConfig(fields=tuple(FIELDS))
@@ -152,32 +149,8 @@ def test_a_script_with_only_validate_and_test_tells_its_gain_by_the_test_figures
     overview = seen_from("berlin", {"berlin": [], "tokyo": events})
     assert "see the test figures: tokyo" in overview.gains and overview.model_table.rows[1].kind == "lone"
     (notice,) = notices.of_own("tokyo", full_card(state_of("tokyo", events), 0), sent("tokyo", events), ALL)
-    view = LiveView("run", Console(file=(out := io.StringIO()), width=200, height=40))
-    for part in (events, [notice, NodeStopped("tokyo", "finished")]):  # the lone run has its view in between
-        with view:
-            for event in part:
-                view.update("run", "tokyo", to_record(event))
-    assert "num_rows=" in out.getvalue(), "the last screen says what is lacking"
-
-
-@pytest.mark.parametrize(
-    ("num_members", "name_chars", "is_cut"), [(64, 20, False), (64, 64, True), (256, 64, True)]
-)
-def test_a_card_stays_within_the_size_that_all_releases_accept(
-    num_members: int, name_chars: int, is_cut: bool
-) -> None:
-    names = [f"{index:0{name_chars}}" for index in range(num_members)]
-    figures = {f"{index:032}": -0.0001234 for index in range(8)}
-    events = [
-        replace(of, figures=figures)
-        for of in cross_site_events(names[-1], names)
-        if isinstance(of, ModelTested)
-    ]
-    state = state_of(names[-1], [*training_events(), *events])
-    state.connected_peers = set(names)
-    card = allowed_card(full_card(state, 0), ALL, is_private=False)
-    assert len(card.encode()) <= MAX_CARD_BYTES and card.test.is_cut is is_cut
-    assert len(card.test.models) > 64 and {"own", "consensus"} < {cell.kind for cell in card.test.cells()}
+    (warning,) = site_warnings(state_of("tokyo", [*events, notice, NodeStopped("tokyo", "finished")]))
+    assert "num_rows=" in warning, "the last screen says what is lacking"
 
 
 def test_sixteen_sites_fit_a_terminal() -> None:

@@ -62,12 +62,3 @@ def test_boilerplate_is_no_repeat_and_a_second_epoch_is(num_ranks, is_shuffled):
     rows[torch.rand(len(rows)) < 0.25] = torch.arange(20)
     again = rows[torch.randperm(len(rows))] if is_shuffled else rows
     assert verdicts([rows, again], num_ranks) == [[True, False]] * num_ranks
-
-
-def test_rows_of_numbers_could_come_back_unnoticed():
-    numbers, tokens = Repeats(), Repeats()
-    numbers.add(torch.rand(8, 4))
-    tokens.add(torch.arange(32).view(8, 4))
-    assert tokens.would_notice and not numbers.would_notice
-    numbers.told_passes = 0.5
-    assert numbers.would_notice

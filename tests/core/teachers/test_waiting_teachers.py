@@ -10,7 +10,7 @@ from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.state.ending import _unlearnt, tell_teaching
+from p2pcodistill.core.telemetry.state.ending import _unlearnt, has_declined_all
 from p2pcodistill.core.telemetry.training_events import TrainingEnded
 from p2pcodistill.simulation.board import MemoryBoard
 
@@ -78,16 +78,15 @@ def test_a_restart_changes_nothing(step: int) -> None:
     assert again.train(120).taught == [each for each in first.train(120).taught if each >= step] != []
 
 
-@pytest.mark.parametrize(
-    ("num_steps", "words"),
-    [(60, "teachers wait"), (200, "teachers wait"), (300, "100 of 100 steps from step 200 on")],
-)
-def test_the_node_says_that_teachers_have_waited_and_calls_it_no_fault(num_steps: int, words: str) -> None:
-    state = SiteState()
+@pytest.mark.parametrize(("num_steps", "num_taught"), [(60, 0), (200, 0), (300, 100)])
+def test_the_node_says_that_teachers_have_waited_and_calls_it_no_fault(
+    num_steps: int, num_taught: int
+) -> None:
+    state = SiteState(teachers=("b",))
     for event in (
         *Student("function", 300).train(num_steps).events,
         TrainingEnded(num_steps, True, 0.0, 0.0),
     ):
         state.learning.update(event)
-    (told,) = tell_teaching("a", state)
-    assert words in told and _unlearnt(state, "b") is None
+    assert state.learning.num_taught_steps(state.learning.of("b")) == num_taught
+    assert has_declined_all(state) == (not num_taught) and _unlearnt(state, "b") is None

@@ -19,7 +19,7 @@ from p2pcodistill.core.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.state.ending import ending_of, tell_idle_teachers, tell_teaching
+from p2pcodistill.core.telemetry.state.ending import ending_of, has_declined_all, tell_idle_teachers
 from p2pcodistill.core.telemetry.training_events import (
     EvaluatingStarted,
     FinalMeanTried,
@@ -219,7 +219,7 @@ def test_a_checkpoint_that_only_tells_the_end_is_no_further_step() -> None:
 
 def test_a_teacher_that_the_fit_let_rest_is_told_of_once() -> None:
     state = state_after(PUBLISHED, SWAPPED, TeachersWeighed(SWAPPED.step, {"tokyo": 0.0}, "validation"))
-    assert "tokyo" in tell_teaching("berlin", state)[0] and tell_idle_teachers("berlin", state) == []
+    assert has_declined_all(state) and tell_idle_teachers("berlin", state) == []
 
 
 def test_a_teacher_that_was_left_behind_at_once_is_named_with_the_reason_of_the_gate() -> None:

@@ -37,6 +37,7 @@ def with_task(spec: GroupSpec, task: CustomTaskConfig) -> GroupSpec:
     return spec.model_copy(update={"task": task})
 
 
+@pytest.mark.usefixtures("warns_of_nothing")
 def test_the_example_trains(
     spec: GroupSpec, launch: Callable[[GroupSpec], Path], stub_node, folder: Path
 ) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pcodistill.core.telemetry.state.refusals import ABSENCES
-from p2pcodistill.core.telemetry.state.site import CoreState, Shortfall, printable
+from p2pcodistill.core.telemetry.state.site import CoreState, Shortfall, whole
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.core.words import named
 from p2pcodistill.errors import HelloMismatchError, NoRoomError, ProxyError, RevokedError, UnknownPeerError
@@ -23,7 +23,6 @@ _MIN_TAUGHT_RATIO = 0.1
 """A gated teacher that has taught in a smaller share of the steps was kept out for good."""
 _MIN_LONE_SHARE = 0.25
 """A site that was cut off for a smaller share of its steps has lost little."""
-_MOST_STEPS = 0.8
 _MIN_MEAN_WEIGHT = 0.05
 """Of all teachers together. One with less than its part of this has been of no help."""
 
@@ -41,135 +40,41 @@ def tell_endings(site: str, state: CoreState) -> list[str]:
     return [f"{site} has finished, but {shortfall}" for shortfall in ending_of(state).shortfalls]
 
 
-def tell_teaching(site: str, state: CoreState) -> list[str]:
-    """Who has taught a site that fits its teachers' weights, in a sentence for each, or that nobody could."""
-    learning = state.learning
-    told, waited = [], []
-    for name, teacher in learning.teachers.items():
-        if _has_written(state, name):
-            told.append(f"{site} has learnt from text that the model of {named(name)} wrote")
-        if _has_rested(state, name) and _has_waited(state, name, _MOST_STEPS):
-            waited.append(named(name))
-        elif _was_never_used(state, name):
-            if not _has_given_weights(state, name):
-                told.append(
-                    f"{site} has not used the predictions of {named(name)}: to learn from them, add what "
-                    "codistiller.loss returns to the training loss. Without that, a site only learns by --average"
-                )
-        elif _has_rested(state, name) and teacher.doubt:
-            told.append(
-                f"{site} has hardly used the predictions of {named(name)}, and cannot tell whether they would have helped: "
-                f"{teacher.doubt}. Give it a validation that is quick enough to repeat (in a script, validate= of join), "
-                "train for longer, or set codistillation.weight"
-            )
-        elif _has_rested(state, name):
-            told.append(
-                f"{site} had next to nothing to learn from the predictions of {named(name)}: they did not help on its data"
-            )
-        elif teacher.weights:
-            num_usable = learning.num_usable_steps(teacher)
-            # A script's last checkpoint may be numbered one past its last step, and a restart repeats steps.
-            num_taught = min(learning.num_taught_steps(teacher), num_usable)
-            since = f" from step {learning.step - num_usable} on" if num_usable < learning.step else ""
-            what = "its predictions " if teacher.has_given_weights else ""
-            told.append(
-                f"{name} taught {named(site)} in {num_taught} of "
-                f"{num_usable} steps{since}, with a mean weight of {teacher.mean_weight(learning.step):.2f}"
-                + (
-                    f", and {what}no longer helped at step {teacher.dropped_step}"
-                    if teacher.dropped_step
-                    else ""
-                )
-            )
-    names = state.teachers
-    if waited:
-        told.append(
-            f"{site} has made little or no use of the predictions of {', '.join(waited)}: early in a run, teachers wait "
-            "until the site's validation loss rises. Train for longer, add --average at all sites, or set "
-            "codistillation.burn_in_steps"
-        )
-    elif names and all(
-        _has_rested(state, name)
-        and not (
-            learning.teachers[name].doubt or _has_given_weights(state, name) or _has_written(state, name)
-        )
-        for name in names
-    ):
-        told = [
-            f"{site} has trained as if alone, because nobody could teach it: the predictions of "
-            f"{', '.join(map(named, names))} did not help on its data. "
-            "That is normal for a site with plenty of data, or with few validation rows of what the "
-            "others know. Otherwise, check that the sites' outputs mean the same. To learn from them anyway, perhaps at a "
-            "cost on its own data, set codistillation.weight to a number such as 0.3"
-        ]
-    return [*map(_whole, told)]
-
-
-def tell_first_pass(site: str, state: CoreState) -> list[str]:
-    """The harm that a fit cannot see: it measures mixtures, which gain even where new labels teach the student more."""
-    was_taught = any(
-        teacher.weights
-        and not (
-            teacher.is_ruined
-            or teacher.is_unused
-            or _has_rested(state, name)
-            or _has_given_weights(state, name)
-        )
-        for name, teacher in state.learning.teachers.items()
-    )
-    if not (was_taught and state.learning.is_first_pass):
+def cautions_of(state: CoreState) -> list[str]:
+    """What a finished site should do otherwise next time, although its exchange has come about."""
+    if not state.has_finished or state.exchange_shortfalls() is not None:  # the latter has no teachers
         return []
-    return [
-        f"{site} seems to have read its data only once. Even a better model's predictions can hold such a site "
-        "back a little, above all with large batches. To find out, compare it with a run alone: p2pcodistill simulate"
-    ]
-
-
-def averaging_in_words(name: str, teacher: TeacherState) -> str:
-    """What a site has taken of the weights of the teacher `name`; empty if it was never to."""
-    told, name = [], named(name)
-    if teacher.adopted_step is not None:
-        told.append(f"replaced its weights with those of {name} at step {teacher.adopted_step}")
-    if count := teacher.num_averaged:
-        words = f"averaged its weights with {name} in {count} of {count + teacher.num_unmoved} exchanges"
-        words += f", with a mean share of {teacher.total_share / count:.2f}" if teacher.total_share else ""
-        words += f"; it did not in the last exchange, as {teacher.unmoved}" if teacher.unmoved else ""
-        told.append(words)
-    elif teacher.unmoved:
-        told.append(f"never averaged its weights with {name}, as {teacher.unmoved}")
-    return _whole(", and ".join(told))
-
-
-def tell_averaging(site: str, state: CoreState) -> list[str]:
-    """What a site that averages has taken of each neighbour's weights."""
-    teachers = state.learning.teachers.items()
-    told = [f"{site} {words}" for name, teacher in teachers if (words := averaging_in_words(name, teacher))]
-    if count := sum(teacher.num_unvalidated for _, teacher in teachers):
+    teachers, told = state.learning.teachers, []
+    if unused := [
+        named(name)
+        for name, teacher in teachers.items()
+        if _was_never_used(state, name) and not (teacher.num_unmoved or _has_given_weights(state, name))
+    ]:
         told.append(
-            f"{site} had no validation that could judge {count} of these means, so it went by the gate. That only keeps out "
-            "ruined weights, and only if loss gets targets. Give it a validation loss (in a script, validate= of join)"
+            f"it has not used the predictions of {', '.join(unused)}: add what codistiller.loss returns to the training "
+            "loss, or pass --average"
         )
-    return [*map(_whole, told)]
+    if count := sum(teacher.num_unvalidated for teacher in teachers.values()):
+        told.append(
+            f"no validation has judged {count} of its means with other weights: give it a validation loss (in a script, "
+            "validate= of join)"
+        )
+    if state.ended_ahead is not None:
+        steps = state.ended_ahead.teacher_steps
+        behind = " and ".join(f"{named(name)} at step {step}" for name, step in steps.items())
+        told.append(
+            f"it made its last step far ahead of its neighbours, with {behind}: with --wait SECONDS "
+            "(codistillation.wait_s), sites keep pace with each other"
+        )
+    return [*map(whole, told)]
 
 
-def tell_lead(site: str, state: CoreState) -> list[str]:
-    """That a site has ended far ahead of its neighbours, and the flag against that."""
-    if state.ended_ahead is None:
-        return []
-    behind = " and ".join(
-        f"{named(name)} at step {step}" for name, step in state.ended_ahead.teacher_steps.items()
+def has_declined_all(state: CoreState) -> bool:
+    """Whether the site has had its teachers' checkpoints, and has trained as if alone by its own choice."""
+    return bool(state.teachers) and all(
+        _has_rested(state, name) and not (_has_given_weights(state, name) or _has_written(state, name))
+        for name in state.teachers
     )
-    return [
-        _whole(
-            f"{site} made its last step far ahead of its neighbours, with {behind}, so it had little to learn from. "
-            "With --wait SECONDS (codistillation.wait_s), sites keep pace with each other"
-        )
-    ]
-
-
-def _whole(sentence: str) -> str:
-    """These sentences end with their advice, so they get more room than a line of the live view."""
-    return printable(sentence, max_characters=2000)
 
 
 def _has_written(state: CoreState, name: str) -> bool:
@@ -185,15 +90,10 @@ def _has_rested(state: CoreState, name: str) -> bool:
         and not teacher.is_ruined
         and (
             teacher.mean_weight(state.learning.step) < _MIN_MEAN_WEIGHT / max(1, len(state.teachers))
-            or _has_waited(state, name, 1.0)
+            or teacher.is_waiting
+            or teacher.wait_end >= state.learning.step
         )
     )
-
-
-def _has_waited(state: CoreState, name: str, share: float) -> bool:
-    """Whether the teacher has waited for this `share` of the site's steps."""
-    teacher = state.learning.teachers[name]
-    return teacher.is_waiting or teacher.wait_end >= share * state.learning.step
 
 
 def ending_of(state: CoreState) -> Ending:
@@ -235,7 +135,7 @@ def tell_idle_teachers(site: str, state: CoreState) -> list[str]:
         elif teacher.in_use is None:
             why = teacher.refused_in_words if teacher.num_refused else "it has announced no checkpoint"
             told.append(f"{site} has not learnt from {name} so far: {why}")
-    return [*map(_whole, told)]
+    return [*map(whole, told)]
 
 
 def _was_never_used(state: CoreState, name: str) -> bool:
@@ -261,7 +161,7 @@ def _of_exchange(state: CoreState) -> Ending:
             is_fault=True,
         )
     if (found := state.exchange_shortfalls()) is not None:
-        return Ending(tuple(_whole(each.text) for each in found), any(each.is_fault for each in found))
+        return Ending(tuple(whole(each.text) for each in found), any(each.is_fault for each in found))
     unlearnt = [lack for teacher in state.teachers if (lack := _unlearnt(state, teacher)) is not None]
     learnt_nothing = bool(state.teachers) and len(unlearnt) == len(state.teachers)
     burn_in_steps = state.learning.burn_in_steps
@@ -285,7 +185,7 @@ def _of_exchange(state: CoreState) -> Ending:
         advice = "" if has_reason else ": call step() after every update, and finish() at the end"
         told.append(f"it published nothing for {', '.join(state.students)}{why}{advice}")
     is_fault = learnt_nothing or taught_nothing or any(shortfall.is_fault for shortfall in unlearnt)
-    return Ending(tuple(map(_whole, told)), is_fault)
+    return Ending(tuple(map(whole, told)), is_fault)
 
 
 def full_graph_advice(state: CoreState) -> str:

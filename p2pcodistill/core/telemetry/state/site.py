@@ -416,10 +416,10 @@ class CoreState:
                 self.refused_step = max(self.refused_step, event.step)
             case TaskDescribed():
                 self.facts = [*map(printable, event.facts)]
-            case WorkerWarned() if printable(event.why) not in self.warnings:
-                self.warnings.append(printable(event.why))
-            case WarningWithdrawn() if printable(event.why) in self.warnings:
-                self.warnings.remove(printable(event.why))
+            case WorkerWarned() if whole(event.why) not in self.warnings:
+                self.warnings.append(whole(event.why))
+            case WarningWithdrawn() if whole(event.why) in self.warnings:
+                self.warnings.remove(whole(event.why))
             case GroupExited():
                 if event.restart_in_s is not None:
                     self.state, self.last_crash = "restarting", event
@@ -609,3 +609,8 @@ def printable(text: str, *, max_characters: int = MAX_SENTENCE_CHARACTERS) -> st
         character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text
     )
     return clean if len(clean) <= max_characters else clean[: max_characters - 1] + "…"
+
+
+def whole(warning: str) -> str:
+    """A warning ends with its advice, so it gets more room than other `printable` text."""
+    return printable(warning, max_characters=2000)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from itertools import pairwise
 from typing import TypeAlias
 
 from p2pcodistill.core.telemetry.event import Event
@@ -89,8 +88,6 @@ class TeacherState:
     """The step from which it has taught without a break; None while it does not."""
     num_averaged: int = 0
     """How often the student's weights moved towards its own."""
-    total_share: float = 0.0
-    """The sum of the shares of these moves."""
     num_unvalidated: int = 0
     """Moves whose share no validation had chosen, although one was to."""
     adopted_step: int | None = None
@@ -103,31 +100,11 @@ class TeacherState:
     """Versions newer than the one in use, and when they were announced."""
     weights: list[tuple[int, float]] = field(default_factory=list)
     """Its fitted weights, each with the step from which it held. Empty if the site's file fixes the weight."""
-    fitted_on: str = ""
-    """The `batches` of its last fit."""
-    fitted_version: Version | None = None
-    """What was in use then."""
-
-    @property
-    def doubt(self) -> str | None:
-        """Why its last fit cannot tell whether it would help; None if it can."""
-        if self.fitted_on == "repeated training":
-            return "it was measured on training batches, which the student may know by heart"
-        if self.fitted_version and self.in_use and self.in_use[1] > 2 * self.fitted_version[1]:
-            return f"it was last measured after {self.fitted_version[1] / self.in_use[1]:.0%} of its steps"
-        return None
 
     @property
     def weight(self) -> float | None:
         """Its present fitted weight."""
         return self.weights[-1][1] if self.weights else None
-
-    @property
-    def dropped_step(self) -> int | None:
-        """Since when its fitted weight has been 0, if it had another before."""
-        if self.weight != 0:
-            return None
-        return max((step for (_, before), (step, _) in pairwise(self.weights) if before), default=None)
 
     def weigh(self, step: int, weight: float) -> None:
         """It has `weight` from `step` on, whatever it had there before a restart."""
@@ -199,8 +176,6 @@ class TeacherTracker:
     step: int = 0
     """The last step that is known."""
     burn_in_steps: int = 0
-    is_first_pass: bool = False
-    """As the last fit has told."""
     met_peers: set[str] = field(default_factory=set)
     """Those that have connected before the last step."""
     _is_over: bool = False
@@ -260,11 +235,8 @@ class TeacherTracker:
                 self.of(event.teacher).is_ruined = False
                 self._note(self.of(event.teacher), event.step)
             case TeachersWeighed():
-                self.is_first_pass = event.is_first_pass
                 for name, weight in event.weights.items():
                     self.of(name).weigh(event.step, weight)
-                    self.of(name).fitted_on = event.batches
-                    self.of(name).fitted_version = self.of(name).in_use
                     self._note(self.of(name), event.step)
                 for name, teacher in self.teachers.items():
                     if not event.weights:
@@ -293,7 +265,6 @@ class TeacherTracker:
             case WeightsAveraged():
                 teacher = self.of(event.teacher)
                 teacher.num_averaged += 1
-                teacher.total_share += event.share or 0.0
                 teacher.num_unvalidated += event.chosen_by == "gate"
                 teacher.unmoved = None
             case WeightsAdopted():

@@ -1,0 +1,71 @@
+"""The last screen of the command `node`."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.state import SiteState, read_state
+from p2pcodistill.cli.output import drop_output
+from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE
+from p2pcodistill.report.federation import read_overview
+from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.model_files import model_lines, task_model_lines
+from p2pcodistill.report.regression import estimate_lines
+from p2pcodistill.report.site_baseline import baseline_lines, compare_with_baseline
+from p2pcodistill.report.site_result import figure_lines, gain_lines, site_warnings
+from p2pcodistill.report.terminal.last_screen import LastScreen
+
+_MAX_ESTIMATE_LINES = 10
+_UNMEASURED = "The gain against training alone is unmeasured: repeat this with --baseline."
+
+
+def show_result(config: NodeConfig, folder: Path, file: Path | None, *, has_model: bool = True) -> None:
+    """Print what has come of the run in `folder`. `file` is the site's. Without `has_model`, it only took sums."""
+    state = read_state(folder / EVENTS_FILE)
+    tables, result = list[str](), list[str]()
+    if state.has_finished and has_model and not config.only_relays:
+        result += figure_lines(state, str(file or "FILE"))
+        if state.regression is not None:
+            tables.append("\n".join(estimate_lines(state.regression, _MAX_ESTIMATE_LINES)))
+        if state.tested or state.consensus:
+            overview = read_overview(folder, state)
+            tables += ["\n".join(models.brief_lines())] if (models := overview.model_table) else []
+            result += overview.table_notes
+        result += _verdict_and_files(config, folder, state)
+    warnings = site_warnings(state) if state.has_finished else []
+    try:
+        LastScreen(tables, result, warnings, [_folder_line(config, folder)]).show(sys.stdout, sys.stderr)
+    except OSError:  # nobody reads the output any more, which must not change the exit status
+        drop_output()
+
+
+def _verdict_and_files(config: NodeConfig, folder: Path, state: SiteState) -> Iterator[str]:
+    entry = None
+    if (folder / BASELINE_FOLDER).is_dir() and not config.uses_task:
+        entry = compare_with_baseline(folder, SiteHistory.read(folder / EVENTS_FILE))
+    if told := baseline_lines(entry) if entry else gain_lines(state):
+        yield from told
+    elif state.step and _could_compare(config):
+        yield _UNMEASURED
+    if config.uses_task:
+        yield from task_model_lines(folder, state)
+    else:
+        yield from model_lines(folder, state, entry["verdict"] if entry else None)
+
+
+def _could_compare(config: NodeConfig) -> bool:
+    """Whether the site has trained with others, and the same command with `--baseline` would only train it alone."""
+    is_launched = config.job.listen is None and (config.uses_task or config.group.program is not None)
+    is_accepted = config.privacy is None and config.study is None and not config.trains_baseline
+    return is_launched and is_accepted and bool(config.peers)
+
+
+def _folder_line(config: NodeConfig, folder: Path) -> str:
+    here = Path.cwd()
+    folder = folder.relative_to(here) if folder.is_relative_to(here) else folder
+    hint = "" if config.only_relays else f" (for a report: p2pcodistill report {shlex.quote(str(folder))})"
+    return f"run folder: {folder}{hint}"

@@ -1,0 +1,52 @@
+"""What a finished site says of its run: its figures, its verdict against training alone, and its open warnings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.telemetry.state.ending import has_declined_all, tell_endings
+from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.federated.global_model.status import state_in_words
+from p2pcodistill.report.convergence import convergence_in_words
+from p2pcodistill.report.teaching import never_averaged
+from p2pcodistill.report.terminal import troubles
+from p2pcodistill.report.terminal.progress import advice_in_words, describe, gain_in_words
+
+_MAX_FIGURE_CHARACTERS = 80
+
+
+def figure_lines(state: SiteState, file: str) -> Iterator[str]:
+    """With what the site has ended. `file` is the site's, for advice that names it."""
+    site = state.site
+    yield f"{site}: {describe(state, _MAX_FIGURE_CHARACTERS - len(f'{site}: '))}"
+    if state.regression is not None:
+        yield printable(state.regression.summary, max_characters=1000)
+    if state.global_model is not None:
+        yield from (f"{site} {told}." for told in state_in_words(state.global_model, site))
+    if has_declined_all(state):
+        is_early = any(teacher.is_waiting for teacher in state.learning.teachers.values())
+        why = "teachers wait until its validation loss rises"
+        yield f"{site} has trained as if alone: {why if is_early else 'no teacher has helped on its data'}."
+    yield from (f"{site} {told}." for told in never_averaged(state))
+    if state.convergence is not None:
+        yield _capitalised(convergence_in_words(state.convergence, file))
+    if state.steps_judged is not None:
+        yield _capitalised(state.steps_judged.in_words)
+
+
+def gain_lines(state: SiteState) -> list[str]:
+    """The verdict and the model to use, as far as the site's own events tell them."""
+    return [_capitalised(told) for told in (gain_in_words(state), advice_in_words(state)) if told]
+
+
+def site_warnings(state: SiteState) -> list[str]:
+    """All that are open, with what has not come about first, and then the latest."""
+    told = [*tell_endings(state.site, state), *reversed(troubles.warnings_of(state))]
+    if words := troubles.failed_publishing(state):
+        told.append(f"{state.site} {words}")
+    return [f"Warning: {warning}" for warning in dict.fromkeys(told)]
+
+
+def _capitalised(sentence: str) -> str:
+    return sentence[:1].upper() + sentence[1:]

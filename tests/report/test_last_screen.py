@@ -1,0 +1,112 @@
+"""A node ends with its result on one screen."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+from pathlib import Path
+
+import pytest
+from helpers.archives import unpack
+from helpers.wording import Naming
+from rich.text import Text
+
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.cli.node_result import show_result
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.federated.cross_site.events import MEMBER, OWN, ConsensusSaved, ModelTested
+from p2pcodistill.federated.results.events import ModelSaved
+from p2pcodistill.report.terminal.last_screen import LastScreen
+
+SCRIPT = {"group": {"script": "train.py"}}
+
+
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
+
+    @property
+    def lines(self) -> list[str]:
+        return Text.from_ansi(self.getvalue()).plain.splitlines()
+
+
+@pytest.fixture(autouse=True)
+def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In the working folder, those of `test_stored_runs_0_8_0`. `averaged` has ended worse than its baseline."""
+    for name, value in {"COLUMNS": "80", "LINES": "24", "TERM": "xterm"}.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.chdir(tmp_path)
+    unpack(Path(__file__).with_name("stored-runs-0.8.0.tar.xz"), tmp_path)
+
+
+def log(folder: str, *events: Event) -> None:
+    with contextlib.closing(EventLog(Path(folder, "events.jsonl"))) as file:
+        for event in events:
+            file.write(event)
+
+
+def screen_of(folder: str, table: dict[str, object]) -> str:
+    config = parse_model(
+        NodeConfig, {"name": "berlin", "peers": [{"name": "tokyo"}]} | table, source="a test"
+    )
+    with contextlib.redirect_stdout(terminal := Terminal()), contextlib.redirect_stderr(terminal):
+        show_result(config, Path(folder).absolute(), None)
+    assert len(terminal.lines) < 24 and max(map(len, terminal.lines)) <= 80
+    return "\n".join(terminal.lines)
+
+
+def test_a_site_that_has_lost_is_told_so_and_how_to_load_the_lone_model() -> None:
+    for folder in ("averaged", "averaged/baseline"):
+        log(folder, ModelSaved(60, str(Path(folder, "kept-model.safetensors").absolute())))
+    log("averaged", WorkerWarned("the labels differ"))
+    *lines, last = screen_of("averaged", SCRIPT).splitlines()
+    assert last == "run folder: averaged (for a report: p2pcodistill report averaged)"
+    assert lines[9].startswith("Warning: the link to tokyo is too slow") and lines[:9] == [
+        "",
+        "berlin: finished, step 60/60, held-out 0.398, sent 36.0 kB, received 34.5 kB",
+        "At the end: val_loss 0.3983 (alone 0.3660).",
+        "By the validation loss, site berlin ended worse than alone.",
+        "Use the lone model: averaged/baseline/kept-model.safetensors",
+        "  p2pcodistill.load_weights(model, 'averaged', 'alone')",
+        "The run's model is in averaged/kept-model.safetensors",
+        "  p2pcodistill.load_weights(model, 'averaged')",
+        "Warning: the labels differ",
+    ]
+
+
+def test_the_table_of_all_models_shows_the_first_figure() -> None:
+    figures = {"accuracy": 0.9, "auc": 0.8}
+    tested = [ModelTested(kind, name, name, 100, figures) for kind, name in ((OWN, ""), (MEMBER, "tokyo"))]
+    log(
+        "codistilled",
+        *tested,
+        ConsensusSaved("d", ["berlin", "tokyo"], [], "codistilled/consensus.safetensors"),
+    )
+    shown = screen_of("codistilled", SCRIPT)
+    assert shown == Naming("model of tokyo", "0.9000") and shown == Naming("unmeasured", "--baseline")
+    assert "  p2pcodistill.load_weights(model, 'codistilled', 'consensus')" in shown.splitlines()
+    assert "auc" not in shown and "Warning" not in shown
+
+
+def test_a_built_in_task_names_its_model_and_the_line_that_loads_it() -> None:
+    Path("codistilled/model").mkdir()
+    assert "  p2pcodistill.load_model('codistilled/model')" in screen_of("codistilled", {}).splitlines()
+
+
+def test_a_long_warning_keeps_its_advice() -> None:
+    log("codistilled", WorkerWarned("the result lacks some rows, " * 15 + "so sum anew"))
+    assert "so sum anew" in " ".join(screen_of("codistilled", SCRIPT).split())
+
+
+def test_warnings_that_lack_room_stand_above_the_result_and_none_is_cut() -> None:
+    warnings = [f"Warning {number}: {'very ' * 20}long" for number in range(20)]
+    screen = LastScreen(["a table"], ["the verdict"], warnings, ["the folder"])
+    screen.show(terminal := Terminal())
+    assert {"a table", "the verdict", "Scroll up for 11 more warnings."} <= {*terminal.lines[-23:]}
+    assert "Warning 0:" in " ".join(terminal.lines[-23:])
+    assert all(warning in " ".join(terminal.lines) for warning in warnings)
+    screen.show(pipe := io.StringIO())
+    assert pipe.getvalue().splitlines()[-21:] == [*warnings, "the folder"]
