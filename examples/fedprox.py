@@ -39,7 +39,12 @@ if __name__ == "__main__":
     model = torch.nn.Sequential(torch.nn.Linear(20, 64), torch.nn.ReLU(), torch.nn.Linear(64, 4))
     torch.seed()  # but data of their own
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    codistiller = p2pcodistill.join(model, strategies=[FedProx(mu=0.01)])
+    held_out = torch.randn(256, 20)
+
+    def validate(model):
+        return F.cross_entropy(model(held_out), held_out[:, :4].argmax(dim=1))
+
+    codistiller = p2pcodistill.join(model, validate=validate, strategies=[FedProx(mu=0.01)])
     while codistiller.num_steps < 1000 and not codistiller.stop_requested:
         inputs = torch.randn(32, 20)
         targets = inputs[:, :4].argmax(dim=1)

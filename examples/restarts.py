@@ -24,9 +24,14 @@ def checkpoints(rank):
     return {int(file.stem): file for file in (folder / f"rank-{rank}").glob("*.pt")}
 
 
+def validate(model):
+    return F.cross_entropy(model(held_out), held_out[:, :4].argmax(dim=1))
+
+
+held_out = torch.randn(256, 20, generator=torch.Generator().manual_seed(rank))  # the same after a restart
 model = torch.nn.Linear(20, 4)
 optimizer = torch.optim.Adam(model.parameters())
-codistiller = p2pcodistill.join(model)
+codistiller = p2pcodistill.join(model, validate=validate)
 parts = {"model": model, "optimizer": optimizer, "codistiller": codistiller}
 common_steps = set.intersection(*(set(checkpoints(other)) for other in range(num_ranks)))
 if common_steps:

@@ -116,6 +116,8 @@ def environment_of(page: Path, code: str) -> dict[str, str]:
 )
 def test_python_examples_run_as_printed(page: Path, code: str, tmp_path: Path) -> None:
     """With fewer steps; a second time if the first run leaves something to resume from."""
+    if page.suffix == ".py":  # to tell our warnings from those of other libraries
+        code = f"import logging\nlogging.basicConfig(format='%(name)s: %(message)s')\n{code}"
     (tmp_path / "train.py").write_text(code.replace("1000", "3").replace("250", "2"))
     for _ in range(2):
         run = subprocess.run(
@@ -127,8 +129,7 @@ def test_python_examples_run_as_printed(page: Path, code: str, tmp_path: Path) -
         )
         assert run.returncode == 0, run.stderr
         assert ("it trains alone" in run.stderr) == ("p2pcodistill.join(" in code)
-        if page.suffix == ".py":
-            assert [line for line in run.stderr.splitlines() if "it trains alone" not in line] == []
+        assert re.findall(r"(?m)^p2pcodistill[\w.]*: (?!no p2pcodistill node).*", run.stderr) == []
         if {path.name for path in tmp_path.iterdir()} <= {"train.py", "model.pt"}:
             break
 

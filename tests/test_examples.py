@@ -112,6 +112,7 @@ class Script:
         code = re.sub(r"(?<![\[:])\b1[05]00\b", "300", code)  # its steps, but no slice of its data
         code = code.replace("codistiller.finish()", "return codistiller.finish()")
         code = re.sub(r"(?m)^( +)codistiller\.step\(\)", r"\g<0>; yield True", code)
+        code = code.replace('os.environ.get("P2PCODISTILL_RUN_FOLDER", ".")', repr(str(folder / site)))
         package = SimpleNamespace(
             site=lambda: SimpleNamespace(number=int(site), num_sites=2, seed=0, folder=folder),
             join=lambda model, optimizer=None, **options: join(model, optimizer=optimizer, **options),
@@ -135,6 +136,7 @@ class Script:
         ("architectures", "averaged"),
         ("own_heads", "averaged"),
         ("fedprox", "codistilled"),
+        ("restarts", "codistilled"),
         ("shared_examples", "codistilled"),
         ("global_model", "global"),
     ],
