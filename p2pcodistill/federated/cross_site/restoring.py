@@ -56,7 +56,7 @@ class _ModuleBackup:
     def __init__(self, module: nn.Module) -> None:
         self._module, self._class, self._attributes = module, type(module), dict(vars(module))
         # TorchScript keeps these in tables of its own.
-        self._tensors = [
+        self._tensors: list[tuple[Any, str, Tensor | None]] = [
             (table, *item) for table in (module._parameters, module._buffers) for item in table.items()
         ]
         self._members = {name for _, name, _ in self._tensors} | {*dict(module._modules.items())}
