@@ -106,9 +106,13 @@ class StartFrame:
         for entry in entries:
             for piece in self._guess(entry):
                 writer.add_piece(piece)
+            self._release()
 
     def _guess(self, entry: TensorEntry) -> Iterable[bytes]:
         if self.has(entry.name, entry):
+            own, kept_pieces = self._entries[entry.name]
+            if own == entry:  # the same wire dtype and sizes
+                return map(bytes, kept_pieces)
             tensor = self.tensor(entry.name)
             may_be_draft = entry.wire_dtype == torch.float32
             for dtype in (entry.wire_dtype, torch.float16) if may_be_draft else (entry.wire_dtype,):
