@@ -33,6 +33,7 @@ from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.group import exchange as exchange_module
 from p2pcodistill.core.group.link import RankLink
 from p2pcodistill.core.group.link_messages import Left, StopRequested, VersionKnown
+from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     RowsCounted,
@@ -740,9 +741,9 @@ def test_the_node_hears_that_the_gpu_cannot_be_used(
     monkeypatch.setenv("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # with it, a CUDA build takes the GPU for usable
     run(spec.model_copy(update={"group": GroupConfig(device="auto")}))
     assert "PYTORCH_NVML_BASED_CUDA_CHECK" not in os.environ
-    warned, started = (e for e in stub_node.events if isinstance(e, WorkerWarned | TrainingStarted))
-    assert isinstance(warned, WorkerWarned) and warned.why == Naming("CPU", "GPU", "the driver is too old")
-    assert isinstance(started, TrainingStarted) and started.device == "cpu"
+    [warned] = EventTail(spec.warnings_path).read()
+    assert warned["why"] == Naming("CPU", "GPU", "the driver is too old")
+    assert [each.device for each in stub_node.events if isinstance(each, TrainingStarted)] == ["cpu"]
 
 
 def test_training_does_not_move_to_the_cpu_because_a_gpu_is_busy(monkeypatch: pytest.MonkeyPatch) -> None:
