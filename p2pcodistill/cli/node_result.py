@@ -52,7 +52,7 @@ def _verdict_and_files(config: NodeConfig, folder: Path, state: SiteState) -> It
     elif state.step and _could_compare(config):
         yield _UNMEASURED
     if config.uses_task:
-        yield from task_model_lines(folder, state)
+        yield from task_model_lines(folder, state, config.task.name)
     else:
         yield from model_lines(folder, state, entry["verdict"] if entry else None)
 

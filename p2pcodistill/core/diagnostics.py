@@ -19,6 +19,7 @@ from pathlib import Path
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import WarningWithdrawn, WorkerWarned
+from p2pcodistill.errors import escaped
 
 MAX_WARNINGS = 100
 """Beyond so many open ones, warnings only reach the script's output."""
@@ -42,7 +43,7 @@ class Warner:
     def __call__(self, why: str, *, topic: str = "") -> None:
         """Warn, unless the same words, or others on the same `topic`, are still open."""
         if not self._is_muted and (topic or why) not in self._open:
-            _logger.warning("%s", why)
+            note(why)
             self._pass_on(topic or why, why)
 
     def _pass_on(self, topic: str, why: str) -> None:
@@ -103,4 +104,4 @@ def append_to(path: Path, event: Event) -> None:
 
 def note(words: str, error: BaseException | None = None) -> None:
     """For the script's output alone: news that needs no action, what no node can hear, or the traceback of an `error`."""
-    _logger.warning("%s", words, exc_info=error)
+    _logger.warning("%s", escaped(words), exc_info=error)

@@ -32,13 +32,15 @@ def model_lines(folder: Path, state: SiteState, verdict: str | None) -> Iterator
         yield from file_lines("The consensus model is in", Path(state.consensus.path), folder, "consensus")
 
 
-def task_model_lines(folder: Path, state: SiteState) -> list[str]:
+def task_model_lines(folder: Path, state: SiteState, task: str) -> list[str]:
     """Of a built-in task: the model that the site's comparison recommends, or else that of the run."""
     compared, saved = state.scores.compared, RunPaths(folder).model
     files = [folder / compared.place] if compared and compared.place else [saved.with_suffix(""), saved]
     if (file := next(filter(Path.exists, files), None)) is None:
         return []
     words = "That model is in" if compared and compared.place else "The model is in"
+    if task == "custom":  # only its own code can load that
+        return [f"{words} {_short(file)}"]
     return [f"{words} {_short(file)}", f"  p2pcodistill.load_model({_short(file)!r})"]
 
 

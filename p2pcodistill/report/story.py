@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from statistics import mean
 
 from p2pcodistill.consortium.cards.overview import metric_in_words
@@ -41,16 +42,21 @@ def harmed_sites(summary: Summary) -> list[str]:
     compared, losses = summary["compared_arms"], {}
     for arm in summary["arms"]:
         for site, of in arm["sites"].items():
-            if of["finished"] and of["final_val_loss"] is not None:
-                losses[arm["name"], site, arm["seed"]] = of["final_val_loss"]
+            if of["finished"]:  # a loss that is not finite is stored as None
+                loss = of["final_val_loss"]
+                losses[arm["name"], site, arm["seed"]] = math.nan if loss is None else loss
     pairs: dict[str, list[tuple[float, float]]] = {}
     for (name, site, seed), loss in losses.items():
         alone = losses.get((compared.get("alone"), site, seed))
-        if name == compared.get("codistilled") and alone is not None:
+        if name == compared.get("codistilled") and alone is not None and math.isfinite(alone):
             pairs.setdefault(site, []).append((loss, alone))
     told = [
         f"{sites_in_words(sites)} {how}"
-        for outcome, how in (("worse", "ended worse"), ("probably worse", "probably ended worse"))
+        for outcome, how in (
+            ("diverged", "diverged, and ended worse"),
+            ("worse", "ended worse"),
+            ("probably worse", "probably ended worse"),
+        )
         if (sites := [site for site, of in pairs.items() if verdict(of) == outcome])
     ]
     return [f"In the arm {compared['codistilled']}, {' and '.join(told)} than alone."] if told else []

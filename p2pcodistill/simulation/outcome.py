@@ -15,7 +15,7 @@ from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import GroupError, RunFolderError
-from p2pcodistill.report.against_alone import verdict_table
+from p2pcodistill.report.against_alone import sites_in_words, verdict_table
 from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms
 from p2pcodistill.report.columns import FittedTable
 from p2pcodistill.report.convergence import convergence_of_arms
@@ -97,9 +97,10 @@ def _report_training(
         has_script=scenario.has_script,
         extra_arms=scenario.report.extra_arms,
     )
-    warnings = []
     if scenario.has_script:
         warnings = doubts(arms, summary["compared_arms"].get("alone"), read_shared_files(folder))
+    else:
+        warnings = _warnings_of_ranks(arms)
     best = [] if missing else advice(scenario, summary, arms)
     summary["notes"] = [
         *best,
@@ -160,6 +161,15 @@ def _report_training(
     saved = _saved_lines(scenario, folder, summary.get("best_way")) if scenario.has_script else []
     notes = [*missing, *remarks, *told, *best, *convergence_of_arms(arms), *saved, *written]
     tell(tables, notes, out, stream, warnings=warnings)
+
+
+def _warnings_of_ranks(arms: Sequence[ArmResult]) -> list[str]:
+    sites_of: dict[str, dict[str, None]] = {}
+    for arm in arms:
+        for site, history in arm.sites.items():
+            for why in history.state.warnings:
+                sites_of.setdefault(why, {})[site] = None
+    return [f"Warning for {sites_in_words([*sites])}: {why}." for why, sites in sites_of.items()]
 
 
 def _saved_lines(scenario: ScenarioConfig, folder: Path, best_way: str | None) -> list[str]:

@@ -35,7 +35,7 @@ def choose_checkpoint(folder: Path, asked: str | bool | None, site: str | None) 
     for step in sorted(map(int, filter(str.isdigit, steps)), reverse=True):
         checkpoint = folder / f"checkpoint-{step}"
         if not _is_complete(checkpoint):
-            warn(f"{checkpoint} is not complete, and is not used")
+            note(f"{checkpoint} is not complete, and is not used")
             continue
         owner = load_state(checkpoint)["site"] if site and (checkpoint / STATE_FILE).exists() else None
         is_stale = owner and site and owner != site and owner.split("/")[:2] == site.split("/")[:2]

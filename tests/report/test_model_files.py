@@ -5,10 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.assembly.state import read_state
+from p2pcodistill.assembly.state import SiteState, read_state
+from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.federated.results.events import ModelSaved
-from p2pcodistill.report.model_files import model_lines
+from p2pcodistill.report.model_files import model_lines, task_model_lines
 
 
 @pytest.mark.parametrize(
@@ -31,3 +32,10 @@ def test_the_file_of_the_better_model_is_named(tmp_path, monkeypatch, verdict, a
     assert [line.partition(": ")[2] for line in lines if line.startswith("Use")] == advised
     assert "  p2pcodistill.load_weights(model, 'run')" in lines and "saved before" in " ".join(lines)
     assert ("  p2pcodistill.load_weights(model, 'run', 'alone')" in lines) == (verdict != "better")
+
+
+@pytest.mark.parametrize("task", ["table", "custom"])
+def test_no_line_is_offered_that_cannot_load_the_model(tmp_path, task):
+    RunPaths(tmp_path).model.touch()
+    told = " ".join(task_model_lines(tmp_path, SiteState(), task))
+    assert RunPaths(tmp_path).model.name in told and ("load_model" in told) == (task != "custom")

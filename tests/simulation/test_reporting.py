@@ -245,6 +245,14 @@ def test_the_warnings_of_a_site_are_printed_with_its_figures(runs: dict[str, Pat
     assert "Warning: the result lacks the rows of lima" in told(folder)
 
 
+def test_a_simulation_of_a_task_ends_with_the_warnings_of_its_ranks(runs: dict[str, Path]) -> None:
+    for log in runs["both"].glob("codistilled-seed*/*/events.jsonl"):
+        with contextlib.closing(EventLog(log)) as events:
+            events.write(WorkerWarned("rows are left out"))
+    assert " ".join(told(runs["both"]).split()).count("berlin and tokyo: rows are left out") == 1
+    assert "rows are left out" in (runs["both"] / "report.html").read_text()
+
+
 def test_a_script_that_still_runs_is_not_finished(runs: dict[str, Path], tmp_path: Path) -> None:
     folder = site_run(runs["both"], tmp_path)
     config = json.loads((folder / "config.json").read_text())

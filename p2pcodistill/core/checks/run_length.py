@@ -14,7 +14,7 @@ FAR_OFF = 1.5
 
 
 class RunLength(Check):
-    """Warns once. A run that `has_budget` is planned in tokens."""
+    """Warns once of the length, and once of the links. A run that `has_budget` is planned in tokens."""
 
     def __init__(self, context: Context, clock: RunClock, *, has_budget: bool) -> None:
         self._config, self._clock = context.config, clock
@@ -52,5 +52,6 @@ class RunLength(Check):
         elif is_links_fault and not self._config.wait_s:
             self._warn(
                 f"the links only had time for {exchanges}. With --wait, training takes longer, and sites learn more from "
-                "each other"
+                "each other",
+                topic="links",
             )

@@ -246,7 +246,7 @@ def _tell_of_frozen(model: nn.Module) -> None:
     if frozen > trained:
         warn(
             f"{frozen:,} of the model's {frozen + trained:,} parameters are frozen, but take memory for each teacher, and "
-            'may have to travel: p2pcodistill.join(model, published="trained") leaves them at home'
+            'may have to travel: if they stay frozen, p2pcodistill.join(model, published="trained") leaves them at home'
         )
 
 

@@ -27,7 +27,7 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Schema
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
-from p2pcodistill.core.diagnostics import warn
+from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.core.group.link_messages import GUESS, ChainBroken, CopyWanted, ReferenceReady, StartWanted
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
@@ -348,7 +348,7 @@ class FrameReceiver:
             with self._machine.create(path) as file:
                 frame = write(file)
         except Exception as error:  # such as a full disk: the chain will do for a while
-            warn(f"the checkpoint of {teacher} could not be written as a keyframe: {error}")
+            note(f"the checkpoint of {teacher} could not be written as a keyframe: {error}")
             return
         self._send(
             ReferenceReady(

@@ -23,7 +23,7 @@ from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import FramesConfig
-from p2pcodistill.core.diagnostics import note, warn
+from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.group.link_messages import EventHappened, FrameReady, FrameTaken
 from p2pcodistill.core.group.log_sending import LogSender
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
@@ -241,9 +241,9 @@ class FrameSender:
         self._frames = self._series = None
         if is_spare:
             self._keyframe_wanted = True  # retried with the next snapshot
-            warn(f"a keyframe could not be written: {error}")
+            note(f"a keyframe could not be written: {error}")
         elif series is None:
-            warn(f"the copy that begins a new chain could not be written: {error}")
+            note(f"the copy that begins a new chain could not be written: {error}")
             self._restart()
         elif isinstance(error, NonFiniteError):
             why = f"{error}. Either training has diverged, or a constant buffer needs persistent=False"

@@ -158,7 +158,7 @@ class TrainingCheckpoints:
             try:
                 shutil.rmtree(self._folder / _folder_name(step))
             except OSError as error:  # on NFS, for example, while a backup reads it
-                warn(f"an old training checkpoint could not be removed: {error}")
+                note(f"an old training checkpoint could not be removed: {error}")
 
     def load(self) -> TrainingCheckpoint | None:
         """Load the newest checkpoint that every rank can read; None if there are no checkpoints.

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 from torch.nn.modules.batchnorm import _NormBase
 
+from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.meeting import have_all_met
 from p2pcodistill.core.strategies.base import Batch, Context, Teaching
 from p2pcodistill.core.strategies.distillation import distil_from
@@ -145,6 +146,8 @@ class FrozenTeacher(Teaching):
             "global_model.distillation_weight = 0 at all sites"
         )
         self._context.warn(warning)
+        if self._failure and self._context.ranks.rank:
+            note(warning)
 
     def _drop(self) -> None:
         self._part, self._packed, self._state, self._has_weights = None, {}, None, False

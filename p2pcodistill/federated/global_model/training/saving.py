@@ -86,9 +86,9 @@ class Saving:
         if not owners.places:
             return state | {"fragments": {}}
         fitting = {stamp, (*stamp[:2], True)}  # rank 0 may have published the last frames alone
-        with self._changed:
-            while not self._changed.wait_for(lambda: fitting & self._handed.keys(), WAIT_TOLD_S):
-                warn(f"rank {self._ranks.rank} waits for rank 0 to call codistiller.state_dict, too")
+        of_waiting = f"rank {self._ranks.rank} waits for rank 0 to call codistiller.state_dict, too"
+        with warn.if_slow(WAIT_TOLD_S, of_waiting), self._changed:
+            self._changed.wait_for(lambda: fitting & self._handed.keys())
             stamp = max(fitting & self._handed.keys())
             return state | {"fragments": _by_fragment(stamp, self._handed[stamp], owners.places)}
 
