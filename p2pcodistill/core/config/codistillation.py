@@ -165,9 +165,8 @@ class CodistillationConfig(StrictModel):
     @property
     def shares_start(self) -> bool:
         """Whether the file has agreed that neighbours see the initial weights, which may be private: it sends those of
-        the very first steps, or fixes a share, which presumes a common start. Who starts from a teacher never sends them."""
-        sends_first = self.exchanges_early and not self.burn_in_steps
-        return self.start == "fresh" and (sends_first or self.averaging_share not in (0, "auto"))
+        its first update. Who starts from a teacher never sends them."""
+        return self.start == "fresh" and self.exchanges_early and not self.burn_in_steps
 
     @property
     def fixed_weight(self) -> float:

@@ -119,13 +119,14 @@ def test_that_holds_for_fellow_students_that_average(fetched: Any) -> None:
     assert fetched(names="abc", averaging_share="auto") < 0.25
 
 
-def test_after_a_burn_in_the_start_is_only_offered_if_the_file_presumes_a_common_one(fetched: Any) -> None:
-    keys = {"wait_s": 0.0, "burn_in_steps": 2, "exchange_interval_steps": 2}
-    assert fetched(**keys, averaging_share=0.5) < 0.1
-    assert fetched(**keys) > 0.8
+@pytest.mark.parametrize("share", [0, 0.5])
+def test_after_a_burn_in_the_start_is_not_offered(fetched: Any, share: float) -> None:
+    assert fetched(wait_s=0.0, burn_in_steps=2, exchange_interval_steps=2, averaging_share=share) > 0.8
 
 
-@pytest.mark.parametrize("keys", [{"averaging_share": "auto", "wait_s": 600.0}, {"averaging_share": 0.5}])
+@pytest.mark.parametrize(
+    "keys", [{"averaging_share": "auto", "wait_s": 600.0}, {"burn_in_steps": 0, "wait_s": 600.0}]
+)
 def test_a_site_that_starts_from_a_teacher_keeps_its_own_initial_weights_to_itself(keys: Any) -> None:
     assert CodistillationConfig(**keys).shares_start
     assert not CodistillationConfig(**keys, start="teacher").shares_start

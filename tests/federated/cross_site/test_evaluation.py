@@ -439,6 +439,7 @@ def wide_members(root, monkeypatch, **keys):
 
 
 def test_changes_alone_give_one_consensus_and_the_cells_of_the_saved_files(tmp_path, monkeypatch):
+    monkeypatch.setattr(type(AVERAGING), "shares_start", True)
     offers = wide_members(tmp_path, monkeypatch, averaging_share=0.5)
     hashes = {member.name: offer.hash for member, offer in offers.items()}
     for member, other in itertools.permutations(offers):
@@ -454,7 +455,7 @@ def test_changes_alone_give_one_consensus_and_the_cells_of_the_saved_files(tmp_p
     assert b.cells["a"] == pytest.approx(score(a.model.eval())[0]["size"].item(), rel=1e-3)
 
 
-@pytest.mark.parametrize("keys", [{}, {"averaging_share": 0.5, "start": "teacher"}])
+@pytest.mark.parametrize("keys", [{}, {"averaging_share": 0.5}])
 def test_no_change_gives_away_a_start_that_the_file_keeps_at_home(tmp_path, monkeypatch, keys):
     assert [offer.change for offer in wide_members(tmp_path, monkeypatch, **keys).values()] == [None, None]
 
