@@ -38,7 +38,7 @@ def task_model_lines(folder: Path, state: SiteState, task: str) -> list[str]:
     files = [folder / compared.place] if compared and compared.place else [saved.with_suffix(""), saved]
     if (file := next(filter(Path.exists, files), None)) is None:
         return []
-    words = "That model is in" if compared and compared.place else "The model is in"
+    words = "The recommended model is in" if compared and compared.place else "The model is in"
     if task == "custom":  # only its own code can load that
         return [f"{words} {_short(file)}"]
     return [f"{words} {_short(file)}", f"  p2pcodistill.load_model({_short(file)!r})"]

@@ -21,7 +21,7 @@ def figure_lines(state: SiteState, file: str) -> Iterator[str]:
     site = state.site
     yield f"{site}: {describe(state, _MAX_FIGURE_CHARACTERS - len(f'{site}: '))}"
     if state.regression is not None:
-        yield printable(state.regression.summary, max_characters=1000)
+        yield _capitalised(printable(state.regression.summary, max_characters=1000))
     if state.global_model is not None:
         yield from (f"{site} {told}." for told in state_in_words(state.global_model, site))
     if has_declined_all(state):

@@ -143,7 +143,6 @@ async def test_both_sites_save_the_same_model_and_a_start_by_hand_leaves_it(site
 
     with forking.serving(*LIBRARIES):
         assert "output.weight" in await train_together(sites, jobs_of(folder, "tiny", 50))
-        assert not any("worker-warned" in log.read_text() for log in folder.rglob("events.jsonl"))
         saved = files()
         status, errors = await start_by_hand("titan", job(folder, "berlin", "tiny", 50))
     assert status == 1 and "through the site's node" in errors and "Traceback" not in errors

@@ -333,7 +333,11 @@ def _named(groups: Groups) -> list[tuple[str, SiteState]]:
 
 def _unfinished(groups: Groups) -> list[tuple[str, SiteState]]:
     """Of the others, the command's last screen tells the results and the warnings."""
-    return [(who, progress) for who, progress in _named(groups) if progress.state != "finished"]
+    return [
+        (who, progress)
+        for who, progress in _named(groups)
+        if progress.state != "finished" and not (progress.state == "stopped" and progress.has_finished)
+    ]
 
 
 def _fact_lines(groups: Groups) -> list[Text]:
