@@ -9,7 +9,6 @@ from typing import Any, TextIO
 
 from p2pcodistill.assembly.plan import RunDescription
 from p2pcodistill.assembly.script import unread_by_scripts
-from p2pcodistill.consortium.cards.overview import idle_teachers
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.runfolder import CONFIG_FILE, EVENTS_FILE, PREDICTIONS_FILE
 from p2pcodistill.errors import ConfigError, RunFolderError
@@ -178,7 +177,6 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
         [table(summary)] if regression is None and overview.site not in overview.testing_members else [],
         [
             *run.unfinished,
-            *idle_teachers(history.state),
             *convergence_of_arms(run.results, is_simulated=False),
             *(baseline_lines(gain) if gain else ()),
             *files,

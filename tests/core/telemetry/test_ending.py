@@ -19,7 +19,7 @@ from p2pcodistill.core.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.state.ending import ending_of, has_declined_all, tell_idle_teachers
+from p2pcodistill.core.telemetry.state.ending import ending_of, has_declined_all
 from p2pcodistill.core.telemetry.training_events import (
     EvaluatingStarted,
     FinalMeanTried,
@@ -217,31 +217,13 @@ def test_a_checkpoint_that_only_tells_the_end_is_no_further_step() -> None:
     assert state.step == 1000
 
 
-def test_a_teacher_that_the_fit_let_rest_is_told_of_once() -> None:
+def test_a_teacher_that_the_fit_let_rest_is_no_shortfall() -> None:
     state = state_after(PUBLISHED, SWAPPED, TeachersWeighed(SWAPPED.step, {"tokyo": 0.0}, "validation"))
-    assert has_declined_all(state) and tell_idle_teachers("berlin", state) == []
+    assert has_declined_all(state) and not ending_of(state).shortfalls
 
 
 def test_a_teacher_that_was_left_behind_at_once_is_named_with_the_reason_of_the_gate() -> None:
     outdated = replace(GATED, is_outdated=True, why="its loss is 9")
-    state = state_after(PUBLISHED, SWAPPED, outdated)
-    (idle,) = tell_idle_teachers("berlin", state)
-    assert "tokyo" in idle and outdated.why in idle and not ending_of(state).is_fault
-
-    never = state_after(PUBLISHED, SWAPPED, replace(outdated, step=SWAPPED.step))
-    (shortfall,) = ending_of(never).shortfalls
-    assert outdated.why in shortfall and tell_idle_teachers("berlin", never) == [], "it is told once"
-    assert tell_idle_teachers("berlin", state_after(PUBLISHED, SWAPPED)) == []
-
-
-@pytest.mark.parametrize(
-    ("events", "step", "num_idle"),
-    [([], 500, 1), ([ANNOUNCED], 500, 1), (REFUSED, 500, 1), ([SWAPPED], 150, 0), ([], BURN_IN_STEPS, 0)],
-)
-def test_a_site_that_has_not_finished_names_teachers_that_have_not_taught_after_its_burn_in(
-    events: list[Event], step: int, num_idle: int
-) -> None:
-    state = SiteState()
-    for event in (started(), *events, StepMeasured(step, 1.0, None, 0.1, 1.0, 0.0, 1.0)):
-        state.update(to_record(event))
-    assert ["tokyo" in idle for idle in tell_idle_teachers("berlin", state)] == [True] * num_idle
+    assert not ending_of(state_after(PUBLISHED, SWAPPED, outdated)).is_fault
+    (shortfall,) = ending_of(state_after(PUBLISHED, SWAPPED, replace(outdated, step=SWAPPED.step))).shortfalls
+    assert outdated.why in shortfall

@@ -110,34 +110,6 @@ def ending_of(state: CoreState) -> Ending:
     )
 
 
-def tell_idle_teachers(site: str, state: CoreState) -> list[str]:
-    """A sentence for each teacher that has taught next to nothing after the burn-in, unless the site's ending tells of it.
-
-    That is so while the site has not finished, and for a teacher that the site has only left behind.
-    """
-    learning, told = state.learning, []
-    if state.only_evaluates or state.step <= learning.burn_in_steps:
-        return []
-    for name in state.teachers:
-        teacher = learning.teachers.get(name, TeacherState())
-        is_told = state.has_finished and (
-            _unlearnt(state, name) or _has_rested(state, name) or _was_never_used(state, name)
-        )
-        if is_told or teacher.is_waiting or _has_given_weights(state, name):
-            continue
-        num_taught, num_usable = learning.num_taught_steps(teacher), learning.num_usable_steps(teacher)
-        if teacher.resting and num_taught < _MIN_TAUGHT_RATIO * num_usable:
-            advice = "; start the sites together" if teacher.gated and teacher.is_outdated else ""
-            why = f"it was kept out after {num_taught} of {num_usable} steps, as {teacher.resting}{advice}"
-            told.append(f"{site} has learnt next to nothing from {name}: {why}")
-        elif teacher.is_arriving:
-            told.append(f"{site} has not learnt from {name} so far: its first checkpoint has not arrived yet")
-        elif teacher.in_use is None:
-            why = teacher.refused_in_words if teacher.num_refused else "it has announced no checkpoint"
-            told.append(f"{site} has not learnt from {name} so far: {why}")
-    return [*map(whole, told)]
-
-
 def _was_never_used(state: CoreState, name: str) -> bool:
     teacher = state.learning.teachers.get(name, TeacherState())
     return teacher.is_unused and not state.learning.num_taught_steps(teacher)
