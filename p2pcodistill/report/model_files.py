@@ -13,7 +13,7 @@ from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, RunPaths
 def model_lines(folder: Path, state: SiteState, verdict: str | None) -> Iterator[str]:
     """Of a script's site with this run `folder`. With the `verdict` of a baseline, the model to use comes first."""
     lone = read_state(folder / BASELINE_FOLDER / EVENTS_FILE).kept_model if verdict else None
-    has_lost = verdict is not None and verdict.endswith(("worse", "diverged"))
+    has_lost = prefers_lone(verdict)
     has_gained = verdict is not None and verdict.endswith("better")
     if has_lost and lone is not None:
         yield from file_lines("Use the lone model:", Path(lone.path), folder, "alone")
@@ -30,6 +30,11 @@ def model_lines(folder: Path, state: SiteState, verdict: str | None) -> Iterator
         yield from file_lines("The lone model is in", Path(lone.path), folder, "alone")
     if state.consensus is not None:
         yield from file_lines("The consensus model is in", Path(state.consensus.path), folder, "consensus")
+
+
+def prefers_lone(verdict: str | None) -> bool:
+    """Whether a script's site should use its lone model, given this `verdict` of its baseline."""
+    return verdict is not None and verdict.endswith(("worse", "diverged"))
 
 
 def task_model_lines(folder: Path, state: SiteState, task: str) -> list[str]:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from helpers.wording import Naming
 
+from p2pcodistill.assembly.script_events import ScriptCompared
 from p2pcodistill.core.runfolder import lock_folder
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
@@ -30,6 +31,7 @@ from p2pcodistill.core.telemetry.node_events import (
 )
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import (
+    Evaluated,
     FinalMeanAwaited,
     FinalMeanTried,
     StepMeasured,
@@ -124,6 +126,13 @@ def test_a_site_that_has_finished_says_what_came_of_it(tmp_path):
     folder = write(tmp_path, *TRAINING, *end)
     assert "it never learnt from lima" in shown(folder)
     assert len(as_json(folder)["shortfalls"]) == 1
+
+
+@pytest.mark.parametrize("verdict", ["worse", "better"])
+def test_a_script_that_has_lost_is_pointed_to_its_lone_model(tmp_path, verdict):
+    compared = ScriptCompared(80, verdict, None, {"val_loss": 0.5}, {"val_loss": 0.4})
+    write(tmp_path, *TRAINING, Evaluated(80, 0.5, 0, {}), compared)
+    assert ("the lone model" in shown(tmp_path)) == (verdict == "worse")
 
 
 def test_what_came_of_averaging_weights_is_told(tmp_path):

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from p2pcodistill.assembly.state import SiteState, read_state
-from p2pcodistill.core.runfolder import EVENTS_FILE, is_locked
+from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, is_locked
 from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.core.telemetry.state.site import ENDED, printable
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
@@ -25,6 +25,7 @@ from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.report.figure_words import byte_count, number
 from p2pcodistill.report.link_words import bottleneck_sentence, link_sentence
+from p2pcodistill.report.model_files import prefers_lone
 from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.teaching import never_averaged, teaching_table
 from p2pcodistill.report.terminal import troubles
@@ -216,6 +217,8 @@ class SiteStatus:
         yield from (("result", told) for told in state.tests_in_words())
         if advice := advice_in_words(state):
             yield "use", advice.removeprefix("use ")
+        elif state.script_compared is not None and prefers_lone(state.script_compared.verdict):
+            yield "use", f"the lone model, which is in {BASELINE_FOLDER}/ of the run folder"
         if state.regression is not None:
             yield "fit", printable(state.regression.summary, max_characters=1000)
             yield from (("", line) for line in estimate_lines(state.regression))
