@@ -42,7 +42,7 @@ reproduce: $(READY) ## run the scenarios of all claims; takes five hours, resume
 	$(BIN)/python -m simulations.reproduce $(ARGS)
 	$(BIN)/python -m tools.claims
 
-test: $(TEST_READY) ## the quick tests, and real nodes in each way: about five minutes on two cores
+test: $(TEST_READY) ## the quick tests, and real nodes in each way: five to eight minutes on two cores
 	$(PYTEST) -n 2 -m "not slow and not soak" $(ARGS)
 
 test-all: $(TEST_READY) $(TITAN_READY) ## all tests but the drills of make soak: about 45 minutes on two cores

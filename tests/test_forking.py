@@ -59,4 +59,8 @@ def test_the_listed_tests_exist() -> None:
 def test_a_wait_sees_the_work_of_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
     ((variable, folder),) = forking.environment().items()
     monkeypatch.setenv(variable, folder)
-    assert any(folder in psutil.Process(pid).cmdline() for pid in processor_times())
+    # Processes of earlier tests may have ended by now.
+    servers = {
+        each.pid for each in psutil.process_iter(["cmdline"]) if folder in (each.info["cmdline"] or ())
+    }
+    assert servers & {*processor_times()}
