@@ -98,6 +98,7 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
             "core/node/membership/trust.py": 1,  # only a floor for a serial number, which has to rise after a lost disk, too
             "services/cards.py": 2,  # the age of a card is only shown
             "report/federation.py": 1,
+            "report/study_results.py": 1,  # the age of a card, as there
             "report/outgoing.py": 1,  # only shows the times of events
             "cli/checkpoints.py": 1,  # likewise
             "cli/privacy.py": 1,  # the date of a statement

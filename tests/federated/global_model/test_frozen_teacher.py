@@ -130,7 +130,7 @@ def rank_main(rank: int, folder: Path) -> None:
     failing = {0, 1}
     meeting.PATIENCE_S = GENEROUS_S
     site = Site(MemoryBoard(), "berlin", forward=forward).train(TRIAL_UPDATE + 1)
-    assert "no memory" in site.warnings[0]
+    assert ["no memory" in each for each in site.warnings] == [True] * (rank == 0)  # it speaks for the site
     failing = {1}
     meeting.PATIENCE_S = 0.1
     with pytest.raises(torch.OutOfMemoryError if rank else RuntimeError, match="distillation_weight"):

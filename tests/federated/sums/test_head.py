@@ -23,6 +23,7 @@ from torch import nn
 from torch.nn import functional
 
 from p2pcodistill.assembly.config import CodistillationConfig, FormerMembers
+from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.telemetry.training_events import TaskDescribed, WorkerWarned
 from p2pcodistill.core.topology.build import build_topology
@@ -463,7 +464,12 @@ def test_no_second_head_has_the_rows_of_a_site_of_which_only_a_few_have_changed(
             former = FormerMembers(withdrawals=withdrawals)
             spec = spec_with_sums(tasks[name], tmp_path / name, num_steps, former=former)
             start = HeadStart(Learner(spec, torch.device("cpu")))
-            return lambda sums: start.take(SimpleNamespace(sums=sums, exchanging=None, report=events.append))
+            site = {
+                "exchanging": None,
+                "report": events.append,
+                "context": SimpleNamespace(warn=Warner(events.append)),
+            }
+            return lambda sums: start.take(SimpleNamespace(sums=sums, **site))
 
         return sum_in_lockstep({name: (SumsConfig(), work(name)) for name in tasks})["a"]
 
