@@ -169,7 +169,9 @@ def verdict_lines(entries: Sequence[Mapping[str, Any]], judge: str = "simulation
         untold = [of for of in entries if of["arm"] == arm and of["verdict"] == "unknown"]
         for why in dict.fromkeys(of["why"] for of in untold):
             named = sites_in_words([of["site"] for of in untold if of["why"] == why])
-            sentences.append(f"The {judge} cannot tell whether {named} gained{where}, because {why}.")
+            sentences.append(
+                f"The {judge} cannot tell whether {named} ended better than alone{where}, because {why}."
+            )
         lines.append(" ".join(sentences))
     if judge == "node" and any(map(_may_be_chance, entries)):  # a simulation says so below its table
         lines[-1] += f" With one seed, a change of under {_LARGE_CHANGE_RATIO:.0%} may be chance."

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from statistics import fmean
 
-from p2pcodistill.consortium.cards.overview import LOST, UNTESTED, verdict_of
+from p2pcodistill.consortium.cards.overview import UNTESTED, verdict_of
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
 from p2pcodistill.core.words import counted
 from p2pcodistill.federated.cross_site.status import figure_in_words
@@ -118,7 +118,7 @@ class Comparison:
                     means.setdefault(site, []).append(self._mean_difference(group, site))
                 for card in (result.cards.get(site) for result in group.complete):
                     if card and card.gain and (verdict := verdict_of(card.gain)) != UNTESTED:
-                        verdicts.setdefault(site, []).append(verdict.endswith(LOST))
+                        verdicts.setdefault(site, []).append(verdict.endswith("worse"))
         sides = {True: {"worse": -1}, False: {"worse": 1}, None: {"lower": -1, "higher": 1}}
         for word, sign in sides[self._is_higher_better].items() if means else ():
             who = [

@@ -13,7 +13,7 @@ from p2pcodistill.assembly.state import read_state
 from p2pcodistill.consortium.cards.card import Card, full_card
 from p2pcodistill.consortium.cards.model_table import ModelTable
 from p2pcodistill.consortium.cards.notices import failure_in_words
-from p2pcodistill.consortium.cards.overview import cut_off, verdict_of
+from p2pcodistill.consortium.cards.overview import cut_off, verdict_in_json, verdict_of
 from p2pcodistill.consortium.study.documents import ERRORS
 from p2pcodistill.consortium.study.runs import Study, StudyRun
 from p2pcodistill.core.runfolder import EVENTS_FILE
@@ -123,7 +123,9 @@ class RunResult:
             "untested": self.untested,
             "outstanding": self.outstanding,
             "figures": {name: {"mean": self.mean(name), "sites": of} for name, of in self.figures.items()},
-            "verdicts": {name: verdict_of(card.gain) for name, card in self.cards.items() if card.gain},
+            "verdicts": {
+                name: verdict_in_json(verdict_of(card.gain)) for name, card in self.cards.items() if card.gain
+            },
             "scripts": {name: card.script for name, card in self.cards.items() if card.script},
             "cross_site": table.as_json() if table else [],
             "folder": str(run.folder),

@@ -35,7 +35,8 @@ def difference_in_words(difference: Sequence[float], *, caveat: str | None = Non
         value, *interval = (f"{number:+.4f}" for number in difference)
     else:
         value, *interval = (show(number) if number < 0 else f"+{show(abs(number))}" for number in difference)
-    return f"{value} ({'; '.join(filter(None, [' to '.join(interval) or 'no interval', caveat]))})"
+    remarks = "; ".join(filter(None, [" to ".join(interval), caveat]))
+    return f"{value} ({remarks})" if remarks else value
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +110,7 @@ class Advice:
         if not difference or (len(difference) > 1 and difference[-1] <= 0):
             return ""
         if len(difference) == 1:
-            return " These rows give no interval, so they cannot tell whether it beats the lone model."
+            return " These rows give no confidence interval, and cannot tell whether it beats the lone model."
         most = show(difference[-1])
         return (
             f" These rows are too few to tell whether it beats the lone model: its loss may be {most} higher."

@@ -22,13 +22,15 @@ from p2pcodistill.metrics.scores import Estimate, few_rows_caveat, proportion, s
 
 OLD_CARD_S = 180.0
 """A site that runs renews its card more often than this, so that its age is only shown from then on."""
-GAINED, LOST, UNCLEAR, UNTESTED = "gained", "lost", "no clear difference", "cannot tell"
-_OF_SCRIPTS = {
-    "better": GAINED,
-    "probably better": f"probably {GAINED}",
+UNCLEAR, UNTESTED = "no clear difference", "cannot tell"
+_IN_JSON = {
+    "better": "gained",
+    "probably better": "probably gained",
+    "seems better": "seems to have gained",
     "tie": UNCLEAR,
-    "probably worse": f"probably {LOST}",
-    "worse": LOST,
+    "seems worse": "seems to have lost",
+    "probably worse": "probably lost",
+    "worse": "lost",
 }
 _AT_REST = ("finished", "stopped", "failed", "killed")
 
@@ -48,20 +50,20 @@ def estimate_in_words(metric: str, value: float, num_rows: int | None) -> str:
 
 
 def verdict_of(gain: Gain) -> str:
-    """Whether the site has gained. Without an interval, chance cannot be ruled out, and the words say less."""
+    """How the site has ended against training alone. Without an interval, chance cannot be ruled out."""
     if gain.verdict is not None:
-        return _OF_SCRIPTS.get(gain.verdict, UNTESTED)
-    sign = 1 if MAIN_METRICS.get(gain.metric, True) else -1
+        return gain.verdict if gain.verdict in _IN_JSON else UNTESTED
     if gain.interval is None and gain.loss_name is not None:
         return UNTESTED
-    if gain.interval is None:
-        return (
-            UNCLEAR
-            if not gain.difference
-            else "seems to have " + (GAINED if sign * gain.difference > 0 else LOST)
-        )
-    low, high = sorted(sign * end for end in gain.interval)
-    return GAINED if low > 0 else LOST if high < 0 else UNCLEAR
+    sign = 1 if MAIN_METRICS.get(gain.metric, True) else -1
+    changes = [sign * end for end in gain.interval or [gain.difference]]
+    doubt = "" if gain.interval else "seems "
+    return f"{doubt}better" if min(changes) > 0 else f"{doubt}worse" if max(changes) < 0 else UNCLEAR
+
+
+def verdict_in_json(verdict: str) -> str:
+    """The word that programs know for this result of `verdict_of`."""
+    return _IN_JSON.get(verdict, verdict)
 
 
 def evidence_of(gain: Gain) -> str:
@@ -344,7 +346,7 @@ class Overview:
             "members": {
                 member.name: {
                     "state": member.state,
-                    "verdict": member.verdict or None,
+                    "verdict": verdict_in_json(member.verdict) or None,
                     "card": member.card and member.card.model_dump(mode="json"),
                 }
                 for member in self.members

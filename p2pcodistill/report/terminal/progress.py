@@ -39,7 +39,7 @@ def gain_in_words(progress: SiteState) -> str | None:
     """How the model compares with one that the site has trained alone; None if there is no such one."""
     compared, of_script = progress.scores.compared, progress.script_compared
     if of_script is not None and of_script.why:
-        return printable(f"against training alone: cannot be told, because {of_script.why}")
+        return printable(f"against training alone: cannot tell, because {of_script.why}")
     if not (of_script or progress.scores.baseline) and (compared is None or "lone" not in compared.losses):
         return None
     here = Member(progress.site, True, full_card(progress, 0), "", 0)

@@ -66,7 +66,7 @@ def test_a_tiny_difference_has_no_exponent_beside_its_interval() -> None:
 
 @pytest.mark.parametrize(
     ("difference", "verdict"),
-    [([0.2, 0.1, 0.3], "lost"), ([-0.2, -0.4, 0.1], "no clear difference"), ([-0.2], "cannot tell")],
+    [([0.2, 0.1, 0.3], "worse"), ([-0.2, -0.4, 0.1], "no clear difference"), ([-0.2], "cannot tell")],
 )
 def test_verdicts(difference: list[float], verdict: str) -> None:
     compared = replace(COMPARED, differences={"own-lone": difference})

@@ -158,11 +158,11 @@ def test_any_card_that_is_accepted_can_be_shown() -> None:
 @pytest.mark.parametrize(
     ("metric", "difference", "interval", "verdict"),
     [
-        ("accuracy", 0.1, (0.01, 0.2), "gained"),
+        ("accuracy", 0.1, (0.01, 0.2), "better"),
         ("accuracy", 0.1, (-0.01, 0.2), "no clear difference"),
-        ("accuracy", -0.1, (-0.2, -0.01), "lost"),
-        ("rmse", -3.0, None, "seems to have gained"),
-        ("auc", -0.1, None, "seems to have lost"),
+        ("accuracy", -0.1, (-0.2, -0.01), "worse"),
+        ("rmse", -3.0, None, "seems better"),
+        ("auc", -0.1, None, "seems worse"),
     ],
 )
 def test_a_verdict_needs_an_interval_that_leaves_out_zero(
@@ -203,7 +203,7 @@ def test_the_overview_says_who_gained_who_waits_and_whose_card_is_old() -> None:
     assert (lima.state, tokyo.state) == ("not connected", "silent for 10 min")
     assert tokyo.waiting == "waits for lima to finish"
     assert tokyo.score.startswith("accuracy 0.864 (0.5") and tokyo.score.endswith("; only 12 rows)")
-    assert overview.gains == "Against training alone, gained: tokyo; not known: lima, berlin."
+    assert overview.gains == "Against training alone, better: tokyo; not known: lima, berlin."
 
 
 def test_a_card_says_for_whom_a_sum_waits_until_it_is_taken() -> None:
@@ -265,7 +265,7 @@ def test_views_of_a_global_model_speak_of_members_and_contributions() -> None:
 
 def test_the_live_view_ends_with_the_verdict() -> None:
     lines = screen("run", {"run": {"tokyo": state_of("tokyo", training_events())}}, 160, 20)
-    assert any("against training alone: gained: accuracy +0.068" in line.plain for line in lines)
+    assert any("against training alone: better: accuracy +0.068" in line.plain for line in lines)
 
 
 def test_a_log_has_each_fact_of_the_data_once_and_on_a_line_of_its_own() -> None:

@@ -128,14 +128,15 @@ def test_the_gain_of_a_script_needs_a_fair_comparison_on_enough_known_rows() -> 
     logged = [STARTED, Evaluated(9, 0.5, 0, {"num_rows": 80})]
     compared = ScriptCompared(9, "worse", None, {"val_loss": 0.5}, {"val_loss": 0.4})
     tokyo = seen_from("berlin", {"berlin": [], "tokyo": [*logged, compared]}).members[1]
-    assert tokyo.verdict == "lost" and "0.500 against 0.400 alone" in tokyo.evidence
+    assert tokyo.verdict == "worse" and tokyo.evidence.endswith("0.400 alone, a difference of +0.100")
+    assert seen_from("a", {"a": [*logged, compared]}).as_json()["members"]["a"]["verdict"] == "lost"
     unfair = [*logged, replace(compared, verdict="unknown", why="the seeds differ")]
     of_other_rows = [*logged, Evaluated(9, 0.5, 0, {}, is_logged=False), compared]
     of_validate = [*logged, replace(compared, together={"val_loss": 0.7})]
     extended = [*logged, compared, Evaluated(19, 0.3, 0, {"num_rows": 80})]
     assert [sent("a", events).gain for events in (unfair, of_other_rows, of_validate, extended)] == [None] * 4
     assert "the seeds differ" in gain_in_words(state_of("a", unfair))
-    assert "lost" in gain_in_words(state_of("a", of_other_rows))
+    assert "worse" in gain_in_words(state_of("a", of_other_rows))
 
 
 def test_a_script_with_only_validate_and_test_tells_its_gain_by_the_test_figures() -> None:

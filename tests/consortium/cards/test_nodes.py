@@ -142,10 +142,10 @@ async def test_a_member_with_cards_off_passes_on_those_of_others_and_sends_no_fi
         await line.until_card("lima", lambda card: card and card["gain"] and card["links"])
         page, told = await line.get(f"localhost:{line.page_port}"), line.status()
         assert (await line.get("elsewhere.example")).startswith("HTTP/1.1 403")
-    assert "Content-Security-Policy: default-src 'none'" in page and "gained: berlin, lima" in page
+    assert "Content-Security-Policy: default-src 'none'" in page and "better: berlin, lima" in page
     assert "&lt;img" in page and "<img" not in page and "\x1b" not in page + told
     assert "tokyo: connected, no card" in told
-    assert "gain     gained: accuracy +0.068 (+0.046 to +0.090) against 0.796 alone" in told
+    assert "gain     better: accuracy +0.068 (+0.046 to +0.090) against 0.796 alone" in told
     assert line.figures_sent_by("tokyo") == line.figures_sent_by("berlin") == set()
     assert line.figures_sent_by("lima") == {0.7123, 0.4321, 0.8642, 0.7958}, "the search finds what is there"
     statements = [each for sent in line.sent["tokyo"] if isinstance(each := decode_message(sent), Statement)]

@@ -131,7 +131,7 @@ def test_one_site_tells_that_it_gained_and_the_other_tells_nothing(
 
     folder = tmp_path / "runs/run-tokyo"
     assert main(["report", str(folder)]) == 0
-    assert "Against training alone, gained: berlin; not known: tokyo." in capsys.readouterr().out
+    assert "Against training alone, better: berlin; not known: tokyo." in capsys.readouterr().out
     page = (folder / "report.html").read_text()
     assert "Did tokyo gain" not in page and "nats/" not in page
     headings = (
