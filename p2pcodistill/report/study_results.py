@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pcodistill.assembly.config.study import Value, as_argument
 from p2pcodistill.assembly.state import read_state
-from p2pcodistill.consortium.cards.card import Card, full_card
+from p2pcodistill.consortium.cards.card import Card, full_card, rounded
 from p2pcodistill.consortium.cards.model_table import ModelTable
 from p2pcodistill.consortium.cards.notices import failure_in_words
 from p2pcodistill.consortium.cards.overview import cut_off, verdict_in_json, verdict_of
@@ -41,7 +41,7 @@ class RunResult:
         held, lost = dict(run.cards), set() if study.is_following else {study.site}
         if (events := run.folder / EVENTS_FILE).is_file():
             state = read_state(events)
-            held[study.site] = full_card(state, 0)
+            held[study.site] = rounded(full_card(state, 0))
             lost = lost or cut_off(state, run.cards, time.time())
         cards = {
             name: held[name]

@@ -11,6 +11,7 @@ import pytest
 from helpers.patience import while_working
 from helpers.ports import free_ports
 
+from p2pcodistill.consortium.cards.card import rounded
 from p2pcodistill.core.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.core.group.job.key import JobKey
 from p2pcodistill.report.federation import read_overview
@@ -192,8 +193,8 @@ async def test_a_gain_reaches_the_other_site_and_a_crash_has_its_exact_step(site
     lagos.kill(signal.SIGINT)
     assert (await berlin.wait(), await lagos.wait()) == (0, 130), berlin.log() + lagos.log()
     here, there = members_in(berlin.run_folder)[0], members_in(lagos.run_folder)[0]
-    assert there.card.gain == here.card.gain and there.verdict
-    assert there.evidence in dict(SiteStatus.read(berlin.run_folder).lines())["gain"]
+    assert there.card.gain == rounded(here.card).gain and there.verdict
+    assert here.evidence in dict(SiteStatus.read(berlin.run_folder).lines())["gain"]
 
     lagos.set(codistillation=averaging | {"wait_s": 0.0})
     lagos.set(run="crash", run_folder="crash", linger_s=0.0, group=group | {"script_arguments": ["--crash"]})

@@ -201,7 +201,7 @@ def full_card(state: SiteState, now_unix_s: float, *, has_failed: bool = False) 
         },
         "links": tuple(sorted(state.connected_peers | state.last_peers | left)[:MAX_NAMES]),
         "waiting": waiting if doing in ("starting", "joining", "training", "averaging") else None,
-        "test": _tested(state),
+        "test": _four_digits(_tested(state)),  # so that all members show the same table
         "script": state.script_digest,
     }
     if doing == "failed":
@@ -212,11 +212,11 @@ def full_card(state: SiteState, now_unix_s: float, *, has_failed: bool = False) 
         parts["scores"] = {
             "num_rows": scores.num_rows,
             "metric": metric,
-            "value": _rounded(scores.figures[metric]),
-            "loss": _rounded(scores.figures.get(LOSS)),
-            "own": _rounded(_own_figures(state).get(metric)),
+            "value": scores.figures[metric],
+            "loss": scores.figures.get(LOSS),
+            "own": _own_figures(state).get(metric),
         }
-        parts["curve"] = {"metric": metric, "points": tuple((at, _rounded(y)) for at, y in scores.curve)}
+        parts["curve"] = {"metric": metric, "points": tuple(scores.curve)}
         parts["gain"] = _earlier_gain_of(scores, metric)
     if scores.compared is not None:
         parts["gain"] = gain_of(scores.compared)
@@ -236,7 +236,7 @@ def _tested(state: SiteState) -> dict[str, Any]:
 
     def values_of(cell: Cell) -> tuple[float | None, ...]:
         values = map(cell.figures.get, metrics)
-        return tuple(_rounded(value) if abs(value or 0) <= MAX_NUMBER else None for value in values)
+        return tuple(value if abs(value or 0) <= MAX_NUMBER else None for value in values)
 
     models = (
         (of.kind, of.owner, of.digest[:_DIGEST_CHARS], of.num_rows, values_of(of))
@@ -258,8 +258,8 @@ def _gain_of_script(state: SiteState) -> dict[str, Any] | None:
         "num_rows": scores.num_rows if is_of_scores else None,
         "metric": LOSS,
         "loss_name": "validation loss",
-        "alone": _rounded(compared.alone["val_loss"]),
-        "difference": _rounded(compared.together["val_loss"] - compared.alone["val_loss"]),
+        "alone": compared.alone["val_loss"],
+        "difference": compared.together["val_loss"] - compared.alone["val_loss"],
         "verdict": compared.verdict,
     }
 
@@ -276,12 +276,12 @@ def gain_of(compared: ModelsCompared) -> Gain | None:
     """How the better one of the own and the global model differs from the lone one; None without usable figures of both."""
     if not (difference := compared.differences.get(f"{compared.joint}-lone")):
         return None
-    value, *interval = map(_rounded, difference)
+    value, *interval = difference
     told = {
         "num_rows": None if compared.num_folds else compared.num_rows,  # only `scores` tells of all rows
         "metric": LOSS,
         "loss_name": compared.loss_name,
-        "alone": _rounded(compared.losses.get("lone")),
+        "alone": compared.losses.get("lone"),
         "difference": value,
         "interval": tuple(interval) or None,
     }
@@ -297,17 +297,24 @@ def _earlier_gain_of(scores: ComparedScores, metric: str) -> dict[str, Any] | No
     alone = baseline and figures_of(baseline.loss, baseline.metrics).get(metric)
     if baseline is None or not isinstance(alone, int | float):
         return None
-    gain = {"num_rows": scores.num_rows, "metric": metric, "alone": _rounded(alone)}
+    gain = {"num_rows": scores.num_rows, "metric": metric, "alone": alone}
     if metric != "accuracy" or not baseline.num_paired:
-        return gain | {"difference": _rounded(scores.figures[metric] - alone)}
+        return gain | {"difference": scores.figures[metric] - alone}
     paired = paired_difference(baseline.num_won, baseline.num_lost, baseline.num_paired)
-    interval = _rounded(paired.low), _rounded(paired.high)
-    return gain | {"difference": _rounded(paired.value), "interval": interval}
+    return gain | {"difference": paired.value, "interval": (paired.low, paired.high)}
 
 
-def _rounded(number: float | None) -> float | None:
-    """Four digits are all that is shown, and further ones would only tell more about single rows."""
-    return None if number is None else float(f"{number:.4g}")
+def rounded(card: Card) -> Card:
+    """With figures of four digits, as other members get it. Further ones would only tell more about single rows."""
+    return Card.model_validate(_four_digits(card.model_dump()))
+
+
+def _four_digits(value: object) -> object:
+    if isinstance(value, dict):
+        return {key: _four_digits(each) for key, each in value.items()}
+    if isinstance(value, tuple):
+        return tuple(map(_four_digits, value))
+    return float(f"{value:.4g}") if isinstance(value, float) else value
 
 
 def allowed_card(
@@ -328,7 +335,7 @@ def allowed_card(
             if cell.num_rows >= config.min_rows and (cell.kind != LONE or "gain" in config.fields)
         )
         told["test"] = Tested(metrics=card.test.metrics, models=models) if models else None
-    allowed = Card(made_unix_s=card.made_unix_s, is_pending=is_pending or None, **told)
+    allowed = rounded(Card(made_unix_s=card.made_unix_s, is_pending=is_pending or None, **told))
     while allowed.test is not None and len(allowed.encode()) > MAX_CARD_BYTES:
         allowed = allowed.model_copy(update={"test": allowed.test.shortened()})
     return allowed

@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.consortium.cards.advice import Advice, difference_in_words
-from p2pcodistill.consortium.cards.card import Card, Gain, Scores, full_card
+from p2pcodistill.consortium.cards.card import Card, Gain, Scores, full_card, rounded
 from p2pcodistill.consortium.cards.model_table import ModelTable
 from p2pcodistill.consortium.cards.notices import failure_in_words
 from p2pcodistill.core.telemetry.state.ending import ending_of
@@ -347,7 +347,7 @@ class Overview:
                 member.name: {
                     "state": member.state,
                     "verdict": verdict_in_json(member.verdict) or None,
-                    "card": member.card and member.card.model_dump(mode="json"),
+                    "card": member.card and rounded(member.card).model_dump(mode="json"),
                 }
                 for member in self.members
             },

@@ -6,6 +6,7 @@ import csv
 import json
 import math
 import random
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -122,6 +123,14 @@ def test_what_a_file_has_not_listed_stays_at_home() -> None:
     assert found("progress", "links", "waiting", "scores", "curve", "gain") == set()
     assert found("test") == {"0.9123"}
     assert found(*FIELDS) == {"0.9123", "0.8123", "KeyError"}
+
+
+def test_a_site_shows_its_exact_figures_and_sends_four_digits() -> None:
+    compared = ScriptCompared(9, "better", None, {"val_loss": 0.169496}, {"val_loss": 0.269496})
+    events = [STARTED, Evaluated(9, 0.169496, 0, {"num_rows": 80}), compared]
+    here = seen_from("a", {"a": events}).members[0]
+    assert here.score == "loss 0.169" and "0.169 against 0.269 alone" in here.evidence
+    assert {*re.findall(rb"0\.\d+", sent("a", events).encode())} == {b"0.1695", b"0.2695", b"0.1"}
 
 
 def test_the_gain_of_a_script_needs_a_fair_comparison_on_enough_known_rows() -> None:
