@@ -16,6 +16,7 @@ LINE_CHARS = 80
 MAX_METRICS, MAX_ROWS = 2 * MAX_FIGURES, 300
 """Sites may name different figures and models. These limits keep the cards of a few from filling any page."""
 _ORDER = (MEMBER, OWN, CONSENSUS, GLOBAL, LONE)
+_NAMES = {OWN: "each site's kept model", LONE: "each site's lone model"}
 _LIGHT, _DARK = (240, 246, 252), (84, 158, 214)
 """Black text can be read on both."""
 
@@ -71,8 +72,7 @@ class ModelTable:
             most_tested, key=lambda key: (_ORDER.index(key[0]), places.get(key[1], len(places)), key)
         ):
             kind, owner, digest = key
-            name = f"model of {owner}" if kind == MEMBER else f"{kind} model"
-            name = f"each site's {name}" if kind in (OWN, LONE) else name
+            name = f"model of {owner}" if kind == MEMBER else _NAMES.get(kind, f"{kind} model")
             rows.append(
                 ModelRow(f"{name} {digest}" if versions[kind, owner] > 1 else name, *key, models[key])
             )

@@ -219,7 +219,7 @@ def test_a_simulation_shows_means_over_its_seeds_beside_the_lone_models(tmp_path
     write_tables(tables_of_arms(arms, "alone"), "arm", tmp_path)
     rows = csv.DictReader((tmp_path / TABLE_FILE).read_text("utf-8-sig").splitlines())
     assert [(row["model"], row["at 0"]) for row in rows] == [
-        ("each site's own model", "0.75"),
+        ("each site's kept model", "0.75"),
         ("each site's lone model", "0.5"),
         ("", "5"),
     ]
