@@ -179,15 +179,11 @@ def items_of(records: Iterable[Record]) -> Iterator[Item]:
 
 def _group_in_words(items: list[Item], examples: str) -> str:
     first, counts = items[0], sorted({item.num_rows for item in items if item.num_rows is not None})
-    if not counts:
-        rows = f"{examples} that were not counted"
-    elif len(counts) == 1:
-        rows = f"{counts[0]:,} {examples}"
-    else:
-        rows = f"{counts[0]:,} to {counts[-1]:,} {examples}"
+    span = " to ".join(f"{count:,}" for count in dict.fromkeys(counts[:1] + counts[-1:]))
+    rows = f", over {span} {examples}" if counts else ""
     start, end = _time_in_words(first.time_unix_s), _time_in_words(items[-1].time_unix_s)
     when = f"at {start}" if start == end else f"from {start} to {end}"
-    return f"{len(items):,} × {first.kind.value}, over {rows}, for {_listed(first.recipients)}, {when}"
+    return f"{len(items):,} × {first.kind.value}{rows}, for {_listed(first.recipients)}, {when}"
 
 
 def _others(names: Iterable[str], site: str) -> tuple[str, ...]:

@@ -88,6 +88,13 @@ def test_a_log_of_an_earlier_release_shows_its_sums_without_their_rows():
     assert (item.num_rows, item.summed_with, item.recipients) == (None, ("lima",), (*OTHERS,))
 
 
+def test_a_sentence_only_speaks_of_rows_that_were_counted():
+    frame = FramePublished(1, 5, "keyframe", 100, 200)
+    assert "rows" not in Outgoing(items(STARTED, frame)).sentences()[0]
+    counted = items(STARTED, RowsCounted(70), frame, RowsCounted(90), frame)
+    assert "70 to 90 rows" in Outgoing(counted).sentences()[0]
+
+
 def test_a_stored_record_is_read():
     part, frame = Outgoing.read(Path(__file__).with_name("stored-outgoing.jsonl")).items
     assert (part.kind, part.title, part.num_rows, part.recipients) == (Kind.PART, "mean #0", 60, (*OTHERS,))
