@@ -35,6 +35,7 @@ from p2pcodistill.core.telemetry.training_events import (
     FinalMeanAwaited,
     FinalMeanTried,
     StepMeasured,
+    TeacherGated,
     TeacherSwapped,
     TrainingEnded,
     TrainingStarted,
@@ -80,6 +81,13 @@ def as_json(folder: Path) -> dict:
     stream = io.StringIO()
     assert show_status(folder, as_json=True, stream=stream) == 0
     return json.loads(stream.getvalue())
+
+
+def test_nothing_is_for_now_in_a_run_that_has_finished(tmp_path):
+    events = *TRAINING, TeacherGated(90, "tokyo", 1, 50, 5.5, 1.5, "its loss is worse")
+    assert "for now" in shown(write(tmp_path / "open", *events))
+    told = shown(write(tmp_path / "done", *events, TrainingEnded(200, True, 0, 1)))
+    assert "its loss is worse" in told and "for now" not in told
 
 
 def test_a_site_that_trains(tmp_path):

@@ -285,7 +285,7 @@ class SiteStatus:
         stale = self.state.staleness_steps.get(name, 0)
         why = _why_not_teaching(teacher)
         what = "does not teach" if name in self.state.resting_teachers else "its predictions are not used"
-        resting = f"; {what} for now: {why}" if why else ""
+        resting = f"; {what} {'at the end' if self.state.has_finished else 'for now'}: {why}" if why else ""
         if teacher.weight and not why:
             resting = f"; teaches with a weight of {teacher.weight:.{2 if teacher.weight >= 0.01 else 3}f}"
         held = "step"
