@@ -95,7 +95,7 @@ def lines_of(*events: Event) -> list[str]:
     [TeachersWeighed(60, {"tokyo": 0.0}, "validation"), TeacherGated(60, "tokyo", 1, 50, 3, 1, "worse")],
 )
 def test_a_site_learns_from_a_neighbour_with_which_it_averages(rest: Event) -> None:
-    assert "does not learn from tokyo" in screen_of(*MET, TeacherSwapped(50, "tokyo", 1, 50), rest)
+    assert "tokyo" in state_of(*MET, TeacherSwapped(50, "tokyo", 1, 50), rest).resting_teachers
     shown = screen_of(*MET, *AVERAGED, rest)
     assert "averages with tokyo" in shown
     assert "does not learn from tokyo" not in shown + "".join(lines_of(*MET, *AVERAGED, rest))

@@ -37,6 +37,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherGated,
     TeacherReadmitted,
     TeacherSwapped,
+    TeachersWeighed,
     TrainingStarted,
     WorkerWarned,
 )
@@ -315,6 +316,26 @@ def test_teachers_that_are_kept_from_teaching_are_on_the_screen_while_it_lasts(g
     assert line not in plain(screen("title", groups, 100, 30))
 
 
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_a_teacher_that_only_rests_is_no_trouble(groups, is_waiting):
+    groups["codistilled"]["berlin"].update(
+        to_record(TeachersWeighed(1200, {"tokyo": 0.0}, "validation", False, is_waiting))
+    )
+    lines = plain(screen("title", groups, 100, 30))
+    assert not any(line.startswith("!") for line in lines)
+    assert any(line.startswith("~") and "tokyo is 0.00" in line for line in lines)
+
+
+def test_names_that_are_numbers_do_not_pass_for_figures():
+    swaps = TeacherSwapped(55, "1", 1, 50), TeacherSwapped(55, "2", 1, 50), VersionAnnounced("2", 1, 75, 10)
+    site = site_progress(
+        TRAINING_STARTED, *swaps, TeacherGated(60, "1", 1, 50, 5.5, 1.5, "its loss is worse")
+    )
+    *_, row, notice = plain(screen("pair: 0", {"pair": {"0": site}}, 80, 24))
+    assert row.startswith("  site 0") and " 0–25 " in row
+    assert notice.startswith("! site 0 does not learn from site 1")
+
+
 def test_what_has_ended_folds_first(groups):
     for site in groups["alone"].values():
         site.update(to_record(NodeStopped("x", "finished")))
@@ -333,9 +354,7 @@ def test_the_groups_at_work_stay_when_nothing_else_fits(groups):
     assert lines[-1].startswith("pooled")
 
 
-@pytest.mark.parametrize(
-    ("num_teachers", "expected"), [(1, "teacher0 50"), (4, "50 50 50 50"), (30, "0 to 50")]
-)
+@pytest.mark.parametrize(("num_teachers", "expected"), [(1, "teacher0 50"), (4, "50")])
 def test_staleness_of_few_and_of_many_teachers(num_teachers, expected):
     events = [TRAINING_STARTED]
     for index in range(num_teachers):

@@ -13,7 +13,7 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.consortium.cards.overview import metric_in_words
 from p2pcodistill.core.telemetry.state.scores import LOSS, ScoreState
 from p2pcodistill.core.telemetry.state.site import ENDED, State, printable
-from p2pcodistill.core.words import counted
+from p2pcodistill.core.words import counted, named
 from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.metrics.scores import FEW_ROWS, show
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, speed, times
@@ -234,7 +234,7 @@ def _line(cells: Mapping[str, Text], widths: Mapping[str, int], gap: int) -> Tex
 
 def _cells(site: str, progress: SiteState) -> dict[str, Text]:
     is_cut_off = progress.state not in ENDED and not progress.relays.keys() >= {*progress.missing_neighbours}
-    name = Text("  " + site, style="bold red" if progress.refusals.last_open else "")
+    name = Text(f"  {named(site)}", style="bold red" if progress.refusals.last_open else "")
     name.truncate(MAX_SITE_CHARACTERS, overflow="ellipsis")
     peers = connected_in_words(progress) if progress.neighbours else ABSENT
     is_training = progress.state == "training"
@@ -280,22 +280,14 @@ MAX_STALENESS_CHARACTERS = 20
 
 
 def _stale(progress: SiteState) -> str:
+    """Each teacher with its steps. Of many teachers, or if their names are numbers, only the range of the steps."""
     if progress.synthetic is not None:
         return synthetic_steps_behind(progress.synthetic)
-    return _staleness(progress.staleness_steps)
-
-
-def _staleness(staleness_steps: Mapping[str, int]) -> str:
-    """Each teacher with its steps if there is room; of many teachers, only the steps, in the same order."""
-    if not staleness_steps:
-        return ABSENT
-    named = " ".join(f"{teacher} {steps}" for teacher, steps in staleness_steps.items())
-    if len(named) <= MAX_STALENESS_CHARACTERS:
-        return named
-    steps_only = " ".join(str(steps) for steps in staleness_steps.values())
-    if len(steps_only) <= MAX_STALENESS_CHARACTERS:
-        return steps_only
-    return f"0 to {max(staleness_steps.values())}"
+    stale = progress.staleness_steps
+    with_names = " ".join(f"{teacher} {steps}" for teacher, steps in stale.items())
+    if len(with_names) <= MAX_STALENESS_CHARACTERS and not any(map(str.isdigit, stale)):
+        return with_names or ABSENT
+    return "–".join(map(str, sorted({min(stale.values()), max(stale.values())})))
 
 
 def _groups_to_fold(groups: Groups, num_lines: int) -> set[str]:
@@ -325,7 +317,7 @@ def _named(groups: Groups) -> list[tuple[str, SiteState]]:
     """All sites, each with the name that notices give it."""
     is_single = sum(map(len, groups.values())) == 1
     return [
-        (site if is_single else f"{site} ({group})", progress)
+        (named(site) if is_single else f"{named(site)} ({group})", progress)
         for group, sites in groups.items()
         for site, progress in sites.items()
     ]
@@ -398,9 +390,11 @@ def _peer_lines(groups: Groups) -> list[Text]:
     lines = []
     for who, progress in _named(groups):
         if progress.state not in ENDED:
-            lines += [f"! {who} ignores {peer} {why}" for peer, why in progress.quarantined_peers.items()]
             lines += [
-                f"! {who} gets no answer from {peer}: others are asked first"
+                f"! {who} ignores {named(peer)} {why}" for peer, why in progress.quarantined_peers.items()
+            ]
+            lines += [
+                f"! {who} gets no answer from {named(peer)}: others are asked first"
                 for peer in progress.suspected_peers
             ]
     return [Text(printable(line), style="yellow") for line in lines[-MAX_PEER_LINES:]]
@@ -449,7 +443,7 @@ def _weight_lines(groups: Groups) -> list[Text]:
             if weights := [weight for _, weight in teacher.weights]:
                 shown = weights[:: -math.ceil(len(weights) / MAX_BAR_CHARACTERS)][::-1]
                 curve = "".join("_▁▂▃▄▅▆▇█"[min(8, math.ceil(4 * weight))] for weight in shown)
-                what = f"the predictions of {name}" if teacher.has_given_weights else name
+                what = f"the predictions of {named(name)}" if teacher.has_given_weights else named(name)
                 lines.append(f"~ {who}: the weight of {what} is {weights[-1]:.2f} {curve}")
     return [Text(printable(line), style="dim") for line in lines]
 
@@ -457,20 +451,20 @@ def _weight_lines(groups: Groups) -> list[Text]:
 def _link_lines(groups: Groups) -> list[Text]:
     """Neighbours that are cut off, teachers that are reached through relays, and the thinnest links, if there is room."""
     cut_off = [
-        f"{who} to {peer}: not connected"
+        f"{who} to {named(peer)}: not connected"
         for who, progress in _named(groups)
         if progress.state not in (*ENDED, "killed")
         for peer in progress.missing_neighbours
         if peer not in progress.relays
     ]
     relayed = [
-        f"{who} to {teacher}: through {relay}"
+        f"{who} to {named(teacher)}: through {named(relay)}"
         for who, progress in _named(groups)
         if progress.state not in ENDED
         for teacher, relay in progress.relays.items()
     ]
     links = [
-        (link, f"{who} to {link.peer}: {link_sentence(link)}")
+        (link, f"{who} to {named(link.peer)}: {link_sentence(link)}")
         for who, progress in _named(groups)
         if progress.state not in ENDED
         for link in progress.links.values()
