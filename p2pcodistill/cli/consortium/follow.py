@@ -41,6 +41,7 @@ from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.telemetry.node_events import Refused
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.core.telemetry.state.refusals import ABSENCES
 from p2pcodistill.errors import (
     AddressError,
     ConfigError,
@@ -267,7 +268,9 @@ class Following:
             self._say(waiting)
 
     def _tell_refusal(self, record: Record) -> None:
-        key = record.get("peer"), record.get("reason")
+        key = peer, reason = record.get("peer"), record.get("reason")
+        if reason in ABSENCES and self._follower.board.is_concluding(str(peer)):
+            return
         if record.get("event") == Refused.name and key not in self._refusals:
             self._refusals.add(key)
             _print(f"{time_stamp()}{record['why']}")

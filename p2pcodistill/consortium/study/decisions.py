@@ -62,6 +62,10 @@ class Board:
         members = self.queue.numbered[number].members
         return {site: self.stage(number, site) for site in members if site not in self.testers}
 
+    def is_concluding(self, site: str) -> bool:
+        """Whether `site` was last heard of after training in a run. It has no node while it trains that run's baseline."""
+        return any(mark.stage == "trained" for mark in self.standing(site).marks.values())
+
     def _failure(self, number: int, site: str) -> str | None:
         if (stage := self.stage(number, site)) and stage in FAILURES:
             return ERRORS.get(self.causes.get(site, {}).get(number, ""), FAILURES[stage])

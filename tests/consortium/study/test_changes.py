@@ -6,9 +6,12 @@ import shutil
 import pytest
 from consortium.study.sites import Sites
 
+from p2pcodistill.cli.consortium.follow import Following
 from p2pcodistill.consortium.study.documents import CAUSES, QUEUE, STANDING, Mark, Standing
 from p2pcodistill.consortium.study.folder import StudyFolder
 from p2pcodistill.consortium.study.membership import StudyMembership
+from p2pcodistill.core.telemetry.node_events import Refused
+from p2pcodistill.core.telemetry.records import to_record
 
 DECLARED, OWN = "--max-runs 4 --parameter fold=0..4", "--script train.py --arguments {fold}"
 pytestmark = pytest.mark.usefixtures("nobody_answers")
@@ -35,6 +38,16 @@ def test_the_lead_hears_the_cause_of_an_error(desks, cause, told):
     end_first_run(lima, lead, "error")
     assert statement.body == b'{"of_runs":{"1":"%s"}}' % cause.encode()
     assert told in lead.board.failures(1)["lima"] and told in sites.runs()[0].failures["lima"]
+
+
+@pytest.mark.parametrize(("stage", "is_told"), [("trained", False), ("finished", True)])
+def test_a_site_that_trains_its_baseline_is_not_reported_missing(desks, capsys, stage, is_told):
+    Sites(desks, DECLARED, "{fold}").submit("fold=0")
+    config, _ = StudyMembership.of_file(file := desks.folder("berlin") / "berlin.toml")
+    following = Following(lambda: config, file)
+    end_first_run(follower_at(desks, "tokyo"), following._follower, stage)
+    following._tell_refusal(to_record(Refused("tokyo", "unanswered", "nobody answers at its address")))
+    assert ("nobody answers" in capsys.readouterr().out) == is_told
 
 
 def test_a_repeat_does_not_wait_for_a_site_that_its_run_has_left_out(desks):
