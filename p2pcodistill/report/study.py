@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import TextIO
 
 from rich.console import Console
-from rich.text import Text
 
 from p2pcodistill.consortium.study.decisions import pause_in_words
 from p2pcodistill.consortium.study.runs import StudyRun
@@ -63,14 +62,15 @@ def show_study(results: StudyResults, *, as_json: bool, stream: TextIO) -> None:
 
 
 def report_study(results: StudyResults, out: Path, stream: TextIO) -> None:
-    """Write the page, the summary and the tables as CSV into `out`, and print the main ones."""
+    """Write the page, the summary and the tables as CSV into `out`, and print what the study has found."""
     from p2pcodistill.report.html.study_page import write_page
 
     out.mkdir(parents=True, exist_ok=True)
     models = {_group_in_words(group): table for group in results.groups if (table := group.model_table)}
+    comparisons = Comparison.all_of(results)[:MAX_PICTURES]
     pictures = write_page(
         out,
-        Comparison.all_of(results)[:MAX_PICTURES],
+        comparisons,
         models,
         title=f"The study {results.study.name}, seen from {results.study.site}",
         headline=_headline(results),
@@ -80,12 +80,8 @@ def report_study(results: StudyResults, out: Path, stream: TextIO) -> None:
     )
     write_summary(results.as_json(), out)
     written = [*_write_runs(results, out / RUNS_FILE), *write_tables(models, "runs", out), *pictures]
-    show_study(results, as_json=False, stream=stream)
-    shown = [
-        Text("\n".join(["", f"Every model at every site, {of}:", *table.lines(), ""]))
-        for of, table in models.items()
-    ]
-    tell(shown, written, out, stream)
+    findings = [told for comparison in comparisons[:1] for told in comparison.findings()]
+    tell([], [_headline(results), *findings, *written], out, stream, warnings=[*_alerts(results)])
 
 
 def _headline(results: StudyResults) -> str:

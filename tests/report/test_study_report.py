@@ -251,6 +251,14 @@ def test_a_heat_map_of_many_folds_has_a_short_title(tmp_path: Path) -> None:
     assert "mean of runs 1 to 9 (rate=0.1)" in (tmp_path / "pictures/cross-site-1-auc.svg").read_text("utf-8")
 
 
+def test_the_report_prints_its_findings_and_leaves_the_runs_to_the_page(tmp_path: Path) -> None:
+    report_study(
+        results(*(run(number, number, 1) for number in range(1, 31))), tmp_path, out := io.StringIO()
+    )
+    assert len(out.getvalue().splitlines()) < 12
+    assert "30 complete" in out.getvalue() and "training alone" in out.getvalue()
+
+
 def test_the_page_begins_with_one_picture_and_one_table(tmp_path: Path) -> None:
     metric = "../<b>$精度&"
     empty = run(3, 2, 1, cards={"lima": scored("void", own=math.nan)})
