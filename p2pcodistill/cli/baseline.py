@@ -28,6 +28,8 @@ from p2pcodistill.federated.own_model.events import BaselineAdvanced
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.script_result import OLD_FILES, pass_on_late_warning, require_result
 from p2pcodistill.report.site_baseline import baseline_events, compare_with_baseline, mark_done
+from p2pcodistill.report.site_result import site_warnings
+from p2pcodistill.report.terminal.last_screen import LastScreen
 from p2pcodistill.report.terminal.view import make_view
 from p2pcodistill.services.features import FEATURES
 
@@ -108,6 +110,7 @@ class ScriptBaseline:
             raise GroupError("this site has no peers, so it has trained alone already")
         if not history.evaluations:
             require_result("the script", self._run.path)
+        LastScreen(warnings=site_warnings(history.state)).show(sys.stderr)  # the lone run may take long
         self._clear_folder()
         originals, files = self._originals(), StartFiles(self._run.path)
         try:

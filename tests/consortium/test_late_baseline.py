@@ -4,9 +4,14 @@ import asyncio
 
 import pytest
 
-from p2pcodistill.assembly.config import Place
+from p2pcodistill.assembly.config import NodeConfig, Place, parse_peer
 from p2pcodistill.cli.baseline import ScriptBaseline
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.node.process import RESTARTING, Node, Outcome
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, WorkerWarned
+from p2pcodistill.report.history import SiteHistory
 
 
 @pytest.mark.usefixtures("nobody_answers")
@@ -33,3 +38,22 @@ def test_the_baseline_follows_the_members_that_were_admitted_after_the_start(des
     monkeypatch.setattr(ScriptBaseline, "_measure", measure)
     desks.do("berlin", "node berlin.toml")
     assert {*seen} == {(2, ("tokyo",))}
+
+
+async def test_open_warnings_are_shown_before_the_lone_run(tmp_path, monkeypatch, capsys):
+    def stop(_baseline):
+        raise InterruptedError
+
+    (tmp_path / "train.py").write_text("")
+    peer = parse_peer(f"tokyo=tcp://127.0.0.1:1#{Identity.generate().public}")
+    Identity.generate().save(tmp_path / "berlin.key")
+    config = parse_model(
+        NodeConfig,
+        {"name": "berlin", "peers": [peer.model_dump()], "group": {"script": "train.py"}},
+        source="",
+    )
+    events = Evaluated(9, 0.5, 0, {}), WorkerWarned("rows are left out"), TrainingEnded(9, True, 0, 1)
+    monkeypatch.setattr(ScriptBaseline, "_clear_folder", stop)
+    with pytest.raises(InterruptedError):
+        await ScriptBaseline(config, tmp_path)._train(SiteHistory.of(map(to_record, events)))
+    assert "rows are left out" in capsys.readouterr().err
