@@ -172,6 +172,7 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.cli.models.evaluate_together import evaluating, print_evaluation, require_evaluable
         from p2pcodistill.core.node import Node
         from p2pcodistill.core.node.process import RESTARTING
+        from p2pcodistill.report.terminal.progress import gain_in_words
         from p2pcodistill.report.terminal.view import make_view
         from p2pcodistill.services.features import FEATURES
         from p2pcodistill.training.tasks.data_summary import overview_of
@@ -233,6 +234,10 @@ def _node(options: argparse.Namespace) -> int:
                 subscriber=lambda record: view.update(config.run, config.name, record),
                 reload=reload if options.file else None,
             )
+            if config.trains_baseline and node.state.state == "finished" and not gain_in_words(node.state):
+                node.served_step = (
+                    node.state.step
+                )  # it is only back for its baseline, unless the run is extended
             if node.warning is not None:
                 print(f"p2pcodistill: {node.warning}", file=sys.stderr)
             if config.could_average and not (options.evaluate or options.describe):

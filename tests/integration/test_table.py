@@ -71,3 +71,21 @@ async def test_a_job_and_a_node_end_with_one_model_that_scales_as_on_pooled_data
         for warning in tokyo.all("worker-warned")
         if "'age'" in str(warning) and "berlin" in str(warning)
     ]
+
+
+@pytest.mark.parametrize(
+    "way",
+    [{"codistillation": {"wait_s": 600.0, "burn_in_steps": 0}}, {"global_model": {}}],
+    ids=["codistilled", "global"],
+)
+async def test_a_later_baseline_does_not_wait_for_a_peer_that_has_left(sites, tmp_path, way):
+    berlin, tokyo = sites.make("berlin", "tokyo", linger_s=600.0, **way)
+    for site, num_rows in ((berlin, 160), (tokyo, 80)):
+        patients(num_rows, 50).to_csv(data := tmp_path / f"{site.name}.csv", index=False)
+        task = {"name": "table", "data": [str(data)], "classes": [0, 1]}
+        site.write(tomllib.loads(site.file.read_text()) | {"task": task, "training": {"num_steps": 20}})
+    await sites.start_together(berlin, tokyo)
+    assert [await berlin.wait(), await tokyo.wait()] == [0, 0], berlin.log()
+    await berlin.start("--baseline")
+    assert await berlin.wait() == 0, berlin.log()
+    assert "lone" in berlin.all("models-compared")[-1]["losses"]

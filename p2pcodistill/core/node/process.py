@@ -117,6 +117,8 @@ class Node(Generic[ConfigT, StateT]):
         self._features = features
         self.afterwards: Afterwards | None = None
         """See `run`; None once that is done."""
+        self.served_step: int | None = None
+        """If training ends at this step, its students have had their time: the node only lingers if a peer is there."""
         self._services: list[Service[ConfigT, StateT]] = []
         for make_service in features.services:
             if (service := make_service(config, base_folder)) is not None:
@@ -363,9 +365,12 @@ class Node(Generic[ConfigT, StateT]):
             self.afterwards = None
             # Only its own frames count: it may relay those of others for as long as they train.
             delivered = functools.partial(site.uploads.delivered, self._config.name)
-            lingering = linger(site.gossip, site.moved, linger_s=self._config.linger_s, delivered=delivered)
-            await _until(self._stop.requested, lingering)
-            await self._deliver()
+            if self.state.connected_peers or self.state.step != self.served_step:
+                lingering = linger(
+                    site.gossip, site.moved, linger_s=self._config.linger_s, delivered=delivered
+                )
+                await _until(self._stop.requested, lingering)
+                await self._deliver()
         await self._leave(has_failed=False)
         self._folder.job_finished.unlink(missing_ok=True)  # the next start is meant for another job
         if self._stop.is_pressed:
