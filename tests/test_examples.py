@@ -211,28 +211,33 @@ def test_a_script_in_the_style_of_nanogpt_trains_until_the_sites_budget_is_spent
     assert float(capsys.readouterr().out.split()[-1]) < 4.5, "guessing has 5.5"
 
 
-def test_every_example_is_tested() -> None:
-    elsewhere = {
-        "ddp",
-        "evaluator",
-        "fsdp",
-        "next_token",
-        "restarts",
-        "rings",
-        "shared_examples",
-        "titan",
-    }  # in test_docs.py, trainer/test_custom_task.py and integration/test_titan.py
-    pages = [EXAMPLES.parent / "README.md", *EXAMPLES.parent.glob("docs/**/*.md")]
-    # test_docs.py runs what pages include.
-    included = re.findall(
-        r"<!-- examples/(\w+)\.py -->\n+```python", "".join(page.read_text() for page in pages)
-    )
-    tested = {*LOADED, *elsewhere, *included, "branches", "docstrings", "fedprox", "nanogpt", "segmentation"}
-    tested |= {"architectures"}  # in benchmarks/test_random_jobs.py
-    tested |= {"monai_segmentation"}  # in integration/test_results.py
-    tested |= {"own_heads"}  # in core/teachers/test_local_gain.py
-    tested |= {"cifar10", "speakers"}  # in benchmarks/test_photos.py and test_natural_sites.py
-    assert {path.stem for path in EXAMPLES.glob("[!_]*.py")} == tested
+RUN_BY = {
+    "test_examples.py": [
+        *LOADED,
+        *("architectures", "branches", "docstrings", "fedprox", "global_model", "minimal", "nanogpt"),
+        *("own_heads", "restarts", "segmentation", "shared_examples"),
+    ],
+    "test_docs.py": ["ddp", "evaluator", "fsdp", "next_token"],
+    "benchmarks/test_natural_sites.py": ["speakers"],
+    "benchmarks/test_photos.py": ["cifar10"],
+    "integration/test_results.py": ["monai_segmentation"],
+    "integration/test_titan.py": ["titan"],
+    "training/trainer/test_custom_task.py": ["rings"],
+}
+"""The tests that fail if a script warns. integration/test_example_files.py finds the TOML files by itself."""
+
+
+def test_every_example_is_run_by_a_test_that_allows_no_warning() -> None:
+    listed = {name for names in RUN_BY.values() for name in names}
+    assert {
+        path.stem for path in EXAMPLES.glob("[!_.]*") if path.suffix != ".toml" and path.is_file()
+    } == listed
+    for file, names in RUN_BY.items():
+        code = Path(__file__).parent.joinpath(file).read_text().partition("\nRUN_BY = ")[0]
+        assert [name for name in names if name not in code] == [], file
+        assert re.search(
+            r'warns_of_nothing|not site.all\("worker-warned|"Warning:" not in|run.stderr\) == \[\]', code
+        ), file
 
 
 def test_the_example_of_restarts_does_not_begin_anew_with_another_number_of_ranks(

@@ -50,6 +50,7 @@ FORKING = {
     ],
     "transformers": [
         "tests/core/strategies/test_written_text.py",
+        "tests/integration/test_example_files.py",
         "tests/integration/test_fine_tuning.py",
         "tests/integration/test_head_or_steps.py",
         "tests/integration/test_pretraining_tutorial.py",
