@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 from rich.filesize import decimal
 
 from p2pcodistill.report.main_metric import figure_in_words
@@ -57,8 +55,3 @@ def speed(steps_per_s: float | None) -> str:
     if not steps_per_s:
         return ABSENT
     return number(steps_per_s, 1) if steps_per_s >= 0.1 else f"{steps_per_s:.2g}"
-
-
-def reasons_in_words(refusals: Counter[str]) -> str:
-    """The number of refusals for each reason, the most frequent first."""
-    return ", ".join(f"{count} {reason}" for reason, count in refusals.most_common())

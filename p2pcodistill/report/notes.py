@@ -12,8 +12,8 @@ from p2pcodistill.core.telemetry.state.ending import cautions_of, tell_endings
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.report.arms import KINDS, ArmResult
 from p2pcodistill.report.convergence import convergence_of_arms
-from p2pcodistill.report.figure_words import reasons_in_words
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.terminal.progress import refusals_in_words
 
 
 def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
@@ -89,7 +89,7 @@ def _on_exchange(history: SiteHistory) -> Iterator[str]:
     refusals = history.state.refusals
     yield from (f"has not reached a peer; {absence}." for absence in refusals.open_absences)
     if counts := refusals.refused:
-        yield f"refused {counts.total()} thing(s) ({reasons_in_words(counts)}); the last: {refusals.last_refused}."
+        yield f"refused {refusals_in_words(counts)}, the last: {refusals.last_refused}."
     for peer, about in history.peers.items():
         if about.num_quarantines:
             yield f"ignored {peer} for a while, {about.num_quarantines} time(s): it kept sending what was refused."

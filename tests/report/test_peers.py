@@ -227,7 +227,7 @@ def test_the_summary_has_it_by_peer_and_notes_say_what_is_odd(told_arms) -> None
     assert berlin["relay_by_teacher"] == {"tokyo": "lima"}
     assert berlin["bytes_relayed_by_origin"] == {"oslo": 1_000_000}
     notes = " ".join(summary["notes"])
-    assert "berlin (codistilled) refused 2 thing(s) (2 replayed); the last: replayed: from lima: so." in notes
+    assert "berlin (codistilled) refused 2, the last: replayed: from lima: so." in notes
     assert "berlin (codistilled) ignored lima for a while, 1 time(s)" in notes
     assert notes == Naming("berlin (codistilled)", "no answer", "tokyo", "1 time(s)")
     assert (

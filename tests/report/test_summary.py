@@ -368,7 +368,7 @@ def test_refusals_are_noted():
     arms = simple_arms()
     arms[0].sites["berlin"].state.refusals.note("tokyo", "malformed", "malformed: tokyo sent x", 3)
     assert summarise("pair", arms, 100)["notes"] == [
-        "berlin (codistilled) refused 3 thing(s) (3 malformed); the last: malformed: tokyo sent x."
+        "berlin (codistilled) refused 3, the last: malformed: tokyo sent x."
     ]
 
 

@@ -18,7 +18,7 @@ from p2pcodistill.core.telemetry.state.site import ENDED, printable
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.core.words import counted, named
 from p2pcodistill.metrics.scores import few_rows_caveat, show
-from p2pcodistill.report.figure_words import ABSENT, against_fp16, byte_count, reasons_in_words, speed
+from p2pcodistill.report.figure_words import ABSENT, against_fp16, byte_count, speed
 from p2pcodistill.report.terminal.averaging import awaited_in_words
 
 _MAX_NAMED_PEERS = 3
@@ -255,7 +255,8 @@ def refusals_in_words(refusals: Counter[str]) -> str:
     """The number of refusals, and their reasons if there are several."""
     if len(refusals) < 2:
         return str(refusals.total())
-    return printable(f"{refusals.total()} ({reasons_in_words(refusals)})")
+    reasons = ", ".join(f"{count} {reason}" for reason, count in refusals.most_common())
+    return printable(f"{refusals.total()} ({reasons})")
 
 
 def duration(seconds: float) -> str:
