@@ -116,12 +116,18 @@ class Start:
         squares = sum(float(self._samples[name].square().mean()) * size for name, size in sizes.items())
         return self.distance_to(state, sizes) < _NEAR_SHARE * math.sqrt(squares / max(1, sum(sizes.values())))
 
-    def is_sampled_from(self, tensor_of: Callable[[str], Tensor]) -> bool:
-        """Whether these whole tensors have the values that are known of the start."""
-        return all(
-            torch.equal(samples, _sample(Snapshot(0, {name: tensor_of(name)}, {}))[name])
-            for name, samples in self._samples.items()
-        )
+    @property
+    def samples(self) -> Mapping[str, Tensor]:
+        """The values that are known of the start now, by tensor."""
+        return dict(self._samples)
+
+    def samples_of(self, tensor_of: Callable[[str], Tensor]) -> Mapping[str, Tensor]:
+        """The values at the same places of these whole tensors."""
+        return {name: _sample(Snapshot(0, {name: tensor_of(name)}, {}))[name] for name in self._samples}
+
+    def has_samples(self, samples: Mapping[str, Tensor]) -> bool:
+        """Whether these are the values that are known of the start."""
+        return all(name in samples and torch.equal(own, samples[name]) for name, own in self._samples.items())
 
     def state_dict(self) -> dict[str, Any]:
         """Plain tensors, for a training checkpoint."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 import mmap
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import BinaryIO
 
 import torch
@@ -88,13 +88,13 @@ class StartFrame:
         if isinstance(self._frame, mmap.mmap):
             self._frame.madvise(mmap.MADV_DONTNEED)
 
-    def before(self, name: str, tensor: Tensor) -> Tensor:
-        """What this `tensor` of a snapshot was at step 0. Releases up to 0.8.0 load that step like any other."""
+    def before(self, name: str, tensor: Tensor) -> tuple[Tensor, Sequence[memoryview]]:
+        """See `InitialWeights`. Releases up to 0.8.0 load step 0 like any other."""
         if name == START:
-            return telling_last(tensor.cpu(), is_last=False)
+            return telling_last(tensor.cpu(), is_last=False), ()
         if name == METADATA and (position := Position.read_from(tensor)):
-            return Position(0.0, position.interval, is_last=False).to_tensor()
-        return self.tensor(name) if self.has(name, tensor) else tensor
+            return Position(0.0, position.interval, is_last=False).to_tensor(), ()
+        return (self.tensor(name), self._entries[name][1]) if self.has(name, tensor) else (tensor, ())
 
     def imitate(self, footer: bytes, sink: BinaryIO, *, max_bytes: int) -> None:
         """Write a guess at the keyframe that ends with this `footer`: own pieces where they have the sizes that it

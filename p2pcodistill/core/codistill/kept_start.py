@@ -6,7 +6,7 @@ import contextlib
 import io
 import mmap
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from torch import Tensor
@@ -42,6 +42,7 @@ class KeptStart:
             self._exchange.start_path if self._exchange and self._is_used and not ranks.rank else None
         )
         self._has_published = False
+        self._samples: Mapping[str, Tensor] = {}  # those of the `frame`
         self.frame: StartFrame | None = None
         """Only rank 0 has it."""
         self.save()
@@ -54,7 +55,7 @@ class KeptStart:
             return
         own = self._student.read().tensors
         tensors = ((name, full_tensor(each)) for name, each in own.items())
-        self.frame = None
+        self.frame, self._samples = None, self._start.samples
         try:
             if not self._ranks.rank:
                 self.frame = self._write(tensors, sum(each.numel() * each.itemsize for each in own.values()))
@@ -80,23 +81,21 @@ class KeptStart:
         """The script has loaded what it begins with, so the node need not wait any longer with the teachers' starts."""
         if self._path is not None:
             with contextlib.suppress(OSError, ValueError, RefusedError):
-                if not is_resumed or self._is_start(self.frame):
+                if not is_resumed or self._is_start():
                     self._path.with_suffix(".new").replace(self._path)
-                elif self._is_start(earlier := _open(self._path)) and earlier.is_intact():
-                    self.frame = earlier
+                elif self._fits(earlier := _open(self._path)) and earlier.is_intact():
+                    if self._start.has_samples(found := self._start.samples_of(earlier.tensor)):
+                        self.frame, self._samples = earlier, found
         self.close(has_finished=False)
         if self._exchange is not None:
             self._exchange.hold_start(self.frame)
 
-    def _is_start(self, frame: StartFrame | None) -> bool:
-        """It is not if the site has resumed without its file, or has adopted a neighbour's start."""
-        with contextlib.suppress(RefusedError):
-            return (
-                frame is not None
-                and all(frame.has(*each) for each in self._student.read().tensors.items())
-                and self._start.is_sampled_from(frame.tensor)
-            )
-        return False
+    def _is_start(self) -> bool:
+        """The `frame` is not if the site has resumed without its file, or has adopted a neighbour's start."""
+        return self.frame is not None and self._fits(self.frame) and self._start.has_samples(self._samples)
+
+    def _fits(self, frame: StartFrame) -> bool:
+        return all(frame.has(*each) for each in self._student.read().tensors.items())
 
     def before_publishing(self, step: int, run_steps: float, *, is_declined: bool = False) -> None:
         """On the ranks that publish: let the first chain of this launch begin with the start, unless the student has left
@@ -106,7 +105,7 @@ class KeptStart:
         if self._ranks.broadcast_object(is_declined) if self._student.is_sharded else is_declined:
             return
         self._has_published = True
-        if step and self._start.is_near(self._student.read()) and self.frame and self._is_start(self.frame):
+        if step and self._start.is_near(self._student.read()) and self.frame and self._is_start():
             self._exchange.begin_with(self.frame, run_steps, is_awaited=step == 1)
 
     def close(self, *, has_finished: bool) -> None:

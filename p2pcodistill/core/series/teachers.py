@@ -167,11 +167,12 @@ class OwnFragments:
         with self._stream.beside_training(snapshot.tensors):
             return into_bytes(functools.partial(encoder.encode, snapshot))
 
-    def encode_start(self, step: int, index: int, start: bytes) -> Encoded:
-        """Before that: the keyframe of a fragment's `start`, which is a `StartFrame.part`."""
+    def encode_start(self, step: int, index: int, start: StartFrame | bytes) -> Encoded:
+        """Before that: the keyframe of a fragment's `start`. Other ranks than 0 get a `StartFrame.part`."""
+        start = StartFrame(start) if isinstance(start, bytes) else start
         encoder, first = self._encoders[index], self._fragment(step, index, index)
         with self._stream.beside_training(first.tensors):
-            return into_bytes(functools.partial(encoder.encode_start, first, index, StartFrame(start).before))
+            return into_bytes(functools.partial(encoder.encode_start, first, index, start))
 
     def _fragment(self, step: int, index: int, frame_step: int) -> Snapshot:
         layout, held = self._layout, self._snapshots[step]
@@ -264,12 +265,11 @@ class TeacherEncoder(FragmentEncoder["TeacherSeries"]):
         """The version with the number 0. Rank 0 hands out one fragment at a time."""
         own, chain = self._own, self.chain
         for i, names in enumerate(self._layout.fragments):
-            yield from chain.fragments(
-                {i: functools.partial(own.encode_start, first.number, i, start.part(names))}
-            )
-        tensors = {name: start.before(name, tensor) for name, tensor in first.record.items()}
+            part = start.part(names) if self._layout.rank_of[i] else start
+            yield from chain.fragments({i: functools.partial(own.encode_start, first.number, i, part)})
+        tensors = {name: start.before(name, tensor)[0] for name, tensor in first.record.items()}
         record = record_of(chain.record_step(0), tensors, self._rpc.each(own.checksums))
-        write = functools.partial(encoder.encode_start, record, record.step, lambda _name, tensor: tensor)
+        write = functools.partial(encoder.encode_start, record, record.step, start)
         yield chain.record(into_bytes(write), self._num_fp16_bytes)
 
     def copy(self) -> Iterator[Encoded]:

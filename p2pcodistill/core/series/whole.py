@@ -115,7 +115,7 @@ class SnapshotEncoder(ChainEncoder[WholeSeries]):
 
     def _write_start(self, start: StartFrame, first: Snapshot, sink: BinaryIO) -> EncodedFrame:
         with self._stream.beside_training(first.tensors):
-            return self._encoder.encode_start(first, 0, start.before, sink)
+            return self._encoder.encode_start(first, 0, start, sink)
 
     def _write_snapshot(self, snapshot: Snapshot, sink: BinaryIO) -> EncodedFrame:
         with self._stream.beside_training(snapshot.tensors):

@@ -100,7 +100,7 @@ def _keyframe(moved: float, dtype: torch.dtype = torch.float32) -> tuple[StartFr
     model.weight += moved
     first = Position(1.0, 0.5, True).add_to(start.mark(take_snapshot(model, 1), is_last=True))
     encoded = FrameEncoder(FramesConfig()).encode_start(
-        replace(first, is_draft=True), 0, own.before, sink := io.BytesIO()
+        replace(first, is_draft=True), 0, own, sink := io.BytesIO()
     )
     size = start_footer_bytes_of(encoded.codec)
     return own, sink.getvalue()[:-size], sink.getvalue()[-size:]
@@ -126,9 +126,18 @@ def test_a_guess_is_right_if_rounding_would_not_change_the_size(size: int) -> No
     for weight in model:
         weight += 1e-5
     first = replace(start.mark(take_snapshot(model, 1)), is_draft=True)
-    FrameEncoder(FramesConfig()).encode_start(first, 0, own.before, keyframe := io.BytesIO())
+    FrameEncoder(FramesConfig()).encode_start(first, 0, own, keyframe := io.BytesIO())
     own.imitate(keyframe.getvalue(), guess := io.BytesIO(), max_bytes=MAX_BYTES)
     assert guess.getvalue()[:-200] == keyframe.getvalue()[: guess.tell() - 200]
+
+
+@pytest.mark.parametrize("moved", [1e-8, 1e-2], ids=["kept pieces", "rounded"])
+def test_the_keyframe_of_a_start_is_what_its_encoder_holds(moved: float) -> None:
+    own, body, footer = _keyframe(moved)
+    decoded = decode_frame(body + footer, None, max_bytes=MAX_BYTES)  # which verifies the checksum
+    weight = decoded.tensors["weight"]
+    assert weight.dtype == (torch.float32 if moved < 1e-5 else torch.float16)
+    assert torch.equal(weight, own.tensor("weight").to(weight.dtype))
 
 
 def test_stored_initial_weights_give_the_stored_keyframe() -> None:

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import BinaryIO
+from typing import BinaryIO, Protocol
 
 import torch
 from torch import Tensor
@@ -34,6 +34,7 @@ from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION, RAW_CODES_
 from p2pcodistill.core.checkpoint.codec.pieces import (
     PieceJob,
     code_jobs,
+    copying_jobs,
     exact_jobs,
     int8_jobs,
     join_flat,
@@ -89,6 +90,13 @@ class EncodedFrame:
     codec: str
     schema_hash: bytes
     num_fp16_bytes: int
+
+
+class InitialWeights(Protocol):
+    """What a chain may begin with."""
+
+    def before(self, name: str, tensor: Tensor) -> tuple[Tensor, Sequence[memoryview]]:
+        """What this `tensor` of a snapshot was at step 0. If that is a new tensor, its exact pieces may come with it."""
 
 
 class FrameEncoder:
@@ -191,23 +199,24 @@ class FrameEncoder:
             self.num_deltas += 1
         return frame
 
-    def encode_start(
-        self, first: Snapshot, step: int, before: Callable[[str, Tensor], Tensor], sink: BinaryIO
-    ) -> EncodedFrame:
-        """Begin a chain with what each tensor of its `first` snapshot was `before` training, in the precision that this
+    def encode_start(self, first: Snapshot, step: int, start: InitialWeights, sink: BinaryIO) -> EncodedFrame:
+        """Begin a chain with what each tensor of its `first` snapshot was before training, in the precision that this
         snapshot needs. Raises like `encode`."""
         first.wait()
-        self._reference, tensors = None, {}
+        self._reference, tensors, written = None, {}, {}
         require_finite(first.tensors)
         for name, tensor in first.tensors.items():
-            start = before(name, tensor)
-            dtype = self._choose_wire_dtype(first, name, largest_magnitude(name, start))
-            if self._may_draft(first, name, start, dtype) and _gains_by_draft(start, tensor):
-                start = start.half()
-            tensors[name] = empty_tensor(tensor.shape, dtype, tensor.device).copy_(start.to(dtype))
+            before, pieces = start.before(name, tensor)
+            dtype = self._choose_wire_dtype(first, name, largest_magnitude(name, before))
+            is_draft = self._may_draft(first, name, before, dtype) and _gains_by_draft(before, tensor)
+            if pieces and dtype == before.dtype and not is_draft:
+                tensors[name], written[name] = before.to(tensor.device), pieces
+            else:
+                rounded = before.half() if is_draft else before.to(dtype)
+                tensors[name] = empty_tensor(tensor.shape, dtype, tensor.device).copy_(rounded)
         dtypes = {name: tensor.dtype for name, tensor in first.tensors.items()}
         reference = Reference(step, tensors, dtypes, first.aliases, checksum_tensors(tensors.values()))
-        frame = encode_reference_keyframe(reference, sink, is_start=True)
+        frame = encode_reference_keyframe(reference, sink, start_pieces=written)
         self._reference = reference
         self._begin_chain(frame)
         return frame
@@ -492,17 +501,19 @@ def _gains_by_draft(start: Tensor, tensor: Tensor) -> bool:
 
 
 def encode_reference_keyframe(
-    reference: Reference, sink: BinaryIO, *, is_start: bool = False
+    reference: Reference, sink: BinaryIO, *, start_pieces: Mapping[str, Sequence[memoryview]] | None = None
 ) -> EncodedFrame:
-    """Write a reference as a keyframe, bit for bit."""
-    writer = FrameWriter(sink)
+    """Write a reference as a keyframe, bit for bit. If it is a start, `start_pieces` has what is compressed already."""
+    writer, written = FrameWriter(sink), start_pieces or {}
     entries = [_entry(name, reference.dtypes[name], wire, EXACT) for name, wire in reference.tensors.items()]
-    write_entries(
-        writer, entries, [*map(exact_jobs, reference.tensors.values())], _threads_for(reference.tensors)
-    )
+    jobs = [
+        copying_jobs(written[name]) if name in written else exact_jobs(wire)
+        for name, wire in reference.tensors.items()
+    ]
+    write_entries(writer, entries, jobs, _threads_for(reference.tensors))
     num_body_bytes = writer.num_bytes
     writer.finish(reference.step, None, reference.checksum, reference.aliases)
-    word = f" start={writer.num_bytes - num_body_bytes}" if is_start else ""
+    word = f" start={writer.num_bytes - num_body_bytes}" if start_pieces is not None else ""
     return _describe(writer, reference, None, f"reference+blosc2{word}")
 
 

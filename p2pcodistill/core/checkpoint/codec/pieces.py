@@ -65,6 +65,11 @@ def _encode_exact(wire: Tensor, source: Tensor | None) -> list[bytes]:
     return [compress_raw(raw_bytes(wire).cpu().numpy(), wire.dtype.itemsize)]
 
 
+def copying_jobs(pieces: Sequence[memoryview]) -> list[PieceJob]:
+    """For pieces that have been made before."""
+    return [(len(piece), partial(lambda made: [bytes(made)], piece)) for piece in pieces]
+
+
 def int8_jobs(tensor: Tensor, wire: Tensor) -> Iterator[PieceJob]:
     """For `tensor` as codes. They fill `wire` (fp16, same shape) with what receivers decode from them."""
     for weights, decoded in _parts(SEGMENT_ELEMENTS, tensor, wire):
