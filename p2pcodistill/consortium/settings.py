@@ -33,7 +33,7 @@ _OWN = {
         *("checkpoint_interval_steps", "kept_checkpoint_interval_steps"),
     },
     "codistillation": {
-        *("teacher_precision", "gate_margin", "local"),
+        *("teacher_precision", "gate_margin", "local", "shares_initial_weights"),
         *("wait_s", "final_average_wait_s", "min_exchanges"),
     },
     "global_model": {
@@ -53,6 +53,8 @@ _OWN = {
     "frames": {"device"},
 }
 """What a site may set whatever the run's file says: it depends on its machine, or on what it is willing to tell."""
+_CONSENT = (("global_model", "shares_initial_weights"), ("codistillation", "shares_initial_weights"))
+"""Nobody can give it for another site."""
 _ROWS = ("shards", "num_shards")
 """Keys of `[task]` that choose among a site's rows. With them, some could be made shared examples."""
 _SEEDS = ("seed", "initialisation_seed")
@@ -76,9 +78,9 @@ def check_settings(settings: Mapping[str, Any], *, source: str) -> NodeConfig:
     config = parse_model(NodeConfig, table, source=source)
     if "run" not in settings:
         raise ConfigError(f"{source}: the key 'run' is missing")
-    for key in ("shares_initial_weights", *Rollback.model_fields):
-        if key in settings.get("global_model", {}):
-            raise ConfigError(f"{source}: a run's file may not set global_model.{key}: remove it")
+    for name, key in (*_CONSENT, *(("global_model", key) for key in Rollback.model_fields)):
+        if key in settings.get(name, {}):
+            raise ConfigError(f"{source}: a run's file may not set {name}.{key}: remove it")
     if "study" in settings and "task" in settings:
         raise ConfigError(f"{source}: a study is for the sites' own scripts: remove the task, or the study")
     if files_of(config.topology):
@@ -128,11 +130,7 @@ def split_settings(table: Mapping[str, Any], task: TaskConfig) -> tuple[dict[str
     """The run's settings and the lead's own, of a whole site's `table`, whose `task` is parsed. Paths start from here."""
     settings = {key: value for key, value in table.items() if key in _OF_THE_RUN}
     own = {key: value for key, value in table.items() if key not in _OF_THE_RUN}
-    for name, key in (
-        ("global_model", "weight"),
-        ("global_model", "shares_initial_weights"),
-        ("frames", "device"),
-    ):
+    for name, key in (("global_model", "weight"), *_CONSENT, ("frames", "device")):
         if key in settings.get(name, {}):
             settings[name] = dict(settings[name])
             own.setdefault(name, {})[key] = settings[name].pop(key)

@@ -14,6 +14,7 @@ from consortium.test_continue import BY_HAND, by_hand, start_once  # noqa: F401
 from p2pcodistill.cli.commands import main
 from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.consortium.run_file import RunFile
+from p2pcodistill.consortium.settings import check_settings, merge_settings, split_settings
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.federated.global_model.checkpoints.retention import MAX_THINNED, setback, surplus
 from p2pcodistill.federated.global_model.checkpoints.store import (
@@ -198,6 +199,15 @@ def test_only_a_sites_own_file_lets_its_initial_weights_leave(desks: Desks) -> N
     )
     desks.run_file.write_text(text)
     assert "shares_initial_weights" in desks.refuse("berlin", "invite berlin.toml")
+
+
+def test_that_also_holds_for_the_start_of_a_site_that_codistils(tmp_path: Path) -> None:
+    own = {"codistillation": {"shares_initial_weights": True}}
+    with pytest.raises(ConfigError, match=r"may not set codistillation\.shares_initial_weights"):
+        check_settings({"run": "r"} | own, source="run.toml")
+    merged = merge_settings({"run": "r"}, own, base_folder=tmp_path, source="own", run_source="run.toml")
+    assert merged["codistillation"] == own["codistillation"]
+    assert split_settings(own, check_settings({"run": "r"}, source="run.toml").task)[1] == own
 
 
 @pytest.mark.parametrize("max_bytes", [12, 1000])

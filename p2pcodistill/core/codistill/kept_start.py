@@ -84,8 +84,9 @@ class KeptStart:
                 if not is_resumed or self._is_start():
                     self._path.with_suffix(".new").replace(self._path)
                 elif self._fits(earlier := _open(self._path)) and earlier.is_intact():
-                    if self._start.has_samples(found := self._start.samples_of(earlier.tensor)):
-                        self.frame, self._samples = earlier, found
+                    samples = self._start.samples_of(earlier.tensor)
+                    if self._start.has_samples(samples):
+                        self.frame, self._samples = earlier, samples
         self.close(has_finished=False)
         if self._exchange is not None:
             self._exchange.hold_start(self.frame)

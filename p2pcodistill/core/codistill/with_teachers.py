@@ -278,8 +278,10 @@ class WithTeachers(Collaboration):
         self._is_held = self._waiting.poll(step, self._waiting.behind(step))
 
     def _offer_start(self, step: int, *, is_declined: bool = False) -> None:
+        """Without early exchanges, a few coarse frames could be most of the run's, so only the first may be one."""
         if self._config.shares_start:
-            self._kept_start.before_publishing(step, self._run_clock.length(step), is_declined=is_declined)
+            run_steps = self._run_clock.length(step) if self._config.exchanges_early else 0
+            self._kept_start.before_publishing(step, run_steps, is_declined=is_declined)
 
     def _may_publish(self, step: int) -> bool:
         """Ask every strategy, even after one has declined. One that forgets to answer does not decline."""

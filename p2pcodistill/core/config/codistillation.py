@@ -34,6 +34,9 @@ class CodistillationConfig(StrictModel):
     start: Literal["fresh", "teacher"] = "fresh"
     """How a site with nothing to resume starts. `fresh`: with a new model; `teacher`: wait for a teacher's checkpoint, then
     start from its weights and step."""
+    shares_initial_weights: bool | None = None
+    """Whether neighbours may fetch this site's initial weights, so that those who have the same only get the change.
+    none: only if the site publishes its first update anyway, as with `--average --wait`."""
     burn_in_steps: NonNegativeInt = USUAL_BURN_IN_STEPS
     """Steps before distillation starts, as in the paper: early teachers know little, and models should stay diverse. The
     default ends once the validation loss rises, and checkpoints travel from a tenth of a run whose length is known. A
@@ -164,9 +167,10 @@ class CodistillationConfig(StrictModel):
 
     @property
     def shares_start(self) -> bool:
-        """Whether the file has agreed that neighbours see the initial weights, which may be private: it sends those of
-        its first update. Who starts from a teacher never sends them."""
-        return self.start == "fresh" and self.exchanges_early and not self.burn_in_steps
+        """Whether the file has agreed that neighbours see the initial weights, which may be private. Who starts from
+        a teacher never sends them."""
+        sends_first, agreed = self.exchanges_early and not self.burn_in_steps, self.shares_initial_weights
+        return self.start == "fresh" and (sends_first if agreed is None else agreed)
 
     @property
     def fixed_weight(self) -> float:

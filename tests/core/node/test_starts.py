@@ -72,6 +72,7 @@ def fetched(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
     def run(change: Any = None, names: str = "ab", faults: Any = (), **keys: Any) -> float:
         scripts, events = {}, defaultdict(list)
+        num_bytes.clear()
 
         def launch(name: str, join: Any) -> Script:
             scripts[name] = Script(join, change if name == "b" else None)
@@ -120,12 +121,28 @@ def test_that_holds_for_fellow_students_that_average(fetched: Any) -> None:
 
 
 @pytest.mark.parametrize("share", [0, 0.5])
-def test_after_a_burn_in_the_start_is_not_offered(fetched: Any, share: float) -> None:
-    assert fetched(wait_s=0.0, burn_in_steps=2, exchange_interval_steps=2, averaging_share=share) > 0.8
+def test_after_a_burn_in_the_start_is_only_offered_if_the_file_says_so(fetched: Any, share: float) -> None:
+    keys = {"wait_s": 0.0, "burn_in_steps": 2, "exchange_interval_steps": 2, "averaging_share": share}
+    assert fetched(**keys) > 0.8
+    assert fetched(**keys, shares_initial_weights=True) < 0.1
+
+
+def test_a_site_that_only_codistils_fetches_no_more_than_a_head_of_its_own(fetched: Any) -> None:
+    keys = {"wait_s": 0.0, "burn_in_steps": 2, "exchange_interval_steps": 2, "shares_initial_weights": True}
+    assert fetched(lambda model: model.head.reset_parameters(), **keys) < 0.15
+
+
+def test_a_site_that_averages_may_keep_its_start_at_home(fetched: Any) -> None:
+    assert fetched(averaging_share="auto", shares_initial_weights=False) > 0.8
 
 
 @pytest.mark.parametrize(
-    "keys", [{"averaging_share": "auto", "wait_s": 600.0}, {"burn_in_steps": 0, "wait_s": 600.0}]
+    "keys",
+    [
+        {"averaging_share": "auto", "wait_s": 600.0},
+        {"burn_in_steps": 0, "wait_s": 600.0},
+        {"shares_initial_weights": True},
+    ],
 )
 def test_a_site_that_starts_from_a_teacher_keeps_its_own_initial_weights_to_itself(keys: Any) -> None:
     assert CodistillationConfig(**keys).shares_start

@@ -439,8 +439,7 @@ def wide_members(root, monkeypatch, **keys):
 
 
 def test_changes_alone_give_one_consensus_and_the_cells_of_the_saved_files(tmp_path, monkeypatch):
-    monkeypatch.setattr(type(AVERAGING), "shares_start", True)
-    offers = wide_members(tmp_path, monkeypatch, averaging_share=0.5)
+    offers = wide_members(tmp_path, monkeypatch, averaging_share=0.5, shares_initial_weights=True)
     hashes = {member.name: offer.hash for member, offer in offers.items()}
     for member, other in itertools.permutations(offers):
         change = offers[other].change
