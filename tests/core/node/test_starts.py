@@ -166,3 +166,15 @@ def test_the_start_is_fetched_if_the_ranks_never_answer(
     monkeypatch.setattr(FrameReceiver, "guess_start", lambda *_: None)
     monkeypatch.setattr(starts, "PATIENCE_S", 5.0)
     assert fetched() > 0.8
+
+
+def test_a_node_that_knows_no_starts_fetches_one_like_any_keyframe(
+    fetched: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Up to 0.8.0, nodes pass over the word in the manifest."""
+
+    async def unheld(_starts: starts.Starts, _signed: Any, begun: Any) -> Any:
+        return begun
+
+    monkeypatch.setattr(starts.Starts, "begin", unheld)
+    assert 0.8 < fetched() < 1.8
