@@ -384,7 +384,7 @@ def test_a_peer_that_did_not_answer_is_not_noted_once_it_has_connected() -> None
     refusals.note("lima", "unanswered", "unanswered: is lima running?")
     late, refused = summarise("pair", arms, 100)["notes"]
     assert "lima" in late and "refused" not in late
-    assert "1 malformed" in refused and "unanswered" not in refused
+    assert "refused 1, the last: malformed" in refused and "unanswered" not in refused
 
 
 def test_teachers_that_were_kept_from_teaching_are_noted_and_counted():
