@@ -167,7 +167,6 @@ def _node(options: argparse.Namespace) -> int:
     with _importing_quickly():
         import asyncio
 
-        from p2pcodistill.cli.checking import batch_sizes
         from p2pcodistill.cli.describe import describing, print_table_one, require_describable
         from p2pcodistill.cli.models.evaluate_together import evaluating, print_evaluation, require_evaluable
         from p2pcodistill.core.node import Node
@@ -242,8 +241,6 @@ def _node(options: argparse.Namespace) -> int:
                 print(f"p2pcodistill: {node.warning}", file=sys.stderr)
             if config.could_average and not (options.evaluate or options.describe):
                 print(_COULD_AVERAGE)
-            if config.peers and not options.evaluate and batch_sizes.hides_unlike_batches(config):
-                print(f"p2pcodistill: {batch_sizes.ADVICE}", file=sys.stderr)
             with advising_new_run(options.words, config, base_folder, lambda: node.state.is_refused):
                 while (outcome := await node.run(train_baseline if tells_gain else None)) is RESTARTING:
                     node = node.successor()

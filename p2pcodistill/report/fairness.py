@@ -11,7 +11,7 @@ from p2pcodistill.federated.own_model.events import StartFingerprinted
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 
-MIN_STEPS_RATIO = 0.9
+_MIN_STEPS_RATIO = 0.9
 """Two numbers of steps are alike if the smaller is this share of the larger."""
 _SEED = "p2pcodistill.site().seed"
 
@@ -34,7 +34,7 @@ def obstacles(site: str, together: ArmResult, alone: ArmResult, outcome: str) ->
     counted = together.sites.keys() & alone.sites.keys() if together.has_global_model else {site}
     num_ours, num_lone = (sum(arm.sites[name].num_steps for name in counted) for arm in (together, alone))
     despite = "better" if num_ours < num_lone else "worse"
-    is_unlike = min(num_ours, num_lone) < MIN_STEPS_RATIO * max(num_ours, num_lone)
+    is_unlike = min(num_ours, num_lone) < _MIN_STEPS_RATIO * max(num_ours, num_lone)
     has_stopped_early = all(map(_has_levelled_off, (ours, lone)))
     if is_unlike and not (has_stopped_early or outcome.endswith(despite)):
         yield (

@@ -131,11 +131,6 @@ def test_a_mismatch_of_topologies_names_both_if_the_digest_shows_them(
         ours.check("b", other.hello(1))
 
 
-def test_the_log_names_the_members_that_the_graph_leaves_out(tmp_path: Path) -> None:
-    assert one_of_four("a", tmp_path, topology="ring").logged_at_start["distant_members"] == ["c"]
-    assert one_of_four("b", tmp_path, topology="full").logged_at_start["distant_members"] == []
-
-
 def test_a_fixed_share_beside_a_global_model_is_said_to_have_no_effect(tmp_path: Path) -> None:
     tables: dict[str, Any] = {"topology": "ring", "codistillation": {"averaging_share": 0.5}}
     assert "0.5 has no effect" in str(one_of_four("a", tmp_path, global_model={}, **tables).warning)

@@ -4,12 +4,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from helpers.ports import free_ports
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.cli.checking.batch_sizes import hides_unlike_batches
 from p2pcodistill.cli.commands import main
-from p2pcodistill.cli.consortium.new import KINDS, write_sites
+from p2pcodistill.cli.consortium.new import KINDS, hides_unlike_batches, write_sites
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.identity import Identity
@@ -85,16 +83,3 @@ def test_a_run_tells_the_size_of_its_batches_where_importance_decides_the_shares
     capsys.readouterr()
     assert main(["accept", "trial/trial.run.toml", "--name", "south", *script]) == 0
     assert ("size of its batches" in " ".join(capsys.readouterr().err.split())) == bool(tells)
-
-
-@pytest.mark.parametrize(("keys", "advises"), [("", True), ("tells_batch_size = false", False)])
-def test_the_check_says_if_unlike_batches_would_go_unnoticed(
-    keys: str, advises: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    Path("train.py").touch()
-    peer = f'[[peers]]\nname = "south"\npublic_identity = "{Identity.generate().public}"'
-    head = f'name = "north"\nlisten = "tcp://127.0.0.1:{free_ports(1)[0]}"'
-    Path("north.toml").write_text(f'{head}\n{peer}\n[group]\nscript = "train.py"\n[global_model]\n{keys}')
-    assert main(["keygen", "north"]) == 0 == main(["node", "north.toml", "--check"])
-    assert ("tells_batch_size" in "".join(capsys.readouterr())) == advises

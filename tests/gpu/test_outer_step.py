@@ -7,19 +7,13 @@ import torch
 from torch import Tensor, nn
 from torch.profiler import ProfilerActivity, profile
 
-from p2pcodistill.assembly.config import CodistillationConfig
-from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.core.teachers import device_memory
 from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model import outer
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.sparse import optimizer as sparse
 from p2pcodistill.federated.global_model.sparse.coding import decode_body
-from p2pcodistill.federated.global_model.training.outer_memory import orthogonalising_bytes
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 def step_on(device: str) -> Tensor:
@@ -68,32 +62,10 @@ def test_the_gpu_selects_a_sparse_step(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("shape", [(300, 40), (40, 300), (64, 64)])
-def test_the_memory_of_the_step_is_known_beforehand(shape: tuple[int, int]) -> None:
+def test_the_step_holds_three_copies_of_a_matrix_and_two_of_its_gram_matrix(shape: tuple[int, int]) -> None:
     with profile(activities=[ProfilerActivity.CPU], profile_memory=True, acc_events=True) as profiler:
         outer.orthogonalised(torch.randn(shape))
     events = [event for event in profiler.profiler.kineto_results.events() if event.name() == "[memory]"]
     changes = (event.nbytes() for event in sorted(events, key=lambda event: event.start_ns()))
-    assert max(itertools.accumulate(changes)) == pytest.approx(orthogonalising_bytes(shape), rel=0.1)
-
-
-@pytest.mark.parametrize(
-    ("in_join", "in_training", "num_warnings"), [(0, 0, 1), (10**6, 0, 1), (10**6, 10**6, 0)]
-)
-def test_a_lack_of_room_is_told_once_and_before_the_first_exchange(
-    in_join: int, in_training: int, num_warnings: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    events: list[object] = []
-    monkeypatch.setattr(device_memory, "spare_bytes", lambda _: in_join)
-    codistiller = make_codistiller(
-        nn.Linear(12, 20),
-        CodistillationConfig(),
-        exchange=MemoryBoard().exchange("berlin", ["berlin", "tokyo"], on_event=events.append),
-        teachers=[{"tokyo": 1.0}],
-        site="berlin",
-        global_model=GlobalModelConfig(outer_optimizer="orthogonal", wait_s=0.0),
-        outputs="none",
-    )
-    monkeypatch.setattr(device_memory, "spare_bytes", lambda _: in_training)
-    for _ in range(3):
-        codistiller.step(num_tokens=1)
-    assert sum(isinstance(event, WorkerWarned) and "GPU" in event.why for event in events) == num_warnings
+    expected_bytes = 4 * (3 * shape[0] * shape[1] + 2 * min(shape) ** 2)
+    assert max(itertools.accumulate(changes)) == pytest.approx(expected_bytes, rel=0.1)

@@ -43,14 +43,6 @@ def test_a_module_beside_a_script_or_a_missing_one_is_refused():
         require_module("absent_lab.train")
 
 
-@pytest.mark.parametrize(("table", "num_told"), [({}, 1), ({"tells_batch_size": False}, 0)])
-async def test_a_site_says_once_that_batches_cannot_be_compared(sites, table, num_told):
-    berlin, _ = sites.make("berlin", "tokyo", global_model=table, group={"module": "this"}, linger_s=0.0)
-    await berlin.start()
-    await berlin.wait()
-    assert berlin.log().count("global_model.tells_batch_size") == num_told
-
-
 async def test_a_script_that_fails_on_rank_is_told_of_the_plain_launch(sites, monkeypatch):
     monkeypatch.setenv("WORLD_SIZE", "4")  # as a batch system may tell the node
     (sites.folder / "train.py").write_text("import os\nassert not {'RANK', 'WORLD_SIZE'} & {*os.environ}")

@@ -168,7 +168,7 @@ LOST = [PeerDisconnected("lagos", "gone"), PeerSuspected("tokyo", 30.0)]
 def test_a_site_says_for_how_long_it_had_lost_its_neighbours(events: list[Event], share: str | None) -> None:
     ending = ending_of(state_of(*MET, *AVERAGED, *events, *END))
     assert len(ending.shortfalls) == (share is not None) and not ending.is_fault
-    assert all(str(word) in told for told in ending.shortfalls for word in (share, "topology full", "lima"))
+    assert all(str(share) in told for told in ending.shortfalls)
 
 
 def test_the_screen_says_so_while_it_lasts() -> None:

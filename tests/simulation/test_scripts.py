@@ -286,7 +286,6 @@ def test_one_sites_gain_does_not_hide_anothers_harm() -> None:
         (None, events(2, 2, weights="other"), [0], "other weights"),
         (None, events(2, 2), [0, 1], "different seeds"),
         (None, events(0.5, 2), [0], "overfits"),
-        (None, events(2), [0], "100 alone"),
     ],
 )
 def test_an_unfair_comparison_gets_a_warning(other: Any, alone: Any, seeds: list[int], named: str) -> None:

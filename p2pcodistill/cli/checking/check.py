@@ -18,7 +18,6 @@ from p2pcodistill.assembly.config.sums import fits_exactly
 from p2pcodistill.assembly.config.tasks.common_keys import pretrained_of, trains_adapters
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.script import ignored_in_words
-from p2pcodistill.cli.checking import batch_sizes
 from p2pcodistill.cli.checking.memory import ModelSize, needed_bytes
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.membership import MembershipState, among_members
@@ -41,8 +40,6 @@ from p2pcodistill.training.tasks.fine_tuning.hub import require_library
 from p2pcodistill.training.tasks.preflight import is_read_early, rehearse, require_own_data
 
 _MAX_LISTED = 50
-_LARGE_NETWORKS = ("language-model", "images", "clicks")
-"""The tasks that train one, unless they start from a pretrained model."""
 _CHECKPOINT_BYTES = 3 * 12
 """Three training checkpoints, per parameter: with Adam, each has the weights and two moments in float32."""
 _GLOBAL_MODEL_BYTES = 3 * 6 + 4
@@ -224,10 +221,6 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         yield f"relays that train, and can read the checkpoints that they pass on: {', '.join(reading)}"
     if plan.proxy is not None:
         yield f"dials through the proxy {plan.proxy}"
-    if not is_known and (advice := _outer_optimizer_advice(config)):
-        yield f"advice: {advice}"
-    if not is_known and batch_sizes.hides_unlike_batches(config):
-        yield f"advice: {batch_sizes.ADVICE}"
     warnings = plan.burn_in_warning, plan.averaging_warning, ignored_in_words(config)
     yield from (f"warning: {why}" for why in warnings if why)
     if unknown := [peer.name for peer in config.peers if peer.identity is None]:
@@ -235,19 +228,6 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
     if mute := [name for name in plan.relays if plan.endpoints[name].address is None]:
         yield f"relays without an address, to which this site cannot connect: {', '.join(mute)}"
     yield from plan.out_of_reach.values()
-
-
-def _outer_optimizer_advice(config: NodeConfig) -> str | None:
-    """What to add if a global model is trained from scratch, and the file leaves its outer optimizer open."""
-    table = config.global_model
-    if table is None or "outer_optimizer" in table.model_fields_set or config.privacy or not config.trains:
-        return None
-    remedy = 'set global_model.outer_optimizer = "orthogonal" at all sites, or "none" to go on without one'
-    if not config.uses_task:
-        return f"if the script trains from scratch, it learns more with an outer optimizer: {remedy}"
-    if config.task.name in _LARGE_NETWORKS and pretrained_of(config.task) is None:
-        return f"a network that is trained from scratch usually learns more with an outer optimizer: {remedy}"
-    return None
 
 
 def what_must_agree(config: NodeConfig, plan: SitePlan) -> str:

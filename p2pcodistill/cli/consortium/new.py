@@ -14,11 +14,10 @@ import tomli_w
 
 from p2pcodistill.assembly.config import NodeConfig, identity_file_of
 from p2pcodistill.assembly.config.study import read_choice, read_value
-from p2pcodistill.assembly.config.sums import is_of_use, is_regression
+from p2pcodistill.assembly.config.sums import fits_exactly, is_of_use, is_regression
 from p2pcodistill.assembly.config.tasks import TASKS
 from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.script import ignored_in_words
-from p2pcodistill.cli.checking.batch_sizes import hides_unlike_batches
 from p2pcodistill.cli.consortium.accept import (
     OWN_FLAGS,
     agreement_with,
@@ -342,3 +341,14 @@ def write_sites(folder: Path, names: Sequence[str], kind: str, *, averages: bool
             text += _MEMBERS_OF_A_SUM.format(count=min(len(names), _MIN_MEMBERS))
         file.write_text(text, encoding="utf-8")
     return list(files)
+
+
+def hides_unlike_batches(config: NodeConfig) -> bool:
+    """Whether the site's share goes by its importance, while its file leaves open whether it tells the size of its batches.
+
+    With an outer optimizer, shares go by tokens. A private site tells nothing of its batches."""
+    table = config.global_model
+    if table is None or "tells_batch_size" in table.model_fields_set or config.privacy or not config.trains:
+        return False
+    makes_steps = not config.uses_task or (config.training.num_steps > 0 and not fits_exactly(config))
+    return makes_steps and table.tells_importance

@@ -36,7 +36,6 @@ from p2pcodistill.errors import ConfigError, TopologyError
 
 UNKNOWN_MODEL = bytes(MODEL_DIGEST_BYTES)
 """The digest of a model that a user's own script makes."""
-MAX_NAMED_MEMBERS = 64
 A_JOB = Path("a job")
 """Stands for the script of a site whose user launches it, and which the node does not know."""
 
@@ -135,9 +134,7 @@ class CorePlan(Generic[ConfigT]):
         self.model_digest = UNKNOWN_MODEL
         """A digest of the settings that decide the model, which should be the same at all sites."""
         self._group = config.group.model_copy(update={"script": self.script})
-        near = {config.name, *self.neighbours, *gone}
-        distant = [name for name in self.training_members if name not in near]
-        self.logged_at_start: dict[str, Any] = {"distant_members": distant[:MAX_NAMED_MEMBERS]}
+        self.logged_at_start: dict[str, Any] = {}
         """The further fields of `NodeStarted`, to which features add theirs."""
 
     def _topology_on(self, graph: Topology) -> Topology:

@@ -28,7 +28,7 @@ class NodeStarted(Event):
     only_relays: bool = False
     has_global_model: bool = False
     distant_members: list[str] = field(default_factory=list)
-    """Members that train and are no neighbours; the first of them, if there are many."""
+    """Only releases before 0.9.0 log this, and nothing reads it."""
     script_digest: str | None = None
     testing_members: list[str] = field(default_factory=list)
     only_tests: bool = False

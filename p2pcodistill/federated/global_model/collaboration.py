@@ -79,7 +79,6 @@ from p2pcodistill.federated.global_model.training.local_training import (
     weight_of,
 )
 from p2pcodistill.federated.global_model.training.optimizer_state import forget_moments
-from p2pcodistill.federated.global_model.training.outer_memory import TRIED_AFTER_UPDATES, lack_of_room
 from p2pcodistill.federated.global_model.training.saving import Saving
 from p2pcodistill.federated.global_model.training.site_state import SiteState
 from p2pcodistill.federated.global_model.training.start import EarlierLaunch, StartWeights
@@ -198,15 +197,7 @@ class GlobalModel(Collaboration):
         self._final = FinalWeights(self._part, self._optimizers)
         self.endings = [self.finish]
         self._num_updates = 0
-        self._may_lack_room = self._config.outer_optimizer == "orthogonal"
-        self._check_room()
         return context
-
-    def _check_room(self) -> None:
-        """On every rank. It is a warning, given once, because the run can go on."""
-        if self._may_lack_room and (warning := lack_of_room(self._weights.held, self._ranks)):
-            self._may_lack_room = False
-            self._context.warn(warning)
 
     def _make_owners(self) -> Owners:
         num_ranks = self._ranks.world_size
@@ -263,8 +254,6 @@ class GlobalModel(Collaboration):
         self._constants.after_update(functools.partial(self._weights.read, None))
         self._has_shown_global_model = False
         self._weights.note_update(self._num_updates)
-        if self._num_updates == TRIED_AFTER_UPDATES:
-            self._check_room()
         if self._coordinator is not None:
             self._coordinator.has_batches = self._teacher.has_batches
         self._has_published_last = False

@@ -4,7 +4,7 @@
 |---|---|
 | both draw the same batches | their first updates have the same direction |
 | one sums its loss, or has no Adam for most weights | their first importances, which are far apart |
-| unlike batches | their sizes, against the members' weights; a site that alone tells the size is told so |
+| unlike batches | their sizes, against the members' weights |
 | tokens are not counted | under an outer optimizer, a member tells none |
 
 Members begin with the same weights, so their first updates can be compared; later ones answer each other. Nothing here
@@ -206,17 +206,9 @@ def _compare_importance(pair: Mapping[str, Contribution], origin: Origin) -> Ite
 
 
 def _compare_batches(pair: Mapping[str, Metadata]) -> Iterator[str]:
-    """This site is the first of the `pair`. Importance cannot show unlike batches: clipping makes it nearly equal."""
+    """Importance cannot show unlike batches: clipping makes it nearly equal."""
     sizes = {name: of.work.first.batch_tokens for name, of in pair.items() if of.work.first is not None}
-    site, other = pair
-    if len(sizes) < 2 or not sizes[site]:  # a member that is private, or runs 0.2.0, cannot tell any size
-        return
-    if not sizes[other]:
-        yield (
-            f"{other} does not tell the size of its batches, so unlike ones would go unnoticed: ask whether its updates "
-            f"have about {sizes[site]} predictions, as here, or let it set global_model.tells_batch_size = true; a script "
-            "also has to count its tokens"
-        )
+    if len(sizes) < 2 or not all(sizes.values()):  # a member may keep the size to itself
         return
     smaller, larger = sorted(sizes, key=sizes.__getitem__)
     ratio = sizes[larger] // sizes[smaller]

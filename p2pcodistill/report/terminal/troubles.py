@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.core.telemetry.state.ending import cautions_of, full_graph_advice
+from p2pcodistill.core.telemetry.state.ending import cautions_of
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.words import named
 from p2pcodistill.federated.cross_site.status import cross_site_news
@@ -55,8 +55,7 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
         and not state.has_global_model
     ):
         yield Trouble(
-            "alone",
-            f"can reach no neighbour, and has made {state.num_lone_steps} steps without any{full_graph_advice(state)}",
+            "alone", f"can reach no neighbour, and has made {state.num_lone_steps} steps without any"
         )
     for warning in warnings_of(state):
         yield Trouble("warning", warning, " warns:")

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from p2pcodistill.core.telemetry.state.ending import cautions_of, ending_of
 from p2pcodistill.report.against_alone import sites_in_words
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.fairness import MIN_STEPS_RATIO, unlike_starts
+from p2pcodistill.report.fairness import unlike_starts
 from p2pcodistill.report.history import SiteHistory
 
 _MAX_NAMED_FILES = 3
@@ -56,10 +56,6 @@ def _of_site(history: SiteHistory) -> Iterator[str]:
     yield from ending_of(history.state).shortfalls
     yield from cautions_of(history.state)
     yield from history.state.warnings
-    if not (history.finished and history.evaluations):
-        return
-    if history.evaluations[-1][0] < MIN_STEPS_RATIO * history.num_steps:
-        yield "the last validation was long before the end: log val_loss after the last step, too"
 
 
 def _of_repetitions(
@@ -93,9 +89,6 @@ def _of_pair(together: SiteHistory, alone: SiteHistory) -> Iterator[str]:
         yield from unlike_starts(together.start, alone.start)
     if not all(history.finished and history.evaluations for history in (together, alone)):
         return
-    fewer, more = sorted((together.num_steps, alone.num_steps))
-    if fewer < MIN_STEPS_RATIO * more:
-        yield f"it made {together.num_steps} steps, but {alone.num_steps} alone"
     loss = together.evaluations[-1][1]
     best = min(each for _, each in alone.evaluations)
     if best + _OVERFITTED_RATIO * abs(best) < loss < alone.evaluations[-1][1]:

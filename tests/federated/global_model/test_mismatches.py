@@ -107,9 +107,7 @@ def test_a_site_only_tells_the_size_of_its_batches_if_its_file_says_so(
 
 
 @pytest.mark.parametrize(("telling", "silent"), [("berlin", "tokyo"), ("tokyo", "berlin")])
-def test_a_site_that_alone_tells_the_size_of_its_batches_learns_that_they_cannot_be_compared(
-    telling: str, silent: str
-) -> None:
+def test_batches_are_only_compared_if_both_sites_tell_their_size(telling: str, silent: str) -> None:
     board, scripts = MemoryBoard(), {"berlin": Script(1), "tokyo": Script(2, batch_size=64)}
     sites = {
         name: Site(name, [*scripts], board, script, tells_batch_size=name == telling)
@@ -118,10 +116,7 @@ def test_a_site_that_alone_tells_the_size_of_its_batches_learns_that_they_cannot
     for _ in range(3 * INTERVAL_STEPS):
         for site in sites.values():
             site.update()
-    (warning,) = sites[telling].warnings
-    assert (
-        f"{silent} does not tell" in warning and "tells_batch_size" in warning and not sites[silent].warnings
-    )
+    assert not sites[telling].warnings and not sites[silent].warnings
 
 
 @pytest.mark.parametrize(

@@ -147,9 +147,8 @@ def _of_exchange(state: CoreState) -> Ending:
         ]
     told = [shortfall.text for shortfall in unlearnt]
     lone_share = min(1.0, state.num_lone_steps / max(1, state.step))
-    is_news = state.distant_members or (state.known_peers and not learnt_nothing)
-    if lone_share >= _MIN_LONE_SHARE and is_news:
-        told.append(f"it could reach no neighbour in {lone_share:.0%} of its steps{full_graph_advice(state)}")
+    if lone_share >= _MIN_LONE_SHARE and state.known_peers and not learnt_nothing:
+        told.append(f"it could reach no neighbour in {lone_share:.0%} of its steps")
     taught_nothing = bool(state.students) and not state.num_published
     if taught_nothing:
         why = f": the last attempt failed at {state.unpublished}" if state.unpublished else ""
@@ -158,14 +157,6 @@ def _of_exchange(state: CoreState) -> Ending:
         told.append(f"it published nothing for {', '.join(state.students)}{why}{advice}")
     is_fault = learnt_nothing or taught_nothing or any(shortfall.is_fault for shortfall in unlearnt)
     return Ending(tuple(map(whole, told)), is_fault)
-
-
-def full_graph_advice(state: CoreState) -> str:
-    """For a site that has lost its neighbours, as the end of a sentence; empty if the graph leaves nobody out."""
-    if not (names := state.distant_members):
-        return ""
-    whom = " and ".join(map(named, names)) if len(names) <= 3 else "the other members"
-    return f"; in a run with the topology full, it would also reach {whom}, if running"
 
 
 def _unlearnt(state: CoreState, name: str) -> Shortfall | None:

@@ -163,8 +163,6 @@ class CoreState:
     teachers: tuple[str, ...] = ()
     students: tuple[str, ...] = ()
     """Empty, like `teachers`, if the log does not say who of the neighbours is what."""
-    distant_members: tuple[str, ...] = ()
-    """Members that train, and are no neighbours."""
     connected_peers: set[str] = field(default_factory=set)
     known_peers: set[str] = field(default_factory=set)
     """Peers that have been connected at any time."""
@@ -342,7 +340,6 @@ class CoreState:
                 self.site, self.pid = event.site, event.pid
                 self.neighbours = tuple(event.neighbours)
                 self.teachers, self.students = tuple(event.teachers), tuple(event.students)
-                self.distant_members = tuple(event.distant_members)
                 self.connected_peers.clear()
                 self.last_peers.clear()
                 self._num_farewells.clear()

@@ -6,7 +6,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
-from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import NotTextError
 from p2pcodistill.training.data.hub import HubSource
 from p2pcodistill.training.data.plain_text import read_text
@@ -24,19 +23,11 @@ from p2pcodistill.training.tasks.language_model.text import text_files
 from p2pcodistill.training.tasks.language_model.token_files import find_site_shards
 
 _SHOWN_CHARS = 120
-_MIN_HELD_OUT_WINDOWS = 64
 
 
 def check_data(task: LanguageModelConfig, *, batch_size: int, num_ranks: int) -> None:
-    """See `require_text_files`. The amount that is held out cannot grow by itself: sites that share a corpus would split
-    it differently from those of 0.3.0."""
+    """See `require_text_files`."""
     require_text_files(task, batch_size=batch_size, num_ranks=num_ranks)
-    num_windows = task.max_held_out_bytes // task.window_tokens
-    if num_windows < _MIN_HELD_OUT_WINDOWS and "max_held_out_bytes" not in task.model_fields_set:
-        warn(
-            f"validation has at most {num_windows} windows, so its loss is noisy: for a new run, set "
-            f"task.max_held_out_bytes = {8 * _MIN_HELD_OUT_WINDOWS * task.window_tokens} at all sites"
-        )
 
 
 def describe_data(task: LanguageModelConfig, *, batch_size: int, num_ranks: int) -> str:

@@ -16,7 +16,6 @@ from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.plain_text import holds_rows
 from p2pcodistill.training.tasks.data_summary import example_of, summarise_data
-from p2pcodistill.training.tasks.language_model.check import check_data
 from p2pcodistill.training.tasks.language_model.site_text import load_site_text
 
 TEXTS = [f"Page {index} tells of the sea.\n" for index in range(200)]
@@ -70,15 +69,6 @@ def test_what_lies_beside_text_is_left_out_by_name(tmp_path: Path, beside: dict[
     _, left_out = summarise_data(task, **SIZES)
     assert all(Path(name).name in left_out for name in beside)
     assert example_of(task)[0].endswith(repr(TEXTS[0]))
-
-
-def test_long_windows_with_little_validation_are_warned_of(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    data = (fill(tmp_path, {"a.json": LINES}),)
-    for keys in ({}, {"max_held_out_bytes": 32_768}):
-        check_data(LanguageModelConfig(data=data, window_tokens=2048, **keys), batch_size=1, num_ranks=1)
-    assert caplog.messages == [Naming("16 windows", "task.max_held_out_bytes")]
 
 
 def test_a_shard_with_a_damaged_first_line_is_no_plain_text(tmp_path: Path) -> None:
@@ -172,17 +162,3 @@ def test_masks_and_lengths_are_no_ids(tmp_path: Path) -> None:
     for name in ("input_ids", "attention_mask_00", "doc_lengths"):
         np.save(tmp_path / f"{name}.npy", IDS)
     assert np.array_equal(read(tmp_path), IDS)
-
-
-def test_shards_with_doubtful_names_are_not_trained_on_in_silence(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    folder = fill(tmp_path / "text", {"output/0.jsonl": LINES, "removed/0.jsonl": LINES})
-    assert summarise_data(LanguageModelConfig(data=(folder,)), **SIZES)[1] == Naming(
-        "removed/0.jsonl", "task.data"
-    )
-    (tmp_path / "ids").mkdir()
-    for name in ("train", "eval"):
-        np.save(tmp_path / f"ids/{name}.npy", IDS)
-    read(tmp_path / "ids")
-    assert Naming("eval.npy", "task.data") in caplog.messages
