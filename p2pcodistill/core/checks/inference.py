@@ -48,7 +48,7 @@ class Inference(Check):
         self._distils, self._interval_steps = distils, context.config.exchange_interval_steps
         # The squared error of the site's file is right for any outputs.
         self._num_left = 0 if context.config.loss == "squared-error" else MAX_DOUBTFUL_BATCHES
-        self._has_warned = False
+        self._has_watched = False
         self._watched: tuple[LossGradient, _Doubt, torch.Size] | None = None
         self._several: tuple[Tensor, ConfigError] | None = None
         """Once targets have been one-hot: whether later ones had several labels in a row, and what to say then."""
@@ -76,14 +76,15 @@ class Inference(Check):
             return batch
         if doubt.targets == "one-hot":
             self._several = torch.tensor(False, device="cpu"), _refusal(_NO_DISTRIBUTIONS)
-        if self._has_warned or not self._distils:
+        if not self._distils:
             return batch
-        self._has_warned = True
         self._warn(
             f"the model's outputs are taken for logits of classes on the last axis, but {doubt.why}: to confirm or correct "
-            f"this, pass {CHOICES} {WHERE}"
+            f"this, pass {CHOICES} {WHERE}",
+            topic="outputs",
         )
-        if not (batch.logits.requires_grad and logits.numel()):
+        is_first, self._has_watched = not self._has_watched, True
+        if not (is_first and batch.logits.requires_grad and logits.numel()):
             return batch
         gradient = LossGradient(batch.logits)
         self._watched = gradient, doubt, logits.shape

@@ -64,7 +64,7 @@ class Waiting:
         self._polled_s = 0.0
         self._began_s: float | None = None
         self._phase = ""
-        self._uses_grace = self._has_told_cost = False
+        self._uses_grace = False
         self._first: tuple[int, float] | None = None  # the step and time of the first update
         self._waited_s = self._waited_for_link_s = 0.0  # in all, and since the last exchange
         self._last_slow_exchange = -1  # the number of the last one for which the site has stood still
@@ -189,26 +189,26 @@ class Waiting:
             self._waited_for_link_s, self._slow_links = 0.0, set()
 
     def _tell_cost(self, step: int) -> None:
-        """Once, after an exchange for which the site has stood still: those that remain will take as long. A single
+        """After an exchange for which the site has stood still: those that remain will take as long. A single
         short wait proves nothing, since the link may still have been busy with a keyframe."""
         clock, step_s = self._clock, self.step_s(step)
         is_again, self._last_slow_exchange = (
             self._last_slow_exchange + 1 == clock.num_exchanges,
             clock.num_exchanges,
         )
-        if self._has_told_cost or step_s is None or not (is_again or self._waited_for_link_s >= _LONG_WAIT_S):
+        if step_s is None or not (is_again or self._waited_for_link_s >= _LONG_WAIT_S):
             return
         run_s, left = step_s * clock.length(step), max(0.0, 1 - clock.progress(step))
         transfer_s = clock.real_interval(step) * run_s + self._waited_for_link_s
         num_exchanges = min(self._fewest, round(1 / clock.usual_interval(step)))
         if (cost_s := left * (num_exchanges * transfer_s - run_s)) < MIN_TOLD_COST_S:
             return
-        self._has_told_cost = True
         self._warn(
             f"the link to {' and '.join(map(named, sorted(self._slow_links)))} is too slow for {num_exchanges} "
             f"exchanges of {_in_words(transfer_s)} each, encoding included. Waiting for them will add about "
             f"{_in_words(cost_s)} to the remaining {_in_words(left * run_s)} of training. To wait less and learn "
-            f"less, set codistillation.min_exchanges below {num_exchanges} at all sites, but not to 0"
+            f"less, set codistillation.min_exchanges below {num_exchanges} at all sites, but not to 0",
+            topic="cost of waiting",
         )
 
     def _may_step(self, step: int) -> bool:

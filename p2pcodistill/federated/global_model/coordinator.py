@@ -100,7 +100,6 @@ class Coordinator:
         self._teaching: dict[str, float] = {}
         """The members that teach instead of training along, each with its share in that."""
         self._pooled: list[tuple[str, int, float]] = []
-        self._has_warned_of_steps = False
 
     @property
     def gone(self) -> list[str]:
@@ -198,7 +197,7 @@ class Coordinator:
             return orders
         changed = self._changed
         self._changed = set()
-        for warning in self.mismatches.new_warnings() if changed and self.mismatches else ():
+        for warning in self.mismatches.warnings() if changed and self.mismatches else ():
             self._context.warn(warning)
         if changed or correction.replaces:
             self.warn_of_unequal_steps()
@@ -242,16 +241,13 @@ class Coordinator:
         )
 
     def warn_of_unequal_steps(self) -> None:
-        """Once, when the members' metadata first show them."""
-        if self._has_warned_of_steps:
-            return
+        """If the members' metadata show them."""
         member = self.member
         warning = unplanned_warning(member.vetting.metadata_of)
         if not (warning or self._context.config.min_exchanges or member.config.has_outer_optimizer):
             warning = rare_exchanges_warning(member.own.metadata, member.others.values())
         if warning:
-            self._has_warned_of_steps = True
-            self._context.warn(warning)
+            self._context.warn(warning, topic="unequal steps")
 
     def _recover(self) -> bool:
         """Let a member that has dropped an interval train on. Returns whether the ranks have to reset their optimizers."""

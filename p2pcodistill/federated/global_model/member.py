@@ -133,7 +133,6 @@ class Member:
         self._unjudged: dict[str, tuple[Offer, Contribution | RefusedError]] = {}
         self.deferred: dict[str, tuple[Offer, Contribution]] = {}
         """The versions that do not count yet, until they do or a newer one arrives."""
-        self._unlike: set[str] = set()
         self.last_number = -1  # of this site's versions
         self.before_taking: Callable[[str, Metadata], None] = lambda _name, _metadata: None
         """Called before a version of another member's contribution begins to count."""
@@ -549,15 +548,9 @@ class Member:
         )
         # The last word of a member whose budget was spent says nothing about the larger budget that it has now.
         is_outdated = 0 < told.spent_tokens < self.origin.empty.metadata.work.budget_tokens
-        if (
-            theirs != ours
-            and not is_outdated
-            and name not in self._unlike
-            and name not in self.roster.retired
-        ):
-            self._unlike.add(name)
+        if theirs != ours and not is_outdated and name not in self.roster.retired:
             warning = f"{name} has {theirs}, but this site has {ours}: give all sites the same [global_model]"
-            self.warn(warning)
+            self.warn(warning, topic=f"settings of {name}")
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 

@@ -48,7 +48,7 @@ _NUM_SAMPLED_WEIGHTS = 1 << 16
 
 
 class Mismatches:
-    """Warns once of each member."""
+    """Compares the first updates and the importance of each member once, as that takes time."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
@@ -86,8 +86,8 @@ class Mismatches:
 
     # --- what it finds -----------------------------------------------------------------------------------------------
 
-    def new_warnings(self) -> Iterator[str]:
-        """What the contributions that are here show, and has not been said."""
+    def warnings(self) -> Iterator[str]:
+        """What the contributions that are here show."""
         member, own = self._member, self._member.own
         num_turns = member.owners.num_turns
         if own.metadata.num_exchanges < num_turns:
@@ -96,25 +96,24 @@ class Mismatches:
         if own.metadata.work.last_tokens:
             uncounted = [name for name, metadata in member.others.items() if _is_uncounted(metadata)]
         for name in uncounted:
-            if self._is_new(name, "counts"):
-                yield (
-                    f"{name} does not count its tokens, so all members' shares go by their steps, which is only right for "
-                    "equal batches: its script should call codistiller.step(num_tokens=...) or codistiller.loss"
-                )
+            yield (
+                f"{name} does not count its tokens, so all members' shares go by their steps, which is only right for "
+                "equal batches: its script should call codistiller.step(num_tokens=...) or codistiller.loss"
+            )
         for name, other in member.known.counted.items():
             if name == member.roster.site or other.metadata.num_exchanges < num_turns:
                 continue
-            if (theirs := other.metadata.work.first) is not None and self._is_new(name, "updates"):
+            if (theirs := other.metadata.work.first) is not None and self._is_uncompared(name, "updates"):
                 yield from self._compare_updates(name, theirs)
             are_first = all(
                 each.metadata.has_importance
                 and each.metadata.num_exchanges <= IMPORTANCE_INTERVALS * num_turns
                 for each in (own, other)
             )
-            if are_first and self._is_new(name, "importance"):
+            if are_first and self._is_uncompared(name, "importance"):
                 yield from _compare_importance({member.roster.site: own, name: other}, member.origin)
 
-    def _is_new(self, name: str, topic: str) -> bool:
+    def _is_uncompared(self, name: str, topic: str) -> bool:
         is_new = (name, topic) not in self._compared
         self._compared.add((name, topic))
         return is_new

@@ -45,9 +45,8 @@ class ClassFinder:
     250 and 401.9. All spellings of yes are equal, and so are those of no. No other label is changed: E11.0 is not E11.
     """
 
-    def __init__(self, classes: Sequence[str], key: str = "task.classes") -> None:
-        """`key` is the setting that lists the `classes`, for messages."""
-        self._classes, self._key = classes, key
+    def __init__(self, classes: Sequence[str]) -> None:
+        self._classes = classes
         self._known = {name: index for index, name in enumerate(classes)}
         self._plain = {simplified(name): index for index, name in enumerate(classes)}
         self._numbers: dict[Decimal, int | None] = {}  # None: several classes are this number
@@ -72,7 +71,7 @@ class ClassFinder:
         if index is None and not table.is_missing(value if isinstance(value, str) else label):
             shown = f"the label {label.strip()!r}" if is_short(label) else f"the long text in {column!r}"
             raise DataError(
-                f"{table.place(row)}: {shown} is not one of {self._key} ({listed(self._classes, like=label[:60])}): "
+                f"{table.place(row)}: {shown} is not one of task.classes ({listed(self._classes, like=label[:60])}): "
                 "correct it, or add it to the classes at all sites"
             )
         return index

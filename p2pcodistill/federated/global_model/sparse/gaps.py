@@ -43,7 +43,6 @@ class Gaps:
         """While the site waits for a checkpoint: the step to which that has to reach in each log."""
         self._logs: dict[str, Logged] = {}
         self._lacks_own_sum = False
-        self._given_up: set[str] = set()
         self._storing = Storing(member, steps, exchange)
 
     @property
@@ -145,8 +144,7 @@ class Gaps:
 
     def _warn_of_former_members(self) -> None:
         member = self._member
-        for name in sorted(member.deferred.keys() & self._logs.keys() - {*member.trusted, *self._given_up}):
-            self._given_up.add(name)
+        for name in sorted(member.deferred.keys() & self._logs.keys() - {*member.trusted}):
             warning = f"this site goes on without the last steps of {name}, which has left: no member has trained on them"
             member.warn(warning)
 

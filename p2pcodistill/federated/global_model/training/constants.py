@@ -68,7 +68,6 @@ class Constants:
         self._after_first: Mapping[str, Tensor] = {}
         self._replaced: Collection[str] = ()
         self._first_samples: dict[str, Tensor] = {}
-        self._told: set[tuple[str, str]] = set()
 
     def note_replaced(self, own: Mapping[str, Tensor], loaded: Mapping[str, Tensor]) -> None:
         """A checkpoint of the global model has put its buffers in the place of the site's `own`."""
@@ -169,7 +168,7 @@ class Constants:
         # The script may have set them since the last exchange, or loaded them from its training checkpoint.
         if self._updates.count or self._steady is not None:
             kept |= {name: each.to(own[name], copy=True) for name, each in self._present(kept).items()}
-        if self._is_new("replaced", replaced := [name for name in self._replaced if name in constant]):
+        if replaced := [name for name in self._replaced if name in constant]:
             self._warn(
                 f"the checkpoint from which the run has started has replaced this site's {some_of(replaced)}, which its "
                 f"training does not change: to keep it, pass {_as_local(replaced)} at all sites of a new run"
@@ -177,7 +176,7 @@ class Constants:
         return kept
 
     def _tell_of_kept(self, kept: Collection[str]) -> None:
-        if self._is_new("kept", kept):
+        if kept:
             self._warn(
                 f"the members differ in {some_of(kept)}, which this site's training does not change. So it keeps its own, "
                 "but the global model's digest and checkpoints have a mixture: give all sites the same, or pass "
@@ -213,11 +212,6 @@ class Constants:
                 f"other members have trained {some_of(moved)}, which this site has frozen. The global model has their "
                 "changes, so save all of it, and not only the layers that were trained here; or freeze the same at all sites"
             )
-
-    def _is_new(self, finding: str, names: Collection[str]) -> bool:
-        new = {(finding, name) for name in names} - self._told
-        self._told |= new
-        return bool(new)
 
 
 def _are_equal(one: Tensor, other: Tensor) -> bool:
