@@ -30,6 +30,9 @@ class Check:
     def after_training(self, step: int) -> None:
         """Once, unless the site was asked to stop."""
 
+    def before_close(self, step: int) -> None:
+        """Once, unless the site was asked to stop, or the script has failed."""
+
 
 class Checks(Check):
     """Several checks, in the order in which they are added."""
@@ -65,3 +68,7 @@ class Checks(Check):
     def after_training(self, step: int) -> None:
         for check in self._checks:
             check.after_training(step)
+
+    def before_close(self, step: int) -> None:
+        for check in self._checks:
+            check.before_close(step)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from p2pcodistill.core.checks.after_finish import AfterFinish, Result
 from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.checks.dry_run import ClassAxis, DryRun
 from p2pcodistill.core.checks.erased_writes import ErasedWrites
@@ -34,10 +35,11 @@ def checks_of_weights(
 
 
 def checks_of_training(
-    context: Context, teaching: Teaching, *, distils: bool, has_budget: bool
+    context: Context, teaching: Teaching, result: Result, *, distils: bool, has_budget: bool
 ) -> Iterator[Check]:
-    """For the batches and updates of a student that learns by `teaching`."""
+    """For the batches, the updates and the `result` of a student that learns by `teaching`."""
     yield LateOpacus(context.model)
+    yield AfterFinish(result, context.warn)
     if isinstance(teaching, Distillation) and context.teachers.teachers:
         if teaching.stand_in is None:
             yield ClassAxis(context)

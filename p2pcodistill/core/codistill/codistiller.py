@@ -32,7 +32,7 @@ from p2pcodistill.core.codistill.calling import needs_targets
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.ending import Conclusion, Ending
 from p2pcodistill.core.codistill.exchange import Exchange
-from p2pcodistill.core.codistill.late_weights import LateWeights
+from p2pcodistill.core.codistill.late_weights import Start
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.saved_state import pack, unpack
 from p2pcodistill.core.codistill.schedule import PeakRates, Schedule, follower_of
@@ -210,12 +210,10 @@ class CoreCodistiller:
         self.set_outputs(outputs, class_axis=class_axis, criterion=criterion)
         for strategy in strategies:
             strategy.setup(self.context)
-        self._late = LateWeights(part) if exchange is not None and stand_in is None else None
-        self.context = replace(self.context, fit=self._teaching.fit)
-        has_budget = bool(self._progress.budget_tokens)
-        self._checks.add(
-            *checks_of_training(self.context, self._teaching, distils=self.distils, has_budget=has_budget)
+        self._start = Start(
+            self.context, collaboration, part if exchange is not None and stand_in is None else None
         )
+        self.context = replace(self.context, fit=self._teaching.fit)
         self._needs_judge = (
             self.has_teachers
             and stand_in is None
@@ -226,6 +224,12 @@ class CoreCodistiller:
 
         self.validations = Validations(self.context, collaboration, self._report_validation)
         """For trainers: the record of the site's validations."""
+        has_budget = bool(self._progress.budget_tokens)
+        self._checks.add(
+            *checks_of_training(
+                self.context, self._teaching, self.validations, distils=self.distils, has_budget=has_budget
+            )
+        )
         self.ending = Ending(
             self.context,
             collaboration,
@@ -475,11 +479,9 @@ class CoreCodistiller:
         self._check_call("step")
         self._begin_log()
         self._num_steps += 1
-        late = self._stop_watching()
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
         self._checks.after_update(self._num_steps)
-        if late is not None:
-            self._after_first_update(late)
+        self._start.after_update()
         may_agree = self._ranks.world_size == 1 or agreement_is_due(self.context.config, self._num_steps)
         self.context.teachers.follow_local()
         self.context.judge.after_update(self._num_steps, may_agree=self._needs_judge and may_agree)
@@ -520,27 +522,6 @@ class CoreCodistiller:
         self._begin_log()
         self._log.begin()
         self.report(event)
-
-    def _stop_watching(self) -> LateWeights | None:
-        late, self._late = self._late, None
-        if late is not None:
-            late.close()
-        return late
-
-    def _after_first_update(self, late: LateWeights) -> None:
-        """The start is what the model held before that update, unless the other sites have been told of another one."""
-        has_changed = self._ranks.min_max(bool(late.copies))[1] > 0
-        if not self._collaboration.has_start:
-            with late.before_update():
-                self._collaboration.fix_start(has_changed=has_changed)
-        elif has_changed:
-            why = (
-                "the weights have changed after codistiller.wait or updates had taken them as the start, and before the "
-                "first update: load weights before that call, or before a trainer's on_train_begin or on_train_start"
-            )
-            if self._ranks.min_max(late.were_replaced)[1] and self._collaboration.distorts_late_start:
-                raise ConfigError(why)
-            self.context.warn(why)
 
     def updates(
         self, schedule: Schedule | None = None, *, schedule_steps: int | None = None
@@ -591,15 +572,12 @@ class CoreCodistiller:
         if self.ending.is_running:
             self.ending.poll()
         elif self._collaboration.is_held:
-            if self._late is not None and not self._collaboration.has_start:
-                self._collaboration.fix_start(
-                    has_changed=self._ranks.min_max(self._late.have_changed())[1] > 0
-                )
+            self._start.before_poll()
             self._checks.before_poll()
             self._collaboration.poll()
             self._checks.before_update()
-            if not self.is_held and self._stop_watching():  # what the site has written is no load
-                self._late = LateWeights(self.context.teachers.student)
+            if not self.is_held:
+                self._start.after_wait()
 
     def wait(self) -> None:
         """On every rank: return when the site is no longer held. Before the first update, this is optional: it gives the
@@ -679,7 +657,7 @@ class CoreCodistiller:
             )
         step = self._collaboration.start_from_teacher(self._num_steps, last_step=last_step)
         if step is not None:
-            self._stop_watching()
+            self._start.stop_watching()
             self._count_from(step)
         return step
 
@@ -884,7 +862,7 @@ class CoreCodistiller:
                 strategy.load_state_dict(saved)
         self._collaboration.load_state_dict(state, is_same_run=is_same_run)
         if self._collaboration.has_start:
-            self._stop_watching()
+            self._start.stop_watching()
         for strategy in self._strategies:
             strategy.restart(self._num_steps, teacher=None)
 
@@ -906,18 +884,11 @@ class CoreCodistiller:
         If an exception is being handled, it reports that training has not finished.
         """
         atexit.unregister(self.close_at_exit)
-        self._stop_watching()
+        self._start.stop_watching()
         if sys.exception() is None and not self.stop_requested:
             self.validations.settle(self._num_steps)
-            if not self.validations.is_closed and self.validations.has_outrun_result(self._num_steps):
-                self.context.warn(
-                    "the kept model's file lacks the updates after finish(): call that after the last one"
-                )
-            elif not self.validations.is_closed and self.validations.has_other_model():
-                self.context.warn(
-                    "the script has loaded other weights after finish(), but the kept model's file and all figures are of "
-                    "those that finish() left: restore your best weights before that call"
-                )
+            if not self.validations.is_closed:
+                self._checks.before_close(self._num_steps)
         self.validations.is_closed = True
         self._collaboration.close()
         if self._exchange is not None:

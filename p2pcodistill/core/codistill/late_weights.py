@@ -20,9 +20,12 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.distributed.devices import is_capturing
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.errors import ConfigError
 
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _NUM_SAMPLES = 16
@@ -30,6 +33,54 @@ _ROUNDING = 1e-2
 """A number that differs by less than this share may only have been cast, or perturbed and restored."""
 
 _lock = threading.Lock()
+
+
+class Start:
+    """Tells the `collaboration` from which weights training begins. Without a `part` that travels, it does nothing.
+
+    All ranks make the same calls.
+    """
+
+    def __init__(self, context: Context, collaboration: Collaboration, part: ModelPart | None) -> None:
+        self._context, self._ranks, self._collaboration = context, context.ranks, collaboration
+        self._late = None if part is None else LateWeights(part)
+
+    def before_poll(self) -> None:
+        """A site that waits before its first update begins from its present weights."""
+        if self._late is not None and not self._collaboration.has_start:
+            self._collaboration.fix_start(has_changed=self._ranks.min_max(self._late.have_changed())[1] > 0)
+
+    def after_wait(self) -> None:
+        """What the site has written meanwhile is no load."""
+        if self.stop_watching():
+            self._late = LateWeights(self._context.teachers.student)
+
+    def after_update(self) -> None:
+        """The start is what the model held before the first update, unless the other sites have been told of another one.
+
+        Raises ConfigError if the global model would then be wrong.
+        """
+        if (late := self.stop_watching()) is None:
+            return
+        has_changed = self._ranks.min_max(bool(late.copies))[1] > 0
+        if not self._collaboration.has_start:
+            with late.before_update():
+                self._collaboration.fix_start(has_changed=has_changed)
+        elif has_changed:
+            why = (
+                "the weights have changed after codistiller.wait or updates had taken them as the start, and before the "
+                "first update: load weights before that call, or before a trainer's on_train_begin or on_train_start"
+            )
+            if self._ranks.min_max(late.were_replaced)[1] and self._collaboration.distorts_late_start:
+                raise ConfigError(why)
+            self._context.warn(why)
+
+    def stop_watching(self) -> LateWeights | None:
+        """Returns what has watched the weights until now, if anything has."""
+        late, self._late = self._late, None
+        if late is not None:
+            late.close()
+        return late
 
 
 class LateWeights:

@@ -1,0 +1,34 @@
+"""Tells a script that has gone on after `finish`, so that its model is no longer the one in the result's file."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from p2pcodistill.core.checks.base import Check
+from p2pcodistill.core.diagnostics import Warner
+
+
+class Result(Protocol):
+    """What is known of the weights that `finish` has left."""
+
+    def has_outrun_result(self, step: int) -> bool:
+        """Whether the script has trained on after the file was written."""
+
+    def has_other_model(self) -> bool:
+        """Whether the script has put other validated weights into the module."""
+
+
+class AfterFinish(Check):
+    """Compares the module with the `result` when the script closes."""
+
+    def __init__(self, result: Result, warn: Warner) -> None:
+        self._result, self._warn = result, warn
+
+    def before_close(self, step: int) -> None:
+        if self._result.has_outrun_result(step):
+            self._warn("the kept model's file lacks the updates after finish(): call that after the last one")
+        elif self._result.has_other_model():
+            self._warn(
+                "the script has loaded other weights after finish(), but the kept model's file and all figures are of "
+                "those that finish() left: restore your best weights before that call"
+            )
