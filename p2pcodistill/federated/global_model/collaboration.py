@@ -41,7 +41,6 @@ from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS, steps_of
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.local import has_local_head
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.background import Background, background_for
 from p2pcodistill.federated.global_model.checkpoints.keeper import Keeper
 from p2pcodistill.federated.global_model.checkpoints.start import RunStart
@@ -60,8 +59,8 @@ from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.mismatches import (
     DIRECTION_STEPS,
     Mismatches,
-    direction_sums,
     last_linear_of,
+    read_direction,
 )
 from p2pcodistill.federated.global_model.origin import Origin
 from p2pcodistill.federated.global_model.owners import Owners
@@ -617,20 +616,9 @@ class GlobalModel(Collaboration):
         if not is_due or (self._coordinator is None and not self._reads_on_all_ranks):
             return
         coordinator = self._coordinator
-        weights = self._weights
-        owners = self._owners
         if coordinator is not None:
             coordinator.collect()
-        sums = []
-        for turn in range(owners.num_turns):  # only the pages of one turn are touched at a time
-            vector_N = weights.paired(vectors.empty(owners.size))
-            if coordinator is not None:
-                owners.each(coordinator.correction.synced_weights().fill_turn, vector_N, turn)
-            weights.barrier()
-            weights.read_minus(vector_N, [turn])
-            weights.barrier()
-            if coordinator is not None:
-                sums += owners.each(direction_sums, vector_N, owners, turn)
+        sums = read_direction(self._weights, self._owners, coordinator.correction if coordinator else None)
         if coordinator is not None and coordinator.mismatches is not None:
             coordinator.mismatches.note_direction(sums, DIRECTION_STEPS)
 

@@ -1,4 +1,4 @@
-"""Warns of members whose training does not fit this site's, although their models do. Rank 0 runs this.
+"""Warns of members whose training does not fit this site's, although their models do. Rank 0 compares.
 
 | mistake | what shows it |
 |---|---|
@@ -24,12 +24,15 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
+from p2pcodistill.federated.global_model.correction import Correction
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.origin import Origin
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.shares import NO_IMPORTANCE
 from p2pcodistill.federated.global_model.stepping import IMPORTANCE_INTERVALS
+from p2pcodistill.federated.global_model.training.weights import Weights
 from p2pcodistill.federated.global_model.vectors import Joined
 from p2pcodistill.federated.global_model.work import FirstUpdates, Interval
 
@@ -147,6 +150,21 @@ def last_linear_of(part: ModelPart, layout: Layout) -> str | None:
 def _is_uncounted(metadata: Metadata) -> bool:
     """A private site, which tells nothing of its first updates, must not count its tokens either."""
     return metadata.work.first is not None and metadata.work.last_steps > 0 and not metadata.work.last_tokens
+
+
+def read_direction(weights: Weights, owners: Owners, correction: Correction | None) -> list[list[float]]:
+    """Between two exchanges, on all ranks that read `weights`. Rank 0 has the `correction`, and gets the sums."""
+    sums = []
+    for turn in range(owners.num_turns):  # only the pages of one turn are touched at a time
+        vector_N = weights.paired(vectors.empty(owners.size))
+        if correction is not None:
+            owners.each(correction.synced_weights().fill_turn, vector_N, turn)
+        weights.barrier()
+        weights.read_minus(vector_N, [turn])
+        weights.barrier()
+        if correction is not None:
+            sums += owners.each(direction_sums, vector_N, owners, turn)
+    return sums
 
 
 @remote
