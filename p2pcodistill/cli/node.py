@@ -233,10 +233,10 @@ def _node(options: argparse.Namespace) -> int:
                 subscriber=lambda record: view.update(config.run, config.name, record),
                 reload=reload if options.file else None,
             )
-            if config.trains_baseline and node.state.state == "finished" and not gain_in_words(node.state):
-                node.served_step = (
-                    node.state.step
-                )  # it is only back for its baseline, unless the run is extended
+            # A built-in task is only back for its baseline, unless the run is extended. A script may train anew.
+            is_back = config.trains_baseline and baseline is None and node.state.state == "finished"
+            if is_back and not gain_in_words(node.state):
+                node.served_step = node.state.step
             if node.warning is not None:
                 print(f"p2pcodistill: {node.warning}", file=sys.stderr)
             if config.could_average and not (options.evaluate or options.describe):

@@ -57,3 +57,22 @@ async def test_open_warnings_are_shown_before_the_lone_run(tmp_path, monkeypatch
     with pytest.raises(InterruptedError):
         await ScriptBaseline(config, tmp_path)._train(SiteHistory.of(map(to_record, events)))
     assert "rows are left out" in capsys.readouterr().err
+
+
+def test_a_script_that_is_started_again_waits_for_its_students(desks, monkeypatch):
+    """It may train anew, up to the same step."""
+    (desks.folder("berlin") / "train.py").write_text("")
+    desks.lead("--script train.py --baseline --address 127.0.0.1:1")
+    served_steps = []
+
+    async def run(node, _afterwards):
+        served_steps.append(node.served_step)
+        node._events.write(TrainingEnded(9, True, 0, 1))
+        for opened in (node._store, node._events, node._folder):
+            opened.close()
+        return Outcome("finished", 2)  # as if no peer had come
+
+    monkeypatch.setattr(Node, "run", run)
+    for _ in range(2):
+        desks.type("berlin", "node berlin.toml")
+    assert served_steps == [None, None]
