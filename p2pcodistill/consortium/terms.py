@@ -141,6 +141,9 @@ def _what_is_served(config: NodeConfig) -> Iterator[str]:
         yield "its final weights, unrounded, also beyond its neighbours, unless it sets cross_site = false"
         yield "with these, its model's constants, such as class weights, unless they are local tensors"
     if (table := config.global_model) is None:
+        sends_predictions = config.uses_task and config.task.exchanges_predictions
+        if config.codistillation.shares_start and not sends_predictions:
+            yield "its initial weights, unless it sets codistillation.shares_initial_weights = false"
         return
     if table.serves_checkpoints:
         yield "after a rollback, the whole global model, unless it sets global_model.serves_checkpoints = false"

@@ -210,6 +210,15 @@ def test_that_also_holds_for_the_start_of_a_site_that_codistils(tmp_path: Path) 
     assert split_settings(own, check_settings({"run": "r"}, source="run.toml").task)[1] == own
 
 
+@pytest.mark.parametrize(("way", "is_told"), [("--average", True), ("--no-global-model", False)])
+def test_the_terms_say_if_the_runs_settings_let_them_leave(desks: Desks, way: str, is_told: bool) -> None:
+    for name in ("berlin", "tokyo"):
+        (desks.folder(name) / "train.py").write_text("")
+    desks.lead(f"--script train.py --address 127.0.0.1:1 {way}")
+    terms = desks.do("tokyo", f"accept {desks.mail('tokyo')} --name tokyo --script train.py").err
+    assert ("codistillation.shares_initial_weights" in terms) == is_told
+
+
 @pytest.mark.parametrize("max_bytes", [12, 1000])
 def test_gaps_grow_with_age(max_bytes: int) -> None:
     kept: list[Checkpoint] = []
