@@ -81,7 +81,13 @@ def report_study(results: StudyResults, out: Path, stream: TextIO) -> None:
     write_summary(results.as_json(), out)
     written = [*_write_runs(results, out / RUNS_FILE), *write_tables(models, "runs", out), *pictures]
     findings = [told for comparison in comparisons[:1] for told in comparison.findings()]
-    tell([], [_headline(results), *findings, *written], out, stream, warnings=[*_alerts(results)])
+    tell(
+        [],
+        [_headline(results), *findings, *_scripts(results), *written],
+        out,
+        stream,
+        warnings=[*_alerts(results)],
+    )
 
 
 def _headline(results: StudyResults) -> str:

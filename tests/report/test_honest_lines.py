@@ -96,6 +96,7 @@ def lines_of(*events: Event) -> list[str]:
 )
 def test_a_site_learns_from_a_neighbour_with_which_it_averages(rest: Event) -> None:
     assert "tokyo" in state_of(*MET, TeacherSwapped(50, "tokyo", 1, 50), rest).resting_teachers
+    assert not state_of(*MET, *AVERAGED, rest).resting_teachers
     shown = screen_of(*MET, *AVERAGED, rest)
     assert "averages with tokyo" in shown
     assert "does not learn from tokyo" not in shown + "".join(lines_of(*MET, *AVERAGED, rest))

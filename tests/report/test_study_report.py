@@ -259,6 +259,15 @@ def test_the_report_prints_its_findings_and_leaves_the_runs_to_the_page(tmp_path
     assert "30 complete" in out.getvalue() and "training alone" in out.getvalue()
 
 
+def test_among_them_is_that_the_scripts_differ(tmp_path: Path) -> None:
+    runs = [
+        run(number, number, 1, lima=card(3, ENDED).model_copy(update={"script": script}))
+        for number, script in enumerate(("aaaa", "bbbb"), 1)
+    ]
+    report_study(results(*runs), tmp_path, out := io.StringIO())
+    assert "bbbb at lima (run 2)" in out.getvalue()
+
+
 def test_the_page_begins_with_one_picture_and_one_table(tmp_path: Path) -> None:
     metric = "../<b>$精度&"
     empty = run(3, 2, 1, cards={"lima": scored("void", own=math.nan)})

@@ -9,7 +9,8 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
-from p2pcodistill.errors import DataError
+from p2pcodistill.core.diagnostics import warn
+from p2pcodistill.errors import DataError, escaped
 from p2pcodistill.training.data.folders import files_in, unreadable
 from p2pcodistill.training.data.plain_text import NotText, is_documentation, text_size, why_not_text
 from p2pcodistill.training.data.unpacking import PACKED_SUFFIXES, unpacked_name
@@ -48,6 +49,8 @@ _MAX_POINTER_BYTES = 1024
 _MAX_STATE_BYTES = 1 << 24
 VALIDATION_WORDS = frozenset({"val", "valid", "validation"})
 HELD_OUT_WORDS = VALIDATION_WORDS | {"test"}
+_DOUBTFUL_WORDS = frozenset({"eval", "dev", "heldout", "holdout", "removed", "excluded", "unshuffled"})
+"""Other names of validation data, and datatrove's for what its filters reject, and for shards before they are merged."""
 
 
 def list_corpus(path: Path, *, without: Collection[str] = ()) -> tuple[list[Path], dict[Path, str]]:
@@ -102,6 +105,16 @@ def _converted_beside_text(files: Sequence[Path], *, has_metadata: bool) -> dict
 def words_in(file: Path, root: Path) -> frozenset[str]:
     """The words in the path of `file` below `root`, which may name its split."""
     return frozenset(re.findall("[a-z]+", str(file.relative_to(root)).lower()))
+
+
+def warn_of_doubtful(words: Mapping[Path, frozenset[str]]) -> None:
+    """Say so if some shards, by the `words` in their names, seem less meant for training than the others."""
+    doubtful = [file for file in words if words[file] & _DOUBTFUL_WORDS]
+    if 0 < len(doubtful) < len(words):
+        warn(
+            f"{len(doubtful)} shard(s), such as {escaped(str(min(doubtful)))}, are trained on, although they seem to be "
+            "held out, filtered out or duplicates: if so, list only the training files in task.data"
+        )
 
 
 def is_named_as_shard(file: Path) -> bool:

@@ -18,7 +18,9 @@ from p2pcodistill.training.data.tables import Table, open_table, table_files, ta
 from p2pcodistill.training.data.validation import key_of, warn_of_overlap
 from p2pcodistill.training.tasks.language_model.corpus_folder import (
     HELD_OUT_WORDS,
+    is_named_as_shard,
     list_corpus,
+    warn_of_doubtful,
     words_in,
 )
 from p2pcodistill.training.tasks.language_model.hub_text import document_of, hub_documents, split_stream
@@ -277,6 +279,7 @@ def _warn_of_splits(paths: Sequence[Path]) -> None:
         words = {file: words_in(file, path) for file in list_corpus(path)[0]}
         apart = {file: "named for validation or tests" for file in words if words[file] & HELD_OUT_WORDS}
         rest = words.keys() - apart
+        warn_of_doubtful({file: words[file] for file in rest if is_named_as_shard(file)})
         if apart and rest and all("train" in words[file] or is_documentation(file) for file in rest):
             warn(
                 f"all splits in {escaped(str(path))} are trained on, also {escaped(describe_left_out(apart))}: to keep "

@@ -19,6 +19,7 @@ from p2pcodistill.training.tasks.language_model.corpus_folder import (
     MIN_SHARD_RATIO,
     VALIDATION_WORDS,
     list_corpus,
+    warn_of_doubtful,
     words_in,
 )
 
@@ -60,6 +61,7 @@ def find_site_shards(task: LanguageModelConfig) -> SiteShards | None:
     validation = [] if task.held_out else [file for file in apart if found[file] & VALIDATION_WORDS]
     unused = dict.fromkeys(sorted(apart - {*validation}), "for validation or tests; name it to train on it")
     warn_of_left_out(", ".join(map(str, task.data)), unused)
+    warn_of_doubtful({file: found[file] for file in train})
     return SiteShards(_in_order(train), _in_order([*held_out, *validation]))
 
 
