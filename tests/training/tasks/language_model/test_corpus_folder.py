@@ -162,3 +162,17 @@ def test_masks_and_lengths_are_no_ids(tmp_path: Path) -> None:
     for name in ("input_ids", "attention_mask_00", "doc_lengths"):
         np.save(tmp_path / f"{name}.npy", IDS)
     assert np.array_equal(read(tmp_path), IDS)
+
+
+def test_shards_with_doubtful_names_are_not_trained_on_in_silence(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    folder = fill(tmp_path / "text", {"output/0.jsonl": LINES, "removed/0.jsonl": LINES})
+    assert summarise_data(LanguageModelConfig(data=(folder,)), **SIZES)[1] == Naming(
+        "removed/0.jsonl", "task.data"
+    )
+    (tmp_path / "ids").mkdir()
+    for name in ("train", "eval"):
+        np.save(tmp_path / f"ids/{name}.npy", IDS)
+    read(tmp_path / "ids")
+    assert Naming("eval.npy", "task.data") in caplog.messages
