@@ -52,6 +52,7 @@ class Kind(StrEnum):
     PART = "masked part of a sum"
     CONTRIBUTION = "contribution to the global model"
     START = "checkpoint to start from"
+    INITIAL = "initial weights, offered to neighbours that lack them"
     KEPT = "final weights, passed on to all members with cross_site"
     FRAME = "frame of weights or predictions"
 
@@ -152,6 +153,9 @@ def items_of(records: Iterable[Record]) -> Iterator[Item]:
                 num_rows = event.num_rows
             case TrainingStarted():
                 past_end = event.num_steps + 1 if event.num_steps else None
+            case FramePublished(is_start=True) if students - distrusted:
+                recipients = _others(students - distrusted, site)
+                yield Item(time_s, Kind.INITIAL, "step 0", None, event.num_bytes, recipients)
             case FramePublished() if students - distrusted:
                 title = f"{event.kind} of step {event.step - (event.step == past_end)}"
                 recipients = _others(students - distrusted, site)

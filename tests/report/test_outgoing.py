@@ -73,6 +73,13 @@ def test_frames_are_recorded_with_their_time_their_rows_and_the_students_of_that
     assert second.recipients == ("tokyo",) and "10" in second.title
 
 
+def test_initial_weights_are_named_and_rest_on_no_rows():
+    frames = FramePublished(1, 0, "keyframe", 100, 200, is_start=True), FramePublished(1, 1, "delta", 9, 200)
+    start, frame = items(STARTED, RowsCounted(70), *frames)
+    assert (start.kind, start.num_rows, start.recipients) == (Kind.INITIAL, None, (*OTHERS,))
+    assert (frame.kind, frame.num_rows) == (Kind.FRAME, 70)
+
+
 def test_a_sum_is_recorded_once_and_only_if_the_site_has_added_to_it():
     [item] = items(
         STARTED,

@@ -240,8 +240,9 @@ class Signer:
         self._is_chain_doubted &= base is not None
         manifest = signed.manifest
         step, sizes = version.step // manifest.stride, (manifest.num_bytes, manifest.num_fp16_bytes)
+        is_fragment, is_start = signed.part is Part.FRAGMENT, bool(manifest.start_footer_bytes)
         self._world.report(
-            FramePublished(version.incarnation, step, manifest.kind, *sizes, signed.part is Part.FRAGMENT)
+            FramePublished(version.incarnation, step, manifest.kind, *sizes, is_fragment, is_start)
         )
         await self._announce(signed)
         return True

@@ -328,7 +328,8 @@ class FramePublished(Event):
     """This site's frame was encoded, signed, stored and announced. `num_fp16_bytes`: the same tensors as raw fp16.
 
     `kind` is keyframe or delta. A keyframe may have the same step as the delta before it: it was made because a student
-    needed one. A frame that `is_fragment` is only a part of a large checkpoint.
+    needed one. A frame that `is_fragment` is only a part of a large checkpoint, and one that `is_start` holds initial
+    weights.
     """
 
     name: ClassVar[str] = "frame-published"
@@ -338,6 +339,7 @@ class FramePublished(Event):
     num_bytes: int
     num_fp16_bytes: int
     is_fragment: bool = False
+    is_start: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -78,5 +78,5 @@ def final_mean_in_words(tried: FinalMeanTried) -> str:
     if tried.is_kept:
         return f"averaged its weights {how}, which took its held-out loss {losses}"
     if tried.loss < tried.own_loss:
-        return f"did not average its weights {how}: a neighbour's weights alone were better than the mean"
+        return f"took a neighbour's weights, which were better than the mean {how}"
     return f"did not average its weights {how}: that would have taken its held-out loss {losses}"

@@ -91,6 +91,7 @@ def fetched(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
         ).run()
         assert not events["refused"] and not events["teacher-refused"]
         assert min(each.teacher_step for each in events["teacher-swapped"]) > 0
+        assert all(each.is_start == (each.step == 0) for each in events["frame-published"])
         for student, teacher in ("ab", "ba"):
             held = scripts[student].site.context.teachers.teachers[teacher].part.module
             for ours, theirs in zip(held.parameters(), scripts[teacher].model.parameters(), strict=True):
