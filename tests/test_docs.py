@@ -207,6 +207,10 @@ def test_the_readme_quotes_the_stored_figures() -> None:
     losses = re.findall(r"\b1\.\d{3}\b", readme.partition("## Other uses")[2].partition("\n## ")[0])
     measured = (ROOT / "benchmarks/RESULTS.md").read_text()
     assert losses and [loss for loss in losses if f"| {loss} ± " not in measured] == []
+    weak_link = readme.partition("RESULTS.md#weak-links)")[2].partition("\n")[0]
+    figures = re.findall(r"\d+\.\d+%?", weak_link)
+    table = measured.partition("<!-- benchmarks: weak-links -->")[2].partition("<!-- end")[0]
+    assert figures and [figure for figure in figures if f"| {figure} |" not in table] == []
 
 
 def test_each_promise_to_the_officer_names_tests_that_exist() -> None:
