@@ -32,7 +32,7 @@ from p2pcodistill.core.codistill.calling import needs_targets
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.ending import Conclusion, Ending
 from p2pcodistill.core.codistill.exchange import Exchange
-from p2pcodistill.core.codistill.late_weights import Start
+from p2pcodistill.core.codistill.late_weights import StartWatch
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.saved_state import pack, unpack
 from p2pcodistill.core.codistill.schedule import PeakRates, Schedule, follower_of
@@ -210,7 +210,7 @@ class CoreCodistiller:
         self.set_outputs(outputs, class_axis=class_axis, criterion=criterion)
         for strategy in strategies:
             strategy.setup(self.context)
-        self._start = Start(
+        self._start = StartWatch(
             self.context, collaboration, part if exchange is not None and stand_in is None else None
         )
         self.context = replace(self.context, fit=self._teaching.fit)

@@ -35,7 +35,7 @@ _ROUNDING = 1e-2
 _lock = threading.Lock()
 
 
-class Start:
+class StartWatch:
     """Tells the `collaboration` from which weights training begins. Without a `part` that travels, it does nothing.
 
     All ranks make the same calls.
