@@ -41,4 +41,6 @@ class SiteState(
 
 def read_state(path: Path) -> SiteState:
     """The state of the site whose events are logged in `path`."""
-    return read_state_of(path, SiteState)
+    state = read_state_of(path, SiteState)
+    state.locate_in(path.parent)
+    return state

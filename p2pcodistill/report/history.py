@@ -156,7 +156,9 @@ class SiteHistory:
 
         Torn lines and events of other versions are skipped.
         """
-        return cls._of(EventTail(path).read(), counts_pauses=False)
+        history = cls._of(EventTail(path).read(), counts_pauses=False)
+        history.state.locate_in(path.parent)
+        return history
 
     @classmethod
     def of(cls, records: Iterable[Record]) -> SiteHistory:

@@ -1,6 +1,8 @@
 """Which files a node names as the results."""
 
 import contextlib
+import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -8,8 +10,11 @@ import pytest
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.federated.cross_site.events import ConsensusSaved
 from p2pcodistill.federated.results.events import ModelSaved
+from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.model_files import model_lines, task_model_lines
+from p2pcodistill.report.terminal.status import SiteStatus
 
 
 @pytest.mark.parametrize(
@@ -32,6 +37,21 @@ def test_the_file_of_the_better_model_is_named(tmp_path, monkeypatch, verdict, a
     assert [line.partition(": ")[2] for line in lines if line.startswith("Use")] == advised
     assert "  p2pcodistill.load_weights(model, 'run')" in lines and "saved before" in " ".join(lines)
     assert ("  p2pcodistill.load_weights(model, 'run', 'alone')" in lines) == (verdict != "better")
+
+
+@pytest.mark.parametrize("relocate", [shutil.move, shutil.copytree])
+def test_a_moved_or_copied_folder_names_its_own_files(tmp_path, monkeypatch, relocate):
+    monkeypatch.chdir(tmp_path)
+    for folder in (tmp_path / "former", tmp_path / "former/baseline"):
+        folder.mkdir()
+        with contextlib.closing(EventLog(folder / "events.jsonl")) as log:
+            log.write(ModelSaved(5, str(folder / "kept")))
+            log.write(ConsensusSaved("d", ["a", "b"], [], str(folder / "mean")))
+    relocate("former", folder := Path("january"))
+    status = SiteStatus.read(folder)
+    report = model_lines(folder, SiteHistory.read(folder / "events.jsonl").state, "unknown")
+    for told in (" ".join(report), str([*status.lines()]), json.dumps(status.as_json())):
+        assert "january/kept" in told and "january/mean" in told and "former" not in told
 
 
 @pytest.mark.parametrize("task", ["table", "custom"])

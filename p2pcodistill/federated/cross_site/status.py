@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, NodeStarted, NodeStopped
@@ -71,6 +72,15 @@ class CrossSiteStatus(CoreState):
                 self.testing_members, self.kept_awaited = tuple(event.testing_members), None
             case GroupExited() | NodeStopped():
                 self.kept_awaited = None
+
+    def locate_in(self, run_folder: Path) -> None:
+        """Name the files in the folder whose log was read. Events say where they were written, but the folder may have
+        been moved or copied since, and another run may have its place."""
+        folder = run_folder.resolve()
+        if kept := self.kept_model:
+            self.kept_model = replace(kept, path=str(folder / Path(kept.path).name))
+        if consensus := self.consensus:
+            self.consensus = replace(consensus, path=str(folder / Path(consensus.path).name))
 
     @property
     def own_test(self) -> Cell | None:
