@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.checks.inference import WHERE
 from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.config.losses import LOSSES
 from p2pcodistill.core.strategies.base import Batch, Context
 from p2pcodistill.core.strategies.distillation import Distillation
 from p2pcodistill.core.teachers.bank import TeacherBank, all_tensors
@@ -75,7 +76,7 @@ def _dry_run(context: Context, logits: Tensor, inputs: Any, targets: Any) -> Non
             "model, and register buffers that change their shape with persistent=False"
         )
     _allow_more_graphs()
-    if not gate.outputs.are_squared(config.loss):
+    if not gate.outputs.are_numbers(config.loss):
         _require_logits(gate.outputs, logits)
     own = {id(parameter) for parameter in student.parameters()}
     given = all_tensors(inputs)
@@ -141,7 +142,9 @@ def _run_teacher(
             f"the model cannot be run as a teacher on this batch ({in_one_line(error)}): give p2pcodistill.join a forward= "
             "that gets the student's logits from the inputs given to loss"
         ) from error
-    if config.loss != "squared-error" and not any(isinstance(each, HeadLogits) for each in (logits, theirs)):
+    if LOSSES[config.loss].needs_classes and not any(
+        isinstance(each, HeadLogits) for each in (logits, theirs)
+    ):
         _refuse_probabilities(outputs, logits.detach(), theirs, is_copy=bank.is_like_student(name))
     if [_version_of(tensor) for tensor in given] != versions:
         raise ConfigError(

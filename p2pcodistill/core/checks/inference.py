@@ -15,6 +15,7 @@ from torch.nn.modules.conv import _ConvNd
 
 from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.checks.loss_gradient import LossGradient
+from p2pcodistill.core.config.losses import LOSSES
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.strategies.base import Batch, Context
 from p2pcodistill.core.teachers.head_logits import as_head_logits
@@ -46,8 +47,7 @@ class Inference(Check):
     def __init__(self, context: Context, *, distils: bool) -> None:
         self._model, self._gate, self._warn = context.model, context.gate, context.warn
         self._distils, self._interval_steps = distils, context.config.exchange_interval_steps
-        # The squared error of the site's file is right for any outputs.
-        self._num_left = 0 if context.config.loss == "squared-error" else MAX_DOUBTFUL_BATCHES
+        self._num_left = MAX_DOUBTFUL_BATCHES if LOSSES[context.config.loss].needs_classes else 0
         self._has_watched = False
         self._watched: tuple[LossGradient, _Doubt, torch.Size] | None = None
         self._several: tuple[Tensor, ConfigError] | None = None

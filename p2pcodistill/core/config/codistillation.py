@@ -6,6 +6,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
+from p2pcodistill.core.config.losses import LOSSES, DistillationLoss
 from p2pcodistill.core.config.strict import (
     NonNegativeFloat,
     NonNegativeInt,
@@ -69,7 +70,7 @@ class CodistillationConfig(StrictModel):
     final_average_wait_s: NonNegativeFloat = 60.0
     """With `averaging_share`: after the last step, wait at most this long for the teachers' last weights, unless `wait_s`
     is set, and end with the mean of all if it is better on held-out data; 0: end with the site's own."""
-    loss: Literal["soft-cross-entropy", "kl", "squared-error"] = "soft-cross-entropy"
+    loss: DistillationLoss = "soft-cross-entropy"
     """The distillation loss: soft cross-entropy with the teachers' mean prediction, KL(teacher || student), or squared error
     on logits."""
     aggregation: Literal["mean-probabilities", "mean-logits", "mean-losses"] = "mean-probabilities"
@@ -193,9 +194,9 @@ class CodistillationConfig(StrictModel):
                     f"codistillation.{key} needs the neighbours' weights, but with shared examples, only predictions "
                     "travel: remove one of the two"
                 )
-        if self.loss == "squared-error":
+        if not LOSSES[self.loss].needs_classes:
             raise ConfigError(
-                'codistillation.loss = "squared-error" compares numbers, but shared examples are for classifiers: remove '
+                f'codistillation.loss = "{self.loss}" compares numbers, but shared examples are for classifiers: remove '
                 "one of the two"
             )
 

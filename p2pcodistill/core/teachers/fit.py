@@ -116,7 +116,7 @@ class TeacherFit:
         judge, schedule, outputs = self._judge, self._schedule, self._gate.outputs
         if outputs.kind == "none":
             return
-        if outputs.kind is None and outputs.are_squared(self._config.loss):
+        if outputs.kind is None and outputs.are_numbers(self._config.loss):
             self._warn_unfitted("these outputs (join was given no outputs=)")
             return
         teachers = {

@@ -39,11 +39,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.config.losses import DistillationLoss
 from p2pcodistill.core.teachers.batch_checks import STEP_MARGINS, Watched, compare_losses
 from p2pcodistill.core.teachers.criterion import Criterion
 from p2pcodistill.core.teachers.gate_stats import NUM_COLUMNS, Counts, Tally, count_as_earlier, read_counts
 from p2pcodistill.core.teachers.head_logits import gather_logits
-from p2pcodistill.core.teachers.losses import DistillationLoss
 from p2pcodistill.core.teachers.outputs import Baseline, Outputs
 
 MIN_PREDICTIONS = 256
@@ -153,7 +153,7 @@ class Gate:
         outputs = self.outputs
         are_plain = outputs.are_classes and outputs.class_axis == -1 and self.criterion is None
         return gather_logits(
-            logits, keeps_head=are_plain and not outputs.are_squared(self._distillation_loss)
+            logits, keeps_head=are_plain and not outputs.are_numbers(self._distillation_loss)
         )
 
     @torch.no_grad()
@@ -172,8 +172,8 @@ class Gate:
         """The targets as the criterion takes them."""
         if self.criterion is not None:
             return targets
-        are_numbers = isinstance(targets, Tensor) and targets.is_floating_point()
-        if are_numbers and self.outputs.kind is None and self._distillation_loss == "squared-error":
+        are_floats = isinstance(targets, Tensor) and targets.is_floating_point()
+        if are_floats and self.outputs.kind is None and self.outputs.are_numbers(self._distillation_loss):
             raise ValueError("the targets are numbers, and the default criterion is for classes")
         return self.outputs.labels(targets, logits, mask)
 
@@ -197,8 +197,8 @@ class Gate:
         """
         has_targets = self._can_measure(targets)
         self._num_batches += 1
-        is_squared = self.outputs.are_squared(self._distillation_loss)
-        measures_all = is_squared or self._num_batches % SAMPLE_INTERVAL_BATCHES == 0
+        are_numbers = self.outputs.are_numbers(self._distillation_loss)
+        measures_all = are_numbers or self._num_batches % SAMPLE_INTERVAL_BATCHES == 0
         watched, measured = {}, []
         for teacher in list(teacher_logits):
             theirs = teacher_logits.pop(teacher)
@@ -224,7 +224,7 @@ class Gate:
         mask = None if mask is None else outputs.spread(mask, logits)
         labels = self._labels(targets, logits, mask)
         unit = None
-        if outputs.are_classes and not outputs.are_squared(self._distillation_loss):
+        if outputs.are_classes and not outputs.are_numbers(self._distillation_loss):
             self._guessing_loss = math.log(logits.shape[outputs.class_axis])
         elif not outputs.are_classes and self.criterion is None:
             self._baseline.add(labels)

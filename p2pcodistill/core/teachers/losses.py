@@ -17,7 +17,8 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
-DistillationLoss = Literal["soft-cross-entropy", "kl", "squared-error"]
+from p2pcodistill.core.config.losses import LOSSES, DistillationLoss
+
 Aggregation = Literal["mean-probabilities", "mean-logits", "mean-losses"]
 Weight: TypeAlias = float | Tensor
 """A number, or a scalar tensor on the logits' device."""
@@ -52,12 +53,8 @@ def distillation_loss(
 ) -> Tensor:
     """psi(teachers, student): a float32 scalar whose gradient flows only into `logits_C`.
 
-    `loss` is how the student is compared with its teachers:
-
-    - `soft-cross-entropy`: cross-entropy with the teachers' prediction as soft target, the paper's choice;
-    - `kl`: KL(teachers || student), which has the same gradient and is 0 where they agree;
-    - `squared-error`: mean squared difference of the logits, averaged over the classes too. A model's prediction is then its
-      logits, so `mean-probabilities` means `mean-logits`, and the temperature cancels out.
+    `loss` names a row of `core/config/losses.py`. If it needs no classes, a model's prediction is its logits, so
+    `mean-probabilities` means `mean-logits`.
 
     `aggregation` is how N teachers, weighted by `weights_N` (which add up to 1), become one target:
 
@@ -75,9 +72,10 @@ def distillation_loss(
     to pass a slice, whose gradient is copied once more.
 
     Raises ValueError if a teacher's logits have another shape than the student's, or if logits are not a distribution per
-    position because they have fewer than two axes or classes (`squared-error` compares any).
+    position because they have fewer than two axes or classes, and `loss` needs one.
     """
-    if loss != "squared-error" and (logits_C.ndim < 2 or logits_C.shape[-1] < 2):
+    row = LOSSES[loss]
+    if row.needs_classes and (logits_C.ndim < 2 or logits_C.shape[-1] < 2):
         raise ValueError(
             f"logits of the shape {tuple(logits_C.shape)}: {loss} needs positions, and two or more classes on the last axis"
         )
@@ -87,11 +85,17 @@ def distillation_loss(
             raise ValueError(
                 f"a teacher's logits have the shape {tuple(teacher_logits_C.shape)}, the student's {shape}"
             )
-    if loss == "squared-error":  # autocast lowers the precision of none of these operations
+    if (compare := row.at_positions) is not None:  # autocast lowers the precision of none of these operations
         student_C = (logits_C if num_rows is None else logits_C[:num_rows]).float() / temperature
         teachers_NC = [teacher_C.detach().float() / temperature for teacher_C in teacher_logits_NC]
-        return _mean(_squared_error(student_C, teachers_NC, weights_N, aggregation), mask) * temperature**2
-    compared = _Compared(shape, weights_N, aggregation, temperature, minus_entropy=loss == "kl")
+        if aggregation == "mean-losses":
+            values = _weighted_sum([compare(student_C, teacher_C) for teacher_C in teachers_NC], weights_N)
+        elif aggregation == "mean-probabilities" and row.needs_classes:
+            values = compare(student_C, _mean_prediction(teachers_NC, weights_N))
+        else:
+            values = compare(student_C, _weighted_sum(teachers_NC, weights_N))
+        return _mean(values, mask) * temperature**2
+    compared = _Compared(shape, weights_N, aggregation, temperature, row.minus_entropy)
     psi: Tensor = _CrossEntropy.apply(logits_C, teacher_logits_NC, mask, compared)  # type: ignore[no-untyped-call]
     return psi
 
@@ -103,14 +107,10 @@ def _mean(values: Tensor, mask: Tensor | None) -> Tensor:
     return (values * mask.bool()).sum() / mask.bool().sum().clamp_min(1)
 
 
-def _squared_error(
-    student_C: Tensor, teachers_NC: Sequence[Tensor], weights_N: Sequence[Weight], aggregation: Aggregation
-) -> Tensor:
-    """The squared difference at each position, averaged over the classes."""
-    if aggregation == "mean-losses":
-        losses_N = [(student_C - teacher_C).square().mean(-1) for teacher_C in teachers_NC]
-        return _weighted_sum(losses_N, weights_N)
-    return (student_C - _weighted_sum(teachers_NC, weights_N)).square().mean(-1)
+def _mean_prediction(teachers_NC: Sequence[Tensor], weights_N: Sequence[Weight]) -> Tensor:
+    """The logits of the teachers' mean predictive distribution."""
+    mean_C = _weighted_sum([teacher_C.softmax(-1) for teacher_C in teachers_NC], weights_N)
+    return mean_C.clamp_min(torch.finfo(mean_C.dtype).tiny).log()
 
 
 class _Compared(NamedTuple):

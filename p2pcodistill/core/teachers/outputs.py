@@ -21,11 +21,12 @@ from torch import Tensor
 from torch.nn import functional
 
 from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.config.losses import LOSS_FOR_NUMBERS, LOSSES, DistillationLoss
 from p2pcodistill.core.teachers.batch_checks import MAX_LOGIT, are_finite_classes, are_finite_numbers
 from p2pcodistill.core.teachers.criterion import IGNORED_CLASS, cross_entropy, have_labels
 from p2pcodistill.core.teachers.head_logits import as_head_logits
 from p2pcodistill.core.teachers.head_loss import chunked_loss
-from p2pcodistill.core.teachers.losses import DistillationLoss, Weight, distillation_loss
+from p2pcodistill.core.teachers.losses import Weight, distillation_loss
 from p2pcodistill.errors import ConfigError
 
 OutputKind: TypeAlias = Literal["classes", "multi-label", "numbers", "none"]
@@ -64,9 +65,9 @@ class Outputs:
         """Whether they are the logits of a softmax, or taken for that."""
         return self.kind in (None, "classes")
 
-    def are_squared(self, loss: DistillationLoss) -> bool:
-        """Whether student and teachers are compared by their squared error if the site's file asks for `loss`."""
-        return self.kind == "numbers" or loss == "squared-error"
+    def are_numbers(self, loss: DistillationLoss) -> bool:
+        """Whether student and teachers are compared as plain numbers if the site's file asks for `loss`."""
+        return self.kind == "numbers" or not LOSSES[loss].needs_classes
 
     def classes_last(self, logits: Tensor) -> Tensor:
         """A view with the class axis last."""
@@ -96,7 +97,7 @@ class Outputs:
         """Whether a teacher's outputs make a finite target and a finite loss for a student with these; a bool scalar."""
         if (head := as_head_logits(theirs)) is not None:
             return head.bound() <= min(MAX_LOGIT, torch.finfo(head.weight.dtype).max)
-        if self.kind != "none" and self.are_squared(loss):
+        if self.kind != "none" and self.are_numbers(loss):
             return are_finite_numbers(theirs, own)
         if self.are_classes:
             return are_finite_classes(self.classes_last(theirs))
@@ -131,13 +132,14 @@ class Outputs:
             mask = None if mask is None else arrange(mask)[..., 0]
         else:
             # A sigmoid is the softmax of its logit and 0.
-            arrange = _alone if self.are_squared(config.loss) else _beside_zero
+            arrange = _alone if self.are_numbers(config.loss) else _beside_zero
             mask = None if mask is None else mask.expand(teacher_logits[0].shape)
+        lacks_classes = self.kind == "numbers" and LOSSES[config.loss].needs_classes
         return distillation_loss(
             arrange(logits),
             [arrange(theirs) for theirs in teacher_logits],
             weights,
-            loss="squared-error" if self.are_squared(config.loss) else config.loss,
+            loss=LOSS_FOR_NUMBERS if lacks_classes else config.loss,
             aggregation=config.aggregation,
             temperature=config.temperature,
             mask=mask,

@@ -12,8 +12,10 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from p2pcodistill.core.config import losses as table
+from p2pcodistill.core.config.losses import DistillationLoss
 from p2pcodistill.core.teachers import losses
-from p2pcodistill.core.teachers.losses import Aggregation, DistillationLoss, distillation_loss
+from p2pcodistill.core.teachers.losses import Aggregation, distillation_loss
 
 LOSSES: tuple[DistillationLoss, ...] = ("soft-cross-entropy", "kl", "squared-error")
 AGGREGATIONS: tuple[Aggregation, ...] = ("mean-probabilities", "mean-logits", "mean-losses")
@@ -57,6 +59,23 @@ def expected(
             psi = compare(weights[0] * ps[0] + weights[1] * ps[1], mean_z)
         total = total + psi
     return total / len(positions) * temperature**2
+
+
+@pytest.mark.parametrize("aggregation", AGGREGATIONS)
+def test_a_row_in_the_table_is_all_that_a_new_loss_needs(
+    logits: tuple[Tensor, list[Tensor]], aggregation: Aggregation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def plain_kl(student_C: Tensor, target_C: Tensor) -> Tensor:
+        return (target_C.softmax(-1) * (target_C.log_softmax(-1) - student_C.log_softmax(-1))).sum(-1)
+
+    monkeypatch.setitem(table.LOSSES, "plain-kl", table.Loss(needs_classes=True, at_positions=plain_kl))
+    student, teachers = logits
+    psi = distillation_loss(
+        student, teachers, [0.25, 0.75], loss="plain-kl", aggregation=aggregation, temperature=2.5
+    )
+    torch.testing.assert_close(psi, expected(student, teachers, "kl", aggregation, 2.5).float())
+    with pytest.raises(ValueError, match="two or more classes"):
+        distillation_loss(student[..., :1], [teachers[0][..., :1]], [1.0], loss="plain-kl")
 
 
 @pytest.mark.parametrize("temperature", [1.0, 2.5])

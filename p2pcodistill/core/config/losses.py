@@ -1,0 +1,49 @@
+"""The distillation losses that `codistillation.loss` can name, and what each of them needs.
+
+To add a loss, add a row to `LOSSES`. The site's file then accepts its name, and the gate, the fit of the distillation
+weights and the checks of a script go by its row. `core/teachers/losses.py` adds masks, temperature and several teachers.
+
+The node reads this table too, and never imports PyTorch. So write a loss with the methods of its tensors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Literal, TypeAlias
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+
+@dataclass(frozen=True, slots=True)
+class Loss:
+    """One way to compare a student's outputs with its teachers'."""
+
+    needs_classes: bool
+    """Whether the outputs have to be logits of a distribution. If not, any numbers can be compared."""
+    at_positions: Callable[[Tensor, Tensor], Tensor] | None = None
+    """The loss at each position, from the student's and the target's logits, which have the classes last. None: the
+    cross-entropy with soft targets, whose implementation saves memory."""
+    minus_entropy: bool = False
+    """Whether the target's entropy is subtracted from that cross-entropy."""
+
+
+def _squared_error(student_C: Tensor, target_C: Tensor) -> Tensor:
+    return (student_C - target_C).square().mean(-1)
+
+
+LOSSES: dict[str, Loss] = {
+    # The paper's choice.
+    "soft-cross-entropy": Loss(needs_classes=True),
+    # KL(teachers || student) has the same gradient, and is 0 where they agree.
+    "kl": Loss(needs_classes=True, minus_entropy=True),
+    "squared-error": Loss(needs_classes=False, at_positions=_squared_error),
+}
+LOSS_FOR_NUMBERS = "squared-error"
+"""Takes the place of a loss that needs classes, if a model's outputs are numbers."""
+
+if TYPE_CHECKING:
+    DistillationLoss: TypeAlias = str
+else:
+    DistillationLoss = Literal[tuple(LOSSES)]
