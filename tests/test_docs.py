@@ -204,13 +204,14 @@ def test_the_pages_that_messages_and_comments_name_exist() -> None:
 
 def test_the_readme_quotes_the_stored_figures() -> None:
     readme = (ROOT / "README.md").read_text()
-    losses = re.findall(r"\b1\.\d{3}\b", readme.partition("## Other uses")[2].partition("\n## ")[0])
     measured = (ROOT / "benchmarks/RESULTS.md").read_text()
-    assert losses and [loss for loss in losses if f"| {loss} ± " not in measured] == []
-    weak_link = readme.partition("RESULTS.md#weak-links)")[2].partition("\n")[0]
-    figures = re.findall(r"\d+\.\d+%?", weak_link)
-    table = measured.partition("<!-- benchmarks: weak-links -->")[2].partition("<!-- end")[0]
-    assert figures and [figure for figure in figures if f"| {figure} |" not in table] == []
+    rows = re.findall(r"^\| \[.*?\]\(benchmarks/RESULTS.md#([\w-]+)\).*? \|(.*)", readme, re.MULTILINE)
+    assert rows
+    sections = dict(zip(anchors(ROOT / "benchmarks/RESULTS.md"), re.split(r"\n#+ ", measured), strict=True))
+    for anchor, cells in rows:
+        figures = re.findall(r"\d+\.\d+", cells)
+        missing = [each for each in figures if not re.search(rf"\| {each}[% ]", sections[anchor])]
+        assert figures and missing == [], anchor
 
 
 def test_each_promise_to_the_officer_names_tests_that_exist() -> None:
