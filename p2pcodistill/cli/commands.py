@@ -30,6 +30,7 @@ from p2pcodistill.cli.models.own_model import add_own_model
 from p2pcodistill.cli.models.predict import add_predict
 from p2pcodistill.cli.node import add_node
 from p2pcodistill.cli.output import drop_output
+from p2pcodistill.cli.parsing import CommandParser
 from p2pcodistill.cli.privacy import add_privacy
 from p2pcodistill.cli.report import add_report
 from p2pcodistill.cli.simulate import add_simulate
@@ -69,10 +70,18 @@ _EPILOG = """\
 getting started:
   p2pcodistill simulate pair                    try two sites on this machine
   p2pcodistill simulate train.py                see whether your own script gains
+  p2pcodistill keygen berlin                    make a site's identity, for its peers
+  p2pcodistill node --name berlin --listen tcp://0.0.0.0:5600 \\
+      --script train.py --ranks gpu --peers 'lima=tcp://lima.example:5600#IDENTITY'
+                                                train on all GPUs, with these peers
+
+or let one site lead, and write the files of all:
   p2pcodistill new trial --lead berlin ...      begin a run, and write its invitation
   p2pcodistill accept trial.run.toml ...        take part in it, at another site
   p2pcodistill admit berlin.toml LINE           admit that site, at the lead
   p2pcodistill node berlin.toml                 run the site
+
+then:
   p2pcodistill status runs/trial-berlin         see how it is doing
   p2pcodistill evaluate RUN test.csv            measure the model that it has trained
   p2pcodistill topology ring:8                  see what a graph of sites costs
@@ -132,7 +141,9 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--version", action=_Version, help="show the version and exit")
-    commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
+    commands = parser.add_subparsers(
+        title="commands", metavar="COMMAND", required=True, parser_class=CommandParser
+    )
     for add in _COMMANDS:
         add(commands)
     return parser

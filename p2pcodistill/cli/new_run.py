@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pcodistill.cli.parsing import command_with
 from p2pcodistill.core.words import next_run_name
 from p2pcodistill.errors import GroupError
 
@@ -30,13 +31,14 @@ def advising_new_run(
         run = next_run_name(config.run)
         if config.consortium is not None:
             raise GroupError(f"{error}. {_with_a_lead(run, config, base_folder, words)}") from None
+        end = words.index("--") if "--" in words else len(words)
         kept = [
             word
-            for before, word in zip(["", *words], words, strict=False)
+            for before, word in zip(["", *words], words[:end], strict=False)
             if before not in _REPLACED and word.partition("=")[0] not in _REPLACED
         ]
         folder = ["--run-folder", f"{base_folder / config.run_folder}-{run}"] if config.run_folder else []
-        command = shlex.join(["p2pcodistill", *kept, "--run", run, *folder])
+        command = command_with([*kept, *words[end:]], "--run", run, *folder)
         raise GroupError(f"{error}. Here, that is:\n  {command}") from None
 
 

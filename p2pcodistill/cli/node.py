@@ -6,14 +6,14 @@ import argparse
 import contextlib
 import gc
 import os
-import shlex
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.cli.new_run import advising_new_run
-from p2pcodistill.cli.parsing import AVERAGE, Commands, add_set, require_file_first, seconds
+from p2pcodistill.cli.node_ranks import GROUP_KEYS, add_ranks, ranks_in_words, use_device, with_group_flags
+from p2pcodistill.cli.parsing import AVERAGE, Commands, add_set, command_with, require_file_first, seconds
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
@@ -30,6 +30,7 @@ _KEYS_OF_FLAGS: dict[str, tuple[str, ...]] = {
     "baseline": ("trains_baseline",),
     "cross_site": ("cross_site",),
     "average": ("codistillation", "averaging_share"),
+    **{name: ("group", key) for name, key in GROUP_KEYS.items() if name != "arguments"},
 }
 _COULD_AVERAGE = (
     "This site learns from its neighbours' predictions alone. Sites with the same architecture often gain more if all "
@@ -37,9 +38,15 @@ _COULD_AVERAGE = (
 )
 _EPILOG = """\
 examples:
+  p2pcodistill node --name berlin --listen tcp://0.0.0.0:5600 \\
+      --script train.py --ranks 8 --average --wait 600 --topology ring \\
+      --peers 'lagos=tcp://lagos.example:5600#IDENTITY' \\
+              'lima=tcp://lima.example:5600#IDENTITY' -- --lr 3e-4
   p2pcodistill node nodes/two-sites/berlin.toml
   p2pcodistill node --name berlin --listen tcp://0.0.0.0:5600 --data corpus/ \\
-      --peers 'tokyo=tcp://tokyo.example:5600#p2p1-...'
+      --peers 'tokyo=tcp://tokyo.example:5600#IDENTITY'
+
+IDENTITY is the line that 'p2pcodistill keygen NAME' has printed at that site.
 
 The first Ctrl-C lets the workers write a checkpoint and exit; a second one stops
 them at once. Run the same command again to resume from the last checkpoint.
@@ -50,20 +57,38 @@ def add_node(commands: Commands) -> None:
     """Add this command to those of the command line."""
     node = commands.add_parser(
         "node",
-        usage="%(prog)s [FILE] [options]",
+        usage="%(prog)s [FILE] [options] [-- ARGUMENT ...]",
         help="run a site: train, and exchange checkpoints with its peers",
-        description="Run one site. Settings come from FILE, from flags, or from both: flags take precedence.",
+        description="Run one site: launch its DDP ranks, as torchrun does, and exchange checkpoints\n"
+        "with its peers. Settings come from FILE, from flags, or from both: flags take\n"
+        "precedence. The ARGUMENTs after -- go to your script.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     node.add_argument(
         "file", metavar="FILE", nargs="?", type=Path, help="the site's file (TOML); see nodes/ for examples"
     )
-    node.add_argument("--name", metavar="NAME", help="this site's name, as its peers call it")
-    node.add_argument(
+    add_set(node)
+    training = node.add_argument_group("what trains, and on which GPUs")
+    add_ranks(training)
+    training.add_argument(
+        "--task",
+        metavar="TASK",
+        help="without a script: a built-in task, such as table, text-classification or images (default: language-model)",
+    )
+    training.add_argument(
+        "--data",
+        metavar="PATH",
+        nargs="+",
+        action="extend",
+        help="files or folders on which that task trains",
+    )
+    members = node.add_argument_group("the site and its peers")
+    members.add_argument("--name", metavar="NAME", help="this site's name, as its peers call it")
+    members.add_argument(
         "--listen", metavar="ADDRESS", help="address to listen on (default: tcp://127.0.0.1:5600)"
     )
-    node.add_argument(
+    members.add_argument(
         "--peers",
         metavar="PEER",
         nargs="+",
@@ -71,77 +96,71 @@ def add_node(commands: Commands) -> None:
         help="the other sites, each as NAME=tcp://HOST:PORT#PUBLIC-IDENTITY, or as NAME=#PUBLIC-IDENTITY if it can only "
         "connect to this one",
     )
-    node.add_argument(
+    members.add_argument(
         "--identity", metavar="FILE", help="the site's secret identity, made by keygen (default: NAME.key)"
     )
-    node.add_argument(
+    members.add_argument(
         "--topology",
         metavar="SPEC",
         help="who teaches whom (default: pair); see 'p2pcodistill topology --help'",
     )
-    node.add_argument(
-        "--task",
-        metavar="TASK",
-        help="what to train, such as table, text-classification or images (default: language-model)",
-    )
-    node.add_argument(
-        "--data", metavar="PATH", nargs="+", action="extend", help="files or folders to train on"
-    )
-    node.add_argument("--run", metavar="RUN", help="name of the run, the same at all sites (default: run)")
-    node.add_argument(
-        "--run-folder",
-        metavar="FOLDER",
-        help="folder for checkpoints, logs and the model (default: runs/RUN-NAME)",
-    )
-    node.add_argument(
+    exchange = node.add_argument_group("how the sites learn from each other")
+    exchange.add_argument(
         "--average",
         action="store_true",
         default=None,
         help="also average with the neighbours' weights",
     )
-    node.add_argument(
+    exchange.add_argument(
         "--wait",
         metavar="SECONDS",
         type=seconds,
         help="keep pace with the other sites, and give one up once it has made no progress for this long; a short run "
         "may then exchange more often (codistillation.min_exchanges)",
     )
-    node.add_argument(
+    run = node.add_argument_group("the run and its result")
+    run.add_argument("--run", metavar="RUN", help="name of the run, the same at all sites (default: run)")
+    run.add_argument(
+        "--run-folder",
+        metavar="FOLDER",
+        help="folder for checkpoints, logs and the model (default: runs/RUN-NAME)",
+    )
+    run.add_argument(
         "--baseline",
         action="store_true",
         default=None,
         help="after the run, also train alone, to see whether this site has gained",
     )
-    node.add_argument(
+    run.add_argument(
         "--cross-site",
         action="store_true",
         default=None,
         help="after the run, exchange the final weights with all members that have this flag, test each of their models, "
         "and with --average save their mean",
     )
-    node.add_argument(
+    run.add_argument(
         "--follow",
         action="store_true",
         help="in a study: train each run that the lead submits, until stopped",
     )
-    add_set(node)
-    node.add_argument(
+    instead = node.add_argument_group("in place of training")
+    instead.add_argument(
         "--check",
         action="store_true",
         help="start nothing: list all that keeps the site from starting, or print a code for members, topology and "
         "model that has to be the same at all sites",
     )
-    node.add_argument(
+    instead.add_argument(
         "--check-peers",
         action="store_true",
         help="also try the link with each peer for some seconds, and list what to fix, in order",
     )
-    node.add_argument(
+    instead.add_argument(
         "--describe",
         action="store_true",
         help="train nothing: together with the other members, describe the pooled rows of a table (Table 1); needs [sums]",
     )
-    node.add_argument(
+    instead.add_argument(
         "--evaluate",
         metavar="PATH",
         type=Path,
@@ -149,14 +168,17 @@ def add_node(commands: Commands) -> None:
         help="train nothing: score a model (the first PATH) on this site's data (the others), together with the other "
         "members; needs [sums]",
     )
-    node.add_argument(
+    instead.add_argument(
         "--job-key",
         metavar="KEY",
         type=Path,
         help="start nothing: write to this file the key with which a job that you launch attaches to the node (job.listen)",
     )
+    # Abbreviations that --script and --device would make ambiguous.
+    node.add_argument("--s", dest="set", action="append", help=argparse.SUPPRESS)
+    node.add_argument("--de", dest="describe", action="store_true", help=argparse.SUPPRESS)
     node.add_argument("--die-with-parent", metavar="PID", type=int, help=argparse.SUPPRESS)
-    node.set_defaults(call=_node)
+    node.set_defaults(call=_node, arguments=None, if_unknown=" (put a script's own arguments after --)")
 
 
 def _node(options: argparse.Namespace) -> int:
@@ -182,6 +204,7 @@ def _node(options: argparse.Namespace) -> int:
     config, base_folder = _node_config(options)
     if options.job_key is not None:
         return _write_job_key(config, base_folder, options.job_key)
+    use_device(options.device, config.group.num_ranks)
     if options.follow or config.study is not None:
         from p2pcodistill.cli.consortium.follow import Following
 
@@ -216,9 +239,13 @@ def _node(options: argparse.Namespace) -> int:
         with contextlib.chdir(started_in) if tells_gain else contextlib.nullcontext():
             return _node_config(options)[0]
 
+    title = f"{config.run}: {config.name}"
+    if config.trains and config.job.listen is None and not (options.evaluate or options.describe):
+        title += f" trains with {ranks_in_words(config)}"
+
     async def run() -> int:
         with contextlib.ExitStack() as screen:
-            view = screen.enter_context(make_view(f"{config.run}: {config.name}", sys.stdout))
+            view = screen.enter_context(make_view(title, sys.stdout))
 
             async def train_baseline(report: Callable[[Event], None], stop: StopSwitch) -> None:
                 if baseline is not None and not baseline.was_tried:
@@ -321,6 +348,7 @@ def _check_node(options: argparse.Namespace) -> int:
 
     table, base_folder, source = _node_table(options)
     config = require_all(table, base_folder, source=source, flags=_flags_of(options))
+    use_device(options.device, config.group.num_ranks)
     plan = SitePlan(config, base_folder=base_folder)
     for told in check_site(config, plan, base_folder):
         print(escaped(told), flush=True)
@@ -352,7 +380,7 @@ def _study_config(options: argparse.Namespace) -> NodeConfig:
     if options.describe or options.evaluate:
         raise ConfigError("a study makes no sums: leave out --describe and --evaluate")
     if not options.follow:
-        command = shlex.join(["p2pcodistill", *options.words, "--follow"])
+        command = command_with(options.words, "--follow")
         raise ConfigError(f"{config.run} is a study, whose runs the lead submits. To take part: {command}")
     is_moved = ("run_folder",) in _flags_of(options)
     if is_moved and StudyMembership(config, base_folder).listed.lead_name == config.name:
@@ -384,7 +412,10 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
     from p2pcodistill.core.config.strict import load_toml, override
     from p2pcodistill.core.topology.build import map_files
 
-    require_file_first(options.file, options.peers, options.data)
+    program = [name for name in (options.script, options.module) if name is not None]
+    require_file_first(options.file, options.peers, options.data, program)
+    if options.file and options.file.suffix == ".py":
+        raise ConfigError(f"FILE is for a site's settings: write --script {options.file}")
     table: dict[str, Any] = load_toml(options.file) if options.file else {}
     # Relative paths in a file start from the file's folder, those in flags from the current one.
     base_folder = options.file.parent if options.file else Path()
@@ -407,6 +438,7 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
             task["name"] = options.task
         if options.data is not None:
             task["data"] = [str(entry_in(Path(), Path(entry))) for entry in options.data]
+    table = with_group_flags(table, options, base_folder)
     table = override(table, [AVERAGE, *options.set] if options.average else options.set)
     if not any(key.lower() == "name" for key in table):  # `Name` is named as a misspelling below
         if "membership" in table:
@@ -417,6 +449,11 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
     source = str(options.file) if options.file else "the command line"
     both = f"{source} with --set" if options.file and options.set else source
     table = with_run_file(table, base_folder, source=both)
+    group = table.get("group")
+    if options.arguments and isinstance(group, dict) and not group.keys() & {"script", "module"}:
+        raise ConfigError(
+            f"what follows -- is for a script, but there is none: give --script, or put {options.arguments[0]} before --"
+        )
     if options.wait is not None:
         way = "global_model" if "global_model" in table else "codistillation"
         table = override(table, [f"{way}.wait_s={options.wait}"])

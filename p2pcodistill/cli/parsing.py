@@ -3,19 +3,44 @@
 import argparse
 import contextlib
 import math
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from p2pcodistill.errors import ConfigError
 
-Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
+Commands: TypeAlias = "argparse._SubParsersAction[CommandParser]"
 """What `add_subparsers` returns. Its type has no public name."""
 
 AVERAGE = "codistillation.averaging_share=auto"
 """What `--average` stands for."""
 SUGGESTED_WAIT_S = 600
 """The `codistillation.wait_s` of the runs with averaging that `new` and `simulate` set up."""
+
+
+class CommandParser(argparse.ArgumentParser):
+    """If a command has a default for `arguments`, the words after `--` go there, and argparse never sees them."""
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> tuple[Any, list[str]]:
+        """See `argparse`."""
+        if "arguments" not in self._defaults or "--" not in args:
+            return super().parse_known_args(args, namespace)
+        own, passed = args[: args.index("--")], args[args.index("--") + 1 :]
+        options, unknown = super().parse_known_args(own, namespace)
+        # As in `node --peers A B -- berlin.toml`, where the dashes only end a list.
+        is_file = len(passed) == 1 and (not passed[0].startswith("-") or Path(passed[0]).is_file())
+        if is_file and (options.file, options.script, options.module) == (None, None, None):
+            options.file = Path(passed[0])
+        elif passed:
+            options.arguments = passed
+        return options, unknown
+
+
+def command_with(words: Sequence[str], *options: str) -> str:
+    """The command of these `words` with further `options`, which have to stand before a script's own arguments."""
+    end = words.index("--") if "--" in words else len(words)
+    return shlex.join(["p2pcodistill", *words[:end], *options, *words[end:]])
 
 
 def add_set(

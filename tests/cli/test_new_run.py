@@ -19,6 +19,7 @@ from p2pcodistill.errors import GroupError, SecondTrainingError
             {"run": "x", "run_folder": Path("out")},
             "--run x-2 --run-folder out-x-2",
         ),
+        (["--run", "a", "--", "--run", "b"], {"run": "a"}, "--run a-2 -- --run b"),
         (["site.toml"], {"run": "x" * 60}, f"site.toml --run {'x' * 56}-2"),
     ],
 )
