@@ -1,7 +1,6 @@
 """Neither the user's settings nor the kind of CPU reach a test."""
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -12,11 +11,13 @@ TESTS = Path(__file__).parent
 def test_a_run_has_its_own_settings_and_removes_its_folders(tmp_path: Path) -> None:
     (temporary := tmp_path / "My Files").mkdir()
     users = {"HOME": str(tmp_path), "TMPDIR": str(temporary), "WORLD_SIZE": "8", "LC_ALL": "POSIX"}
+    # Not from the start: in that locale, Python 3.11 cannot read the path of a clone with an umlaut from its .pth file.
     code = (
-        "import json, os; from helpers.isolation import Isolation\n"
+        f"import json, os; os.environ.update({users!r})\n"
+        "from helpers.isolation import Isolation\n"
         "Isolation(); print(json.dumps([os.umask(0), dict(os.environ)]))"
     )
-    said = subprocess.check_output([sys.executable, "-c", code], cwd=TESTS, env=os.environ | users, umask=2)
+    said = subprocess.check_output([sys.executable, "-c", code], cwd=TESTS, umask=2)
     umask, seen = json.loads(said)
     assert umask == 0o022 and users.items().isdisjoint(seen.items())
     assert " " not in seen["TMPDIR"]
