@@ -77,3 +77,8 @@ class Pace(NamedTuple):
         pace = cls(*_PACE_LAYOUT.unpack_from(data))
         is_valid = all(0 <= each < math.inf for each in pace) and 1e-12 < pace.shortest <= 1
         return pace if is_valid else None
+
+
+WITHDRAWN = Pace(0.0, 0.0, 0.0, 1e-9, is_last=True).encode()
+"""What a site tells in place of its pace while it cannot publish. It gives no progress away, and no real pace has the
+interval 0. Releases up to 0.9.0 take it for a site that has made its last step, so they do not keep pace with it."""

@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection
 
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
-from p2pcodistill.core.checkpoint.position import Pace
+from p2pcodistill.core.checkpoint.position import WITHDRAWN, Pace
 from p2pcodistill.core.codistill.exchange import Exchange, PacedExchange
 from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
 from p2pcodistill.core.strategies.base import Context
@@ -43,7 +43,8 @@ class Deliveries:
         tensors = context.teachers.student.read().tensors.values() if averages else ()
         self._min_frame_bytes = sum(each.numel() for each in tensors) * MIN_AVERAGED_BITS // 8
         is_used = averages or context.config.wait_s > 0
-        self._exchange = exchange if is_used and isinstance(exchange, PacedExchange) else None
+        self._paced = exchange if isinstance(exchange, PacedExchange) else None
+        self._exchange = self._paced if is_used else None
         self.pending: list[str] = []
         """The neighbours with which the last exchange is not complete."""
         self.num_completed: Counter[str] = Counter()
@@ -57,6 +58,8 @@ class Deliveries:
         self._announced: dict[str, list[tuple[Version, float]]] = defaultdict(list)  # with their progress
         self._busy_s = self._last_busy_s = 0.0  # the time of transfers, in this exchange and the one before
         self._seen_busy_s: float | None = None
+        self.is_withdrawn = False
+        """See `withdraw`."""
         self._told: Pace | None = None
         self._told_s = -math.inf
         if self._exchange is not None:
@@ -103,10 +106,11 @@ class Deliveries:
         pending = self._watch(step)
         has_grace = self.used_grace_s < GRACE_S + GRACE_SHARE * (self._now_s() - self._began_s)
         is_quick = has_grace and max(self._busy_s, self._last_busy_s) < QUICK_S
-        paces = self._exchange.links().paces if self._config.wait_s else {}
+        told = self._exchange.links().paces if self._config.wait_s else {}
+        paces = {name: data for name, data in told.items() if data != WITHDRAWN}
         is_overdue = self._now_s() - self._exchanged_s >= max(self._config.wait_s, OVERDUE_S)
         pending, self.is_quick, self._is_overdue, paces = self._ranks.broadcast_object(
-            [pending, is_quick, is_overdue, {**paces}]
+            [pending, is_quick, is_overdue, paces]
         )
         self.num_completed.update({*self.pending} - {*pending})
         self.pending = pending
@@ -116,7 +120,7 @@ class Deliveries:
         """After each update and exchange: tell the students how far the site is, if that is news to them. Only a site
         whose file lets it wait has agreed to that. Other ranks than 0 need not call it."""
         self._watch(step)
-        if self._exchange is None or self._ranks.rank or not self._config.wait_s:
+        if self._exchange is None or self._ranks.rank or not self._config.wait_s or self.is_withdrawn:
             return
         pace, told, now_s = self._clock.pace(step, is_last=is_last), self._told, self._now_s()
         if pace != told and (
@@ -128,6 +132,14 @@ class Deliveries:
         ):
             self._told, self._told_s = pace, now_s
             self._exchange.tell_pace(pace.encode())
+
+    def withdraw(self, is_withdrawn: bool) -> None:
+        """After an attempt to publish: tell the students whether they would wait for checkpoints in vain. A site that waits
+        has to `tell` its pace afterwards."""
+        if self._paced is None or self._ranks.rank or is_withdrawn == self.is_withdrawn:
+            return
+        self.is_withdrawn, self._told = is_withdrawn, None
+        self._paced.tell_pace(WITHDRAWN if is_withdrawn else b"")
 
     def _watch(self, step: int) -> list[str]:
         """On rank 0: who is pending. This also measures how long transfers take."""

@@ -27,6 +27,7 @@ from p2pcodistill.core.series.teachers import (
     TeacherLayout,
     TeacherSeries,
 )
+from p2pcodistill.core.teachers.changed_tensors import describe_change
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.schedule import averaging_is_due
@@ -67,6 +68,8 @@ class Publisher:
         """The step of the last snapshot; None before the first."""
         self.has_told_last = False
         """Whether that snapshot was published as the last one of training."""
+        self.is_withdrawn = False
+        """Whether the model had other tensors than at first when a snapshot was last due. Nobody could use that one."""
         self.position: Position | None = None
         """What the next snapshot tells of the site's progress, if anything."""
 
@@ -106,14 +109,12 @@ class Publisher:
         if self._average is not None and self._average.has_begun:
             return True
         with in_training_mode(self._model.module):
-            if self._model.schema() == self._schema:
-                return True
-        why = (
-            "the model's tensors have changed since p2pcodistill.join, and no peer could use them: buffers that "
-            "change their shape need persistent=False"
-        )
-        self._exchange.report(SnapshotSkipped(num_steps, SchemaMismatchError.reason, why))
-        return False
+            state = self._model.read()
+        self.is_withdrawn = state.schema != self._schema
+        if self.is_withdrawn:
+            why = describe_change(self._schema, state)
+            self._exchange.report(SnapshotSkipped(num_steps, SchemaMismatchError.reason, why))
+        return not self.is_withdrawn
 
     @contextlib.contextmanager
     def _source(self) -> Iterator[ModelPart]:

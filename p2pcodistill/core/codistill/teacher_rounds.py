@@ -11,11 +11,11 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
-from p2pcodistill.core.checkpoint.position import Position
+from p2pcodistill.core.checkpoint.position import WITHDRAWN, Position
 from p2pcodistill.core.checkpoint.snapshot import METADATA
 from p2pcodistill.core.codistill.bulletin import Bulletin, max_bulletin_bytes
 from p2pcodistill.core.codistill.candidates import Candidate, Candidates, Vote
-from p2pcodistill.core.codistill.exchange import Exchange, Inbox
+from p2pcodistill.core.codistill.exchange import Exchange, Inbox, PacedExchange
 from p2pcodistill.core.distributed.consensus import SLOW_STEP_S, Agreement
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.transfers import Transfers
@@ -98,14 +98,22 @@ class TeacherRounds:
 
     @property
     def finished(self) -> frozenset[str]:
-        """The teachers that have finished, and whose last checkpoint has been loaded or refused. Only rank 0 knows any."""
+        """The teachers that have finished or can no longer publish, and whose last checkpoint has been loaded or refused.
+        Only rank 0 knows any."""
         inbox = self._exchange.inbox() if self.is_rank_zero else Inbox()
         newest = inbox.newest
         return frozenset(
             name
-            for name in (*inbox.finished, *self.given_up)
+            for name in (*inbox.finished, *self.given_up, *self.withdrawn)
             if name not in newest or self._candidates.has_settled(name, newest[name])
         )
+
+    @property
+    def withdrawn(self) -> list[str]:
+        """The teachers that say that they can no longer publish. Only rank 0 knows any."""
+        if not (self.is_rank_zero and isinstance(self._exchange, PacedExchange)):
+            return []
+        return sorted(name for name, data in self._exchange.links().paces.items() if data == WITHDRAWN)
 
     @property
     def refused(self) -> frozenset[str]:

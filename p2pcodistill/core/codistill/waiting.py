@@ -12,6 +12,8 @@ with the least progress never waits.
 
 A site must not look gone to those that wait for it. So it publishes at the latest after half of its limit, and makes one
 step for that if it is waiting itself.
+
+A site that can no longer publish says so, and is not waited for. Nor does it wait: an earlier release might wait for it.
 """
 
 from __future__ import annotations
@@ -146,7 +148,9 @@ class Waiting:
         passed_s = now_s - self._polled_s if before else 0.0
         self._count(step, passed_s)
         self._awaited, self._polled_s = [*names], now_s
-        finished = self._rounds.finished.intersection(self._awaited)
+        finished = (
+            {*self._awaited} if self._deliveries.is_withdrawn else {*self._awaited} & self._rounds.finished
+        )
         silent = {name for name in self._awaited if self._silence_of(name).waited_s >= self._wait_s}
         if self._waited_for_link_s >= self._wait_s:  # however well these neighbours get on
             silent |= self._slow_links.intersection(self._awaited)

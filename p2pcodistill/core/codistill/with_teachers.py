@@ -35,6 +35,7 @@ from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.schedule import agreement_is_due
 from p2pcodistill.core.telemetry.training_events import EndedAhead, StartTaken
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import GroupError
 
 
@@ -77,7 +78,7 @@ class WithTeachers(Collaboration):
         """Make a copy of the student for each teacher."""
         self._config = config = context.config
         self._strategies = strategies
-        self._ranks = context.ranks
+        self._ranks, self._warn = context.ranks, context.warn
         names = list(dict.fromkeys(name for table in self._schedule for name in table))
         has_stand_in = any(strategy.stand_in is not None for strategy in strategies)
         mixes_weights = any(strategy.tries_weights for strategy in strategies)
@@ -262,6 +263,18 @@ class WithTeachers(Collaboration):
             self._offer_start(step, is_declined=not may_publish)
             self._publisher.position = self._run_clock.position(step, is_last=is_last)
             self._publisher.publish(step, is_last=is_last, is_declined=not may_publish)
+            self._note_withdrawals(self._publisher, step, is_last=is_last)
+
+    def _note_withdrawals(self, publisher: Publisher, step: int, *, is_last: bool) -> None:
+        """Tell the students if this site has ceased to publish, or does so again. Tell the user if a teacher has."""
+        if publisher.is_withdrawn != self._deliveries.is_withdrawn:
+            self._deliveries.withdraw(publisher.is_withdrawn)
+            self._deliveries.tell(step, is_last=is_last)
+        for name in self.rounds.withdrawn:
+            self._warn(
+                f"{named(name)} stopped publishing, because its model got other tensors than at join, so this site did not "
+                "wait for it: its node names them"
+            )
 
     @property
     def is_held(self) -> bool:
@@ -357,6 +370,7 @@ class WithTeachers(Collaboration):
         self._publisher.position = self._run_clock.position(step, is_last=is_last)
         self._offer_start(step)
         self._publisher.publish_at_end(step, is_last=is_last)
+        self._note_withdrawals(self._publisher, step, is_last=is_last)
         return time.perf_counter() - start_s
 
     def give_up(self, members: Collection[str]) -> None:

@@ -48,6 +48,7 @@ from p2pcodistill.core.teachers.local import (
 )
 from p2pcodistill.core.teachers.sharding import copy_sharded, has_shards, make_like, reshard
 from p2pcodistill.core.teachers.subclasses import plain
+from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import ConfigError
 
 Published: TypeAlias = Literal["all", "trained"]
@@ -301,6 +302,13 @@ class ModelPart:
         if self.is_sharded:
             reshard(self.module)
         frozen = dict(_frozen_tensors(self.module, self.names | self.local))
+        if new := frozen.keys() - self._versions.keys():
+            is_trained = any(frozen[name].requires_grad for name in new)
+            if is_trained or describe_frozen(self.module, frozen)[0] != self.digest:
+                raise ConfigError(
+                    f"the model has got new tensors since p2pcodistill.join ({some_of(new)}): make such changes before "
+                    "join, or after finish()"
+                )
         if any(isinstance(tensor, nn.Parameter) and tensor.requires_grad for tensor in frozen.values()):
             why = "now train"
         elif (versions := _versions_of(frozen)) != self._versions and describe_frozen(self.module, frozen)[
