@@ -24,7 +24,9 @@ from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.diagnostics import note, warn
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group import joining as core
+from p2pcodistill.core.group.arguments import common_function
 from p2pcodistill.core.group.capacity import Capacity
 from p2pcodistill.core.group.exchange import GroupExchange
 from p2pcodistill.core.group.job.attach import told_in_one_line
@@ -39,6 +41,7 @@ from p2pcodistill.core.teachers.judge import Validate, check_validate
 from p2pcodistill.core.teachers.local import patterns_of
 from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
 from p2pcodistill.core.teachers.part import ModelPart, Published, feature_names
+from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.training_events import RowsCounted
 from p2pcodistill.federated.codistiller import Codistiller
@@ -98,6 +101,8 @@ def join(
     If there is more than one rank, call it after `torch.distributed.init_process_group`. A script that you launch
     yourself attaches to the node that P2PCODISTILL_NODE names, with the key in the file P2PCODISTILL_JOB_KEY. Without
     these, and if no node has started it, it runs alone: the same loop, without teachers.
+
+    Pass the same arguments on all ranks. Unless the model is sharded, rank 0 alone may have `validate` and `test`.
 
     Under a node, SIGTERM sets `Codistiller.stop_requested` from now on, unless the script handles that signal itself.
 
@@ -225,6 +230,11 @@ class _Features(core.Extension):
     strategies: Sequence[Strategy]
     private: PrivateTraining | None
     test: Test | None = None
+
+    def agree(self, ranks: Ranks, num_steps: int | None, num_tokens: int | None) -> None:
+        """See `Extension`."""
+        self.training = replace(self.training, num_steps=num_steps, num_tokens=num_tokens)
+        self.test = common_function(ranks, "test", self.test, is_sharded=has_shards(self.model))
 
     def make(
         self, part: ModelPart, config: CodistillationConfig, exchange: GroupExchange | None, **options: Any

@@ -38,9 +38,9 @@ if __name__ == "__main__":
         from torch.distributed.fsdp import fully_shard
         fully_shard(model)
     optimizer, held_out = torch.optim.SGD(model.parameters(), 0.1), torch.randn(50, 4)
-    codistiller = p2pcodistill.join(
-        trained, validate=lambda model: loss_of(model, held_out), test=lambda model: score(model, site.number), num_steps=24
-    )
+    functions = {"validate": lambda model: loss_of(model, held_out), "test": lambda model: score(model, site.number)}
+    has_data = way != "ddp" or torch.distributed.get_rank() == 0
+    codistiller = p2pcodistill.join(trained, num_steps=24, **functions if has_data else {})
     torch.manual_seed(os.getpid())  # so a second launch would end with other weights
     for _ in range(0 if site.only_tests else 24):
         optimizer.zero_grad()

@@ -4,12 +4,13 @@ exchange. `p2pcodistill.join` calls it with an `Extension` for the features."""
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
 import json
 import os
 import sys
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, TypeVar
@@ -27,16 +28,19 @@ from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
+from p2pcodistill.core.group.arguments import common_count, common_function, require_same
 from p2pcodistill.core.group.capacity import Capacity
 from p2pcodistill.core.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
 from p2pcodistill.core.group.job.attach import Attachment, attach, told_in_one_line
 from p2pcodistill.core.group.job.key import is_in_job
 from p2pcodistill.core.group.orphans import die_with_parent
+from p2pcodistill.core.strategies.counts import steps_of, tokens_of
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.core.teachers.local import patterns_of
 from p2pcodistill.core.teachers.outputs import Outputs
 from p2pcodistill.core.teachers.part import ModelPart, feature_names
+from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.core.telemetry.training_events import StepsCounted
 from p2pcodistill.errors import BeginAgainError, ConfigError, GroupError, UserError, may_pass
 
@@ -51,6 +55,9 @@ class Extension:
 
     spec_type: type[CoreSpec] = CoreSpec
     launch_type: type[LaunchSpec] = LaunchSpec
+
+    def agree(self, ranks: Ranks, num_steps: int | None, num_tokens: int | None) -> None:
+        """On all ranks: take the length that they agree on, and compare the features' arguments. Raises ConfigError."""
 
     def capacity(self, state: Snapshot, spec: CoreSpec) -> Capacity:
         """What the collaboration that `make` chooses will need."""
@@ -124,21 +131,31 @@ def join(
     if published == "all" and predictions is None and is_rank_zero:
         _tell_of_frozen(part.module)
     reached = reach(launch, is_rank_zero=is_rank_zero, spec_type=extension.spec_type)
+    ranks = Ranks(new_gloo_group())
+    with _leaving(reached, "has ranks whose arguments of join do not fit together"):
+        described = {
+            "shared": "missing" if shared is None else "given",
+            "published": repr(published),
+            "local": repr(sorted(set(patterns))),
+            "teacher_models": f"for {sorted(teacher_models)}",
+        }
+        require_same(ranks, described)
+        validate = options.get("validate")
+        options["validate"] = common_function(ranks, "validate", validate, is_sharded=has_shards(model))
+        num_steps = common_count(ranks, "num_steps", steps_of(num_steps))
+        num_tokens = common_count(ranks, "num_tokens", tokens_of(num_tokens))
+        options["progress"] = Progress(num_steps, num_tokens)
+        extension.agree(ranks, num_steps, num_tokens)
     if isinstance(reached, Attachment) and reached.spec.codistillation.local:  # a job only hears of them now
-        try:
+        with _leaving(reached, "has a model that codistillation.local does not fit"):
             part, others = parts_for(reached.spec)
-        except ConfigError:
-            if reached.link is not None:
-                reached.link.close(0, "has a model that codistillation.local does not fit")
-            raise
     exchange = connect(reached, part, others, is_rank_zero=is_rank_zero)
     spec = exchange.spec
-    group = new_gloo_group()
     try:
         capacity = extension.capacity(part.read(), spec)
         capacity.require_store_room({name: other.read() for name, other in others.items()})
         capacity.require_frames_fit()
-        capacity.require_memory(part, Ranks(group))
+        capacity.require_memory(part, ranks)
     except ConfigError:
         exchange.close()
         raise
@@ -149,7 +166,7 @@ def join(
         teachers=spec.teachers,
         num_students=spec.num_students,
         snapshots_on_device=spec.frames.device == "model",
-        process_group=group,
+        process_group=ranks.group,
         run=spec.run,
         teacher_models=others,
         **options,
@@ -159,6 +176,17 @@ def join(
     atexit.register(codistiller.close_at_exit)
     sys.excepthook = functools.partial(_tell_last_step, weakref.ref(codistiller), sys.excepthook)
     return codistiller
+
+
+@contextlib.contextmanager
+def _leaving(reached: LaunchSpec | Attachment, why: str) -> Iterator[None]:
+    """If this raises ConfigError, a job tells its node `why` it leaves."""
+    try:
+        yield
+    except ConfigError:
+        if isinstance(reached, Attachment) and reached.link is not None:
+            reached.link.close(0, why)
+        raise
 
 
 def _tell_last_step(
