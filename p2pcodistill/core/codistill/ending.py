@@ -79,6 +79,7 @@ class Ending:
         self._validations, self._publish, self._is_connected = validations, publish, is_connected
         self._is_auto = context.config.averaging_share == "auto"
         self._combiners = [*collaboration.endings, *(each.finish for each in strategies if each.has_ending)]
+        self._unjudged = [each.finish_unjudged for each in strategies if each.has_ending]
         self._averages = any(each.has_ending and each.tries_weights for each in strategies)
         self._running: Iterator[None] | None = None
         self._conclusion, self._is_compared = conclusion, is_compared
@@ -146,16 +147,18 @@ class Ending:
         collaboration = self._collaboration
         may_recall = self._concluded_step is None and not collaboration.stop_requested
         if is_recalled := may_recall and self._conclusion.recall(step):
-            self._ended_step, self._has_changed = step, True
-            self._validations.note_change()
+            self._note_final(step)
         if self._ended_step == step and not collaboration.endings:
             self._combiners.clear()
-        evaluate, logged = given, None
+        evaluate, logged, is_renewed = given, None, False
         if is_judged := self._is_connected and not collaboration.stop_requested:
             evaluate = self._choose_evaluator(given, step)
             logged = self._logged_at_end(step)
+            is_unjudged = evaluate is unmeasured and bool(self._combiners) and not collaboration.endings
+            if is_renewed := is_unjudged and sum(finish() for finish in self._unjudged) > 0:
+                self._note_final(step)
         collaboration.before_finish()
-        self._publish(is_recalled or collaboration.has_changed_since_publishing(step))
+        self._publish(is_recalled or is_renewed or collaboration.has_changed_since_publishing(step))
         has_changed: bool | None = False
         if collaboration.endings or evaluate is not unmeasured:
             while (has_changed := self.combine(evaluate, step)) is None:
@@ -167,10 +170,14 @@ class Ending:
             return
         if not collaboration.endings and (has_changed or (self._averages and evaluate is not unmeasured)):
             self._ended_step, self._is_unpublished = step, bool(has_changed)
-        if is_judged and (has_changed or logged is None):
-            self._record(given if has_changed or is_recalled else unmeasured, logged, step)
+        if is_judged and (has_changed or is_renewed or logged is None):
+            self._record(given if has_changed or is_recalled or is_renewed else unmeasured, logged, step)
         if not self._has_trainer:
             yield from self._conclude(step)
+
+    def _note_final(self, step: int) -> None:
+        self._ended_step, self._has_changed = step, True
+        self._validations.note_change()
 
     def _conclude(self, step: int) -> Iterator[None]:
         collaboration = self._collaboration

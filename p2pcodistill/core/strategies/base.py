@@ -301,6 +301,14 @@ class Strategy:
         """
         return False
 
+    def finish_unjudged(self) -> bool:
+        """Called in place of `finish` if no validation can choose the final weights, before these are published.
+
+        Returns:
+            Whether this has changed the student.
+        """
+        return False
+
     def state_dict(self) -> dict[str, Any] | None:
         """What this rank's training checkpoint keeps of the strategy.
 

@@ -1,10 +1,14 @@
-"""The final choice also tries each candidate with statistics of batch norm that are measured anew."""
+"""The final choice also tries each candidate with statistics of batch norm that are measured anew. A site without a
+validation takes such statistics if its own lag behind."""
+
+import copy
 
 import pytest
 import torch
 from torch import nn
 
 from p2pcodistill import CodistillationConfig, Codistiller
+from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.simulation.board import MemoryBoard
 
 
@@ -54,3 +58,61 @@ def test_stale_statistics_are_replaced_if_that_validates_better(habit: str, is_f
     site.finish(lambda: (model.eval()(rows) - targets).square().mean().item())
     torch.testing.assert_close(norm.running_mean, rows.mean(0) if is_fresh else before, atol=0.1, rtol=0)
     assert norm.num_batches_tracked == 12 * (habit != "frozen")
+
+
+@pytest.mark.parametrize(
+    ("habit", "is_fresh"),
+    [
+        ("plain", True),
+        ("ends in eval mode", True),
+        ("small batches", True),
+        ("cumulative", True),
+        ("too few rows", False),
+        ("caught up", False),
+        ("no mean", False),
+        ("frozen", False),
+        ("restored", False),
+    ],
+)
+def test_a_site_that_cannot_judge_renews_statistics_that_lag_behind_its_last_mean(
+    habit: str, is_fresh: bool
+) -> None:
+    torch.manual_seed(0)
+    rows, board = 5 + torch.randn(128, 3), MemoryBoard()
+    batches = rows.split({"small batches": 8, "too few rows": 4}.get(habit, 128))
+    config = CodistillationConfig(averaging_share="auto", weight=0.0, exchange_interval_steps=1)
+    sites = []
+    for name, teacher in ("ab", "ba")[: 1 if habit == "no mean" else 2]:
+        torch.manual_seed(0)
+        momentum = {"caught up": 0.9, "cumulative": None}.get(habit, 0.01)
+        model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3, momentum=momentum).train(habit != "frozen"))
+        site = Codistiller(
+            model,
+            config,
+            exchange=board.exchange(name, teacher),
+            teachers=[{teacher: 1.0}],
+            outputs="numbers",
+            progress=Progress(20),
+        )
+        sites.append((site, model, torch.optim.SGD(model.parameters(), 0.01)))
+    for step in range(20):
+        for number, (site, model, optimizer) in enumerate(sites):
+            outputs = model(inputs := batches[step % len(batches)])
+            targets = inputs.roll(number, 1) - 5
+            optimizer.zero_grad()
+            ((outputs - targets).square().mean() + site.loss(outputs, inputs, targets)).backward()
+            optimizer.step()
+            site.step()
+        if step == 15:
+            best = copy.deepcopy(model.state_dict())
+    if habit == "restored":
+        model.load_state_dict(best)
+    if habit == "ends in eval mode":
+        model.eval()
+    before = copy.deepcopy(model.state_dict())
+    site.finish()
+    changed = {name for name, each in model.state_dict().items() if not torch.equal(each, before[name])}
+    assert changed == ({"1.running_mean", "1.running_var"} if is_fresh else set())
+    assert site.ending.has_changed == is_fresh
+    if is_fresh:
+        torch.testing.assert_close(model[1].running_mean, model[0](rows).mean(0), atol=0.1, rtol=0)

@@ -46,6 +46,7 @@ class Averaging(Strategy):
     def after_update(self, step: int) -> None:
         if self._trials is not None:
             self._trials.trained.after_update(step)
+            self._trials.validation.statistics.note_weights()
             if not self._has_updated:
                 self._trials.after_first_update(step)
         self._has_updated = True
@@ -71,6 +72,7 @@ class Averaging(Strategy):
             return
         self._trials.stop()
         self._trials.recent = None
+        self._trials.validation.statistics.note_weights(is_stale=False)
         if teacher is not None:  # only newer versions count
             for name, version in self._context.teachers.versions.items():
                 self._trials.origins.settle(name, version)
@@ -88,6 +90,9 @@ class Averaging(Strategy):
             self._trials.origins.forget_snapshots()
             self._final_mean = FinalMean(self._context, self._trials, num_steps=step)
         return self._final_mean.poll(evaluate)
+
+    def finish_unjudged(self) -> bool:
+        return self._trials is not None and self._trials.validation.statistics.renew()
 
     def trained_names(self) -> list[str]:
         """After the last update, on every rank: the tensors that belong into a mean of the members' final weights."""

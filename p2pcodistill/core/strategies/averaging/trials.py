@@ -366,6 +366,7 @@ class MeanTrials:
             self.trained.note_training(state, move.theirs)
             move.add_to(state)
             self.trained.note_move(state, move.theirs)
+        self.validation.statistics.note_weights(is_stale=proposal.action not in _ADOPTIONS)
         if proposal.action in _ADOPTIONS:
             is_worse = loss is not None and own_loss is not None and loss >= own_loss
             self._setback = (name, step) if is_worse else None
