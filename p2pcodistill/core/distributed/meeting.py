@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from datetime import timedelta
 
 import torch
 
 from p2pcodistill.core.diagnostics import Warner
-from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.distributed.ranks import COLLECTIVE_TIMEOUT, Ranks
 from p2pcodistill.errors import GroupError
 
 PATIENCE_S = 10.0
@@ -18,6 +19,7 @@ FAILED_WAIT_S = 120.0
 """How long a rank that has failed waits for the others to finish their part."""
 _TAG = 0x676C
 _FINISHERS = "p2pcodistill/finishers"
+_PASSES = "p2pcodistill/passes"
 _ARRIVALS = "p2pcodistill/arrivals"
 _MEETINGS = "p2pcodistill/meetings"
 """The number of meetings that have taken place. A full stop after it says that there will be no more."""
@@ -47,6 +49,19 @@ def have_all_met(ranks: Ranks, device: torch.device) -> bool:
             time.sleep(0.002)
         state = store.compare_set(_MEETINGS, state, wanted).decode()
     return int(state.rstrip(".")) > number
+
+
+def await_rank_zero(ranks: Ranks) -> None:
+    """After work of rank 0 on the host: hold the other ranks here, and not in the script's next collective, which has a
+    timeout of its own. Rank 0 waits for nobody, since some scripts only make the call there."""
+    if ranks.group is None:
+        return
+    store = ranks.group.get_group_store()
+    deadline_s = time.monotonic() + COLLECTIVE_TIMEOUT.total_seconds()
+    with contextlib.suppress(RuntimeError):  # the store may have ended with rank 0
+        number = store.add(f"{_PASSES}/{ranks.rank}", 1)
+        while store.add(f"{_PASSES}/0", 0) < number and time.monotonic() < deadline_s:
+            time.sleep(0.01)
 
 
 def has_any_failed(ranks: Ranks, error: Exception | None) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import torch
 from torch import Tensor, nn
@@ -11,12 +12,13 @@ from p2pcodistill.core.checkpoint.codec.scan import checksum_tensor
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.distributed.whole import Whole, bytes_of, gathered
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.sharding import has_shards, reshard
-from p2pcodistill.federated.results.weights import digest_of, whole_on_host
+from p2pcodistill.federated.results.weights import digest_of
 
 _PRIME = 2**47 - 115
-"""Checksums below it can be added over the ranks."""
+"""Training checkpoints hold checksums below it."""
 
 
 def is_plain(tensor: Tensor) -> bool:
@@ -29,19 +31,24 @@ def is_plain(tensor: Tensor) -> bool:
 
 def checksum_of(tensor: Tensor) -> int:
     """Of this rank's part of a plain tensor; 0 for another one."""
-    if not (is_plain(tensor) and to_local(tensor).numel()):
+    return _checksum(tensor, Whole.of(to_local(tensor))) if is_plain(tensor) else 0
+
+
+def _checksum(tensor: Tensor, whole: Whole) -> int:
+    if not whole.numel():
         return 0
-    flat = to_local(tensor).data.as_subclass(Tensor).resolve_conj().contiguous().view(-1)
     if isinstance(tensor, nn.Parameter):
-        return checksum_tensor(flat) % _PRIME
+        size = whole.dtype.itemsize
+        sums = (checksum_tensor(bytes_of(whole.read(*span)), span[0] * size) for span in whole.spans())
+        return sum(sums) % 2**64 % _PRIME
     # That sum stays on the device, but misses some moves of equal numbers, as in a mask.
-    return int(digest_of([("", whole_on_host(flat))]), 16) % _PRIME
+    return int(digest_of([("", replace(whole, shape=(whole.numel(),)))]), 16) % _PRIME
 
 
 class Changes:
     """Watches the tensors of `model` that need no gradient now. The others always count as changed.
 
-    If the model is sharded, all `ranks` make the same calls."""
+    If the model is sharded, all `ranks` make the same calls. Checksums are those of whole tensors, however they are cut."""
 
     def __init__(self, model: nn.Module, ranks: Ranks) -> None:
         self._ranks = ranks if has_shards(model) else Ranks()
@@ -51,12 +58,24 @@ class Changes:
     def unchanged(self, model: nn.Module) -> set[str]:
         """The names of the tensors that are as at the start, in the model or a copy of it."""
         now = self._checksums(model, lambda name, _: name in self.start)
-        return {name for name in now if now[name] == self.start[name]}
+        same = {name for name in now if now[name] == self.start[name]}
+        if self._ranks.group is None:
+            return same
+        with in_training_mode(model):  # checkpoints of 0.9.0 have the sums over the ranks' parts
+            others = {name: each for name, each in own_tensors(model) if name in now and name not in same}
+            sums = torch.tensor([0, *map(checksum_of, others.values())], device="cpu")
+        self._ranks.all_reduce(sums)
+        return same | {
+            name for name, old in zip(others, sums[1:].tolist(), strict=True) if old == self.start[name]
+        }
 
     def _checksums(self, model: nn.Module, is_watched: Callable[[str, Tensor], bool]) -> dict[str, int]:
         reshard(model)
         with in_training_mode(model):
             tensors = {name: each for name, each in own_tensors(model) if is_watched(name, each)}
-            sums = torch.tensor([0, *map(checksum_of, tensors.values())], device="cpu")
-        self._ranks.all_reduce(sums)
-        return dict(zip(tensors, sums[1:].tolist(), strict=True))
+            sums = dict.fromkeys(tensors, 0)
+            with gathered(
+                self._ranks, {name: each for name, each in tensors.items() if is_plain(each)}
+            ) as wholes:
+                sums |= {name: _checksum(tensors[name], whole) for name, whole in (wholes or {}).items()}
+        return dict(self._ranks.broadcast_object(sums))

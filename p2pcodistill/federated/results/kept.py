@@ -6,7 +6,6 @@ few numbers each, by which `loading` notices a model that was built otherwise.
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import torch
@@ -14,8 +13,8 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.shards import full_tensor, values_at
-from p2pcodistill.core.group.host_memory import spare_bytes
+from p2pcodistill.core.distributed.shards import values_at
+from p2pcodistill.core.distributed.whole import gathered, require_room
 from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.copying import in_training_mode
@@ -77,7 +76,7 @@ class KeptModel:
             context.warn(f"training has diverged, so {path} was not written: {error}")
         except (OSError, RuntimeError, MemoryError) as error:
             if has_shards(model) and not isinstance(error, OSError):
-                raise  # the other ranks are in a collective
+                raise  # the other ranks may be in a collective
             why = f"{path} was not written ({error}): correct that, or set group.saves_model = false"
             context.warn(why)
         else:
@@ -100,29 +99,15 @@ class KeptModel:
                 aliases[name] = first_names[id(tensor)]
             else:
                 held[name] = tensor
-        num_bytes = sum(each.numel() * each.itemsize for each in held.values())
-        if why := ranks.broadcast_object("" if ranks.rank else _lack_of_room(path.parent, num_bytes)):
-            raise OSError(why)
-        if ranks.rank:
-            for name in sorted(held):
-                full_tensor(held[name].detach())
-            return
-        tensors = {name: weights.whole_on_host(held[name]) for name in sorted(held)}
-        for name, tensor in tensors.items():  # a buffer may be infinite by design, as a mask is
-            is_learnt = isinstance(held[name], nn.Parameter) or name.endswith(("running_mean", "running_var"))
-            if is_learnt and not weights.is_finite(tensor):
-                raise NonFiniteError(f"{name!r} is not finite")
-        found = {"digest": weights.digest_of(tensors.items()), "aliases": aliases, "unchanged": samples}
-        weights.save(tensors, header.model_copy(update=found), path)
-
-
-def _lack_of_room(folder: Path, num_bytes: int) -> str:
-    """Why a file of this size must not be tried. The script has yet to save its own."""
-    try:
-        if shutil.disk_usage(folder).free < 2 * num_bytes:
-            return f"the disk lacks room for twice its {num_bytes / 1e6:.0f} MB"
-    except OSError:
-        return "rank 0 does not see the node's run folder"
-    return (
-        f"the host lacks memory for its {num_bytes / 1e6:.0f} MB" if spare_bytes() < 1.25 * num_bytes else ""
-    )
+        with gathered(ranks, held) as tensors:
+            if tensors is None:
+                return
+            if not path.parent.is_dir():
+                raise OSError("rank 0 does not see the node's run folder")
+            # The script has yet to save its own.
+            require_room(path.parent, 2 * sum(each.nbytes for each in tensors.values()))
+            for name, tensor in held.items():  # a buffer may be infinite by design, as a mask is
+                if isinstance(tensor, nn.Parameter) or name.endswith(("running_mean", "running_var")):
+                    tensors[name] = tensors[name].finite(name)
+            header = header.model_copy(update={"aliases": aliases, "unchanged": samples})
+            weights.save(dict(sorted(tensors.items())), header, path, with_digest=True)

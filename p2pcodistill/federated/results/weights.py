@@ -1,25 +1,31 @@
-"""A model's weights as a safetensors file, whose header says what they are, and what others have to know about them."""
+"""A model's weights as a safetensors file, whose header says what they are, and what others have to know about them.
+
+The library only reads and writes tensors that are whole in memory, so here it only checks files. We write the very bytes
+that it would: members of all releases rebuild each other's files, and compare their hashes.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import json
+import os
 import shutil
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, BinaryIO
 
 import torch
 from blake3 import blake3
 from pydantic import Field
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import save_file
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.snapshot import Schema, dtype_name
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.shards import cut_like, full_tensor, to_local
+from p2pcodistill.core.distributed.shards import full_tensor
+from p2pcodistill.core.distributed.whole import Whole, bytes_of, spread, stored
 from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.part import ModelPart
@@ -28,6 +34,17 @@ from p2pcodistill.federated.results.events import DIGEST_CHARS
 
 _KEY = "p2pcodistill"
 """The only key of the metadata: safetensors writes several in a random order, and the file would differ between sites."""
+_CODES = {
+    torch.uint64: "U64", torch.int64: "I64", torch.float64: "F64", torch.complex64: "C64", torch.float32: "F32",
+    torch.uint32: "U32", torch.int32: "I32", torch.bfloat16: "BF16", torch.float16: "F16", torch.uint16: "U16",
+    torch.int16: "I16", torch.float8_e5m2fnuz: "F8_E5M2FNUZ", torch.float8_e4m3fnuz: "F8_E4M3FNUZ",
+    torch.float8_e8m0fnu: "F8_E8M0", torch.float8_e4m3fn: "F8_E4M3", torch.float8_e5m2: "F8_E5M2", torch.int8: "I8",
+    torch.uint8: "U8", torch.float4_e2m1fn_x2: "F4", torch.bool: "BOOL",
+}  # fmt: skip
+"""In the order in which tensors lie in a file. F4 counts the two numbers of a byte in the last axis."""
+_DTYPES = {code: dtype for dtype, code in _CODES.items()}
+_PAIRS = {torch.complex128: torch.float64, torch.complex32: torch.float16}
+_LENGTH_BYTES = 8
 
 
 class Header(StrictModel, extra="ignore"):
@@ -61,58 +78,129 @@ class Header(StrictModel, extra="ignore"):
 
 
 class WeightsFile:
-    """The file at `path`, which is read one tensor at a time. Raises MalformedError, as does `tensor`."""
+    """The file at `path`. Raises MalformedError, as do the readers of its `tensors`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         try:
-            with self._open() as file:
-                self.header = header = Header.model_validate_json((file.metadata() or {})[_KEY])
-                self.names: list[str] = file.keys()
-                mapped = ((name, self._read(file, name)) for name in self.names)
-                specs = [(name, dtype_name(each.dtype), tuple(each.shape)) for name, each in mapped]
-        except (SafetensorError, OSError, KeyError, ValueError, RuntimeError):
+            with safe_open(path, "np"), path.open("rb") as file:
+                self._inode = os.fstat(file.fileno()).st_ino
+                listed = json.loads(file.read(int.from_bytes(file.read(_LENGTH_BYTES), "little")))
+                offset = file.tell()
+            self.header = header = Header.model_validate_json(listed.pop("__metadata__")[_KEY])
+            pairs = {*header.pairs}
+            self.tensors = {name: self._whole(listed[name], offset, name in pairs) for name in sorted(listed)}
+        except (SafetensorError, OSError, LookupError, ValueError, TypeError, RuntimeError):
             raise MalformedError(f"{path} is damaged, or holds no kept weights") from None
+        self.names = [*self.tensors]
+        specs = [(name, dtype_name(each.dtype), each.shape) for name, each in self.tensors.items()]
         specs += [(name, "uint8", (0,)) for name in header.marks if name.startswith(f"{_KEY}.")]
         self.schema = Schema.of(specs, header.aliases, BaseTag.from_bytes(bytes.fromhex(header.base_tag)))
 
-    def _open(self) -> Any:
-        return safe_open(self.path, "pt")
+    def _whole(self, entry: dict[str, Any], offset: int, is_pair: bool) -> Whole:
+        dtype, shape = _DTYPES[entry["dtype"]], entry["shape"]
+        if entry["dtype"] == "F4":
+            shape[-1] //= 2
+        like = torch.empty(shape, dtype=dtype, device="meta")  # refuses what no tensor can be
+        like = torch.view_as_complex(like) if is_pair else like
+        return stored(self._open, offset + entry["data_offsets"][0], like.dtype, tuple(like.shape))
 
-    def _read(self, file: Any, name: str) -> Tensor:
-        tensor: Tensor = file.get_tensor(name)
-        return torch.view_as_complex(tensor) if name in self.header.pairs else tensor
-
-    def tensor(self, name: str) -> Tensor:
-        """The file is opened anew, since what has been read of an open one stays in memory."""
+    @contextlib.contextmanager
+    def _open(self) -> Iterator[BinaryIO]:
         try:
-            with self._open() as file:
-                return self._read(file, name)
-        except (SafetensorError, OSError) as error:
+            with self.path.open("rb") as file:
+                if os.fstat(file.fileno()).st_ino != self._inode:
+                    raise OSError("it has been replaced meanwhile")
+                yield file
+        except OSError as error:
             raise MalformedError(f"cannot read {self.path}: {error}") from None
 
+    def tensor(self, name: str) -> Tensor:
+        """A new tensor on the host."""
+        return self.tensors[name].tensor()
 
-def save(tensors: Mapping[str, Tensor], header: Header, path: Path) -> None:
-    """Replace `path`, all or nothing. Raises OSError."""
-    pairs = {
-        name: torch.view_as_real(each)
-        for name, each in tensors.items()
-        if each.is_complex() and each.dtype != torch.complex64
-    }
-    header = header.model_copy(update={"pairs": tuple(pairs)})
-    # In a folder, so that the next call removes whatever a kill has left of the library's temporary files.
+
+def save(
+    tensors: Mapping[str, Tensor | Whole], header: Header, path: Path, *, with_digest: bool = False
+) -> WeightsFile:
+    """Replace `path`, all or nothing. `with_digest`, the header gets the `digest_of` the tensors, sorted by name. Each is
+    read once. Raises OSError, and what their readers raise."""
+    wholes = {name: Whole.of(tensors[name]) for name in sorted(tensors)}
+    pairs = tuple(name for name in tensors if wholes[name].dtype in _PAIRS)
+    header = header.model_copy(
+        update={"pairs": pairs, "digest": "0" * DIGEST_CHARS if with_digest else header.digest}
+    )
+    listed = _layout(wholes)
+    offset = len(_head(listed, header))
     staged = path.with_name(f".{path.stem}.part") / "unfinished"
-    shutil.rmtree(staged.parent, ignore_errors=True)
+    shutil.rmtree(staged.parent, ignore_errors=True)  # whatever a kill has left
     try:
         staged.parent.mkdir()
-        save_file({**tensors, **pairs}, staged, {_KEY: header.model_dump_json(exclude_defaults=True)})
-        sync(staged)
+        staged.touch(0o600)
+        with staged.open("r+b") as file:
+            hashed = blake3()
+            for name, whole in wholes.items():
+                file.seek(offset + listed[name]["data_offsets"][0])
+                for data in _hashing(name, whole, hashed if with_digest else None):
+                    file.write(data)
+            if with_digest:
+                header = header.model_copy(update={"digest": hashed.hexdigest()[:DIGEST_CHARS]})
+            file.seek(0)
+            file.write(_head(listed, header))
+        with safe_open(staged, "np"):  # an older library lacks some types
+            sync(staged)
         staged.replace(path)
-    except (SafetensorError, KeyError) as error:  # the latter for a type that it lacks
+    except SafetensorError as error:
         raise OSError(f"cannot write {path}: {error}") from None
     finally:
         shutil.rmtree(staged.parent, ignore_errors=True)
     sync(path.parent)
+    return WeightsFile(path)
+
+
+def _layout(wholes: Mapping[str, Whole]) -> dict[str, dict[str, Any]]:
+    """What a file lists of tensors that are sorted by name."""
+    by_dtype: dict[torch.dtype, list[str]] = {dtype: [] for dtype in _CODES}
+    for name, whole in wholes.items():
+        if (dtype := _PAIRS.get(whole.dtype, whole.dtype)) not in by_dtype:
+            raise OSError(f"safetensors lacks {dtype}, the type of {name!r}")
+        by_dtype[dtype].append(name)
+    listed, end = {}, 0
+    for dtype, names in by_dtype.items():
+        for name in names:
+            whole, start = wholes[name], end
+            shape, end = [*whole.shape] + [2] * (whole.dtype in _PAIRS), start + whole.nbytes
+            if _CODES[dtype] == "F4" and shape:
+                shape[-1] *= 2
+            listed[name] = {"dtype": _CODES[dtype], "shape": shape, "data_offsets": [start, end]}
+    return listed
+
+
+def _head(listed: Mapping[str, Any], header: Header) -> bytes:
+    metadata = {"__metadata__": {_KEY: header.model_dump_json(exclude_defaults=True)}}
+    text = json.dumps({**metadata, **listed}, ensure_ascii=False, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % _LENGTH_BYTES)
+    return len(text).to_bytes(_LENGTH_BYTES, "little") + text
+
+
+def digest_of(tensors: Iterable[tuple[str, Tensor | Whole]]) -> str:
+    """A short hash of the names and bits of these tensors."""
+    hashed = blake3()
+    for name, tensor in tensors:
+        for _ in _hashing(name, Whole.of(tensor), hashed):
+            pass
+    return hashed.hexdigest()[:DIGEST_CHARS]
+
+
+def _hashing(name: str, whole: Whole, hashed: blake3 | None) -> Iterator[memoryview]:
+    """The bytes of each piece."""
+    if hashed is not None:
+        hashed.update(f"{name} {whole.dtype} {[*whole.shape]}\0".encode())
+    for piece in whole.pieces():
+        data = bytes_of(piece).numpy().data
+        if hashed is not None:
+            hashed.update(data)
+        yield data
 
 
 def whole_tensors(part: ModelPart) -> Iterator[tuple[str, Tensor]]:
@@ -136,21 +224,6 @@ def is_finite(tensor: Tensor) -> bool:
     return bool((tensor.float() if tensor.itemsize == 1 else tensor).isfinite().all())
 
 
-def digest_of(tensors: Iterable[tuple[str, Tensor]]) -> str:
-    """A short hash of the names and bits of these tensors, which are on the host."""
-    hashed = blake3()
-    for name, tensor in tensors:
-        hashed.update(f"{name} {tensor.dtype} {[*tensor.shape]}\0".encode())
-        if tensor.numel():
-            hashed.update(_bytes_of(tensor).numpy().data)
-    return hashed.hexdigest()[:DIGEST_CHARS]
-
-
-def _bytes_of(tensor: Tensor) -> Tensor:
-    return tensor.reshape(-1).view(torch.uint8)
-
-
-@torch.no_grad()
 def load(part: ModelPart, file: WeightsFile | None, ranks: Ranks) -> None:
     """On every rank: give `part` the tensors of a `file` that fits it. Only rank 0 has the file, so the others need no
     common disk. Raises MalformedError on all ranks if it could only be read in part."""
@@ -158,15 +231,11 @@ def load(part: ModelPart, file: WeightsFile | None, ranks: Ranks) -> None:
     with in_training_mode(part.module):
         own = part.tensors()
         for name in ranks.broadcast_object(file and file.names):
-            if name not in own or not own[name].numel():
+            if name not in own:
                 continue
-            whole = torch.empty(own[name].shape, dtype=own[name].dtype, device="cpu")
             try:
-                if file is not None:
-                    whole.copy_(file.tensor(name))
+                spread(own[name], file and file.tensors[name], ranks)
             except MalformedError as error:
                 failure = str(error)
-            ranks.broadcast(_bytes_of(whole))
-            to_local(own[name]).copy_(cut_like(whole, own[name]))
     if failure := ranks.broadcast_object(failure):
         raise MalformedError(failure)

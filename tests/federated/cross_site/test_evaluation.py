@@ -352,7 +352,7 @@ def test_a_full_disk_loses_no_model_and_holds_nothing_up(tmp_path, monkeypatch):
     def fail(*_):
         raise OSError("No space left on device")
 
-    monkeypatch.setattr(weights, "save_file", fail)
+    monkeypatch.setattr(weights, "sync", fail)
     member = Member(tmp_path, "a").train()
     member.codistiller.finish()
     assert not member.codistiller.is_held and "a" in member.cells

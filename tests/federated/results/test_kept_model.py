@@ -14,7 +14,7 @@ from p2pcodistill import load_weights
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.telemetry.training_events import Evaluated, WorkerWarned
 from p2pcodistill.errors import ConfigError, RunFolderError
-from p2pcodistill.federated.results import kept, weights
+from p2pcodistill.federated.results import weights
 from p2pcodistill.federated.results.events import ResultSpec
 
 FILE = "kept-model.safetensors"
@@ -117,19 +117,17 @@ def test_missing_and_damaged_files_are_named(tmp_path):
         load_weights(build(), tmp_path)
 
 
-@pytest.mark.parametrize("mishap", ["diverged", "No space", "room", "memory", "device"])
+@pytest.mark.parametrize("mishap", ["diverged", "No space", "room", "device"])
 def test_a_mishap_leaves_the_earlier_file_and_lets_the_script_go_on(tmp_path, monkeypatch, mishap):
-    def fail(_tensors, path, _metadata):
-        path.write_bytes(b"half")
+    def fail(_path):
         raise OSError("No space left on device")
 
     site = Site(tmp_path).train().finish()
     earlier = (tmp_path / FILE).read_bytes()
     patches = {
-        "No space": (weights, "save_file", fail),
+        "No space": (weights, "sync", fail),
         "room": (shutil, "disk_usage", lambda _: SimpleNamespace(free=150)),
-        "device": (weights, "whole_on_host", lambda each: each.to("no device")),
-        "memory": (kept, "spare_bytes", lambda: 0),
+        "device": (weights, "bytes_of", lambda each: each.to("no device")),
     }
     if mishap in patches:
         monkeypatch.setattr(*patches[mishap])

@@ -1,7 +1,9 @@
 """Two ranks write the kept model, test it without a trace, and load it."""
 
 import math
+import time
 from pathlib import Path
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -14,6 +16,9 @@ from torch.distributed.fsdp import fully_shard
 
 from p2pcodistill import load_weights
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.federated.results import weights
+from p2pcodistill.federated.results.changes import Changes, checksum_of
 from p2pcodistill.federated.results.events import ResultSpec
 
 ROWS = torch.linspace(-1, 1, 12).view(4, 3)
@@ -54,6 +59,8 @@ def rank_main(rank: int, root: Path) -> None:
                 assert math.isclose(each(ROWS).sum(), tested.figures["size"], rel_tol=1e-5)
         site.close()
     check_statistics(rank, root)
+    check_waiting(root)
+    check_other_shards()
     dist.destroy_process_group()
 
 
@@ -74,6 +81,28 @@ def check_statistics(rank: int, folder: Path) -> None:
     size = load_weights(nn.BatchNorm1d(3), folder).eval()(ROWS).sum().item()
     assert math.isclose(site.tested[0].figures["size"], size, rel_tol=1e-5)
     site.close()
+
+
+def check_waiting(root: Path) -> None:
+    """No rank leaves `finish` while a slow disk takes the file."""
+    (folder := root / "slow").mkdir(exist_ok=True)
+    result = ResultSpec(run_folder=folder, run="trial", site="a")
+    site = make_codistiller(build("ddp"), EACH_STEP, exchange=ScriptedExchange(), teachers=[], result=result)
+    site.step()
+    with mock.patch.object(weights, "sync", lambda _: time.sleep(0.2)):
+        site.finish()
+    assert (folder / "kept-model.safetensors").exists()
+    site.close()
+
+
+def check_other_shards() -> None:
+    """The frozen base counts as unchanged after resuming with other ranks, and from the sums that 0.9.0 has stored."""
+    model = build("fsdp")
+    changes = Changes(model, Ranks(dist.group.WORLD))
+    assert changes.start == Changes(build(), Ranks()).start and len(changes.start) == 2
+    dist.all_reduce(old := torch.tensor(checksum_of(model[0].weight)))
+    changes.start = {"0.weight": int(old), "0.bias": 1}
+    assert changes.unchanged(model) == {"0.weight"}
 
 
 def test_ddp_and_fsdp2_write_the_same_small_file(tmp_path):
