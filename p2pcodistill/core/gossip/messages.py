@@ -22,6 +22,8 @@ RECOVERY_VERSION = 9
 """The first version in which a member may ask for its own frames."""
 SPLICING_VERSION = 9
 """The first version in which a relay need not read what it passes on, and which has `Outdated`."""
+RAW_CODES_READ_VERSION = 9
+"""The first version whose releases all read version 4 of frames."""
 ROUTES_VERSION = 10
 """The first version that has `Route`."""
 PACING_VERSION = 11

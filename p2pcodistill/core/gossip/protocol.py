@@ -117,6 +117,7 @@ class Gossip:
             stall_timeout_s=stall_timeout_s,
             passes_on=role.is_relay,
         )
+        self._spoken: dict[str, int] = {}  # the version of the protocol in each peer's last session
         self._on_detour: dict[str, bool] = {}  # what ready students have said of this site's frames
         self.statements = Statements(
             site, run, members, topics or {}, stored_state.statements, sign=role.identity.sign
@@ -202,6 +203,14 @@ class Gossip:
     def students_finished(self) -> bool:
         """Whether every trusted student has signed that its training is over, and has not been launched again since."""
         return all(self._is_done(student) for student in self._publishing.students)
+
+    @property
+    def students_read_raw_codes(self) -> bool:
+        """Whether every trusted student has shown in its last hello that it reads version 4 of frames."""
+        return all(
+            self._spoken.get(student, 0) >= messages.RAW_CODES_READ_VERSION or student in self._revoked
+            for student in self._publishing.students
+        )
 
     @property
     def teachers_told(self) -> bool:
@@ -514,7 +523,7 @@ class Gossip:
         if self._publishing.has_forgotten(hello.known_incarnation_of_you):
             self._finished_run.note_remembering(peer)
         said = self._finishing.ever.get(peer)
-        version = common_version(self._handshake.terms, hello.terms) or 0
+        version = self._spoken[peer] = common_version(self._handshake.terms, hello.terms) or 0
         self._transfers.open(peer, knows_routes=version >= messages.ROUTES_VERSION)
         may_hold_own = (
             self._is_flooded

@@ -117,6 +117,7 @@ class OwnFragments:
         self._layout, self._buffers, self._device, self._limit_error = layout, buffers, device, limit_error
         self._indices = [index for index, owner in enumerate(layout.rank_of) if owner == rank]
         self._snapshots: dict[int, Snapshot] = {}  # by step; the training thread adds and drops them
+        self._largest: dict[str, float] = {}  # of the snapshot that was checked last
         self._encoders: dict[int, FrameEncoder] = {}
         self._stream = SideStream()
 
@@ -145,7 +146,7 @@ class OwnFragments:
             snapshot = self._snapshots[step]
             snapshot.wait()
             with self._stream.beside_training(snapshot.tensors):
-                require_finite(snapshot.tensors)
+                self._largest = require_finite(snapshot.tensors)
 
     def restart(self, config: FramesConfig) -> None:
         """Begin a new chain. The fragments share the budget of a delta frame."""
@@ -156,7 +157,7 @@ class OwnFragments:
             self._encoders[index] = FrameEncoder(own_config, quantizers)
 
     def encode(self, step: int, index: int, frame_step: int, limit_bytes: int | None) -> Encoded:
-        """The next frame of a fragment. `limit_bytes` is for all fragments together."""
+        """After `check`: the next frame of a fragment. `limit_bytes` is for all fragments together."""
         layout, encoder, snapshot = (
             self._layout,
             self._encoders[index],
@@ -165,7 +166,7 @@ class OwnFragments:
         if limit_bytes is not None:
             encoder.limit(math.ceil(limit_bytes * layout.sizes[index] / sum(layout.sizes)))
         with self._stream.beside_training(snapshot.tensors):
-            return into_bytes(functools.partial(encoder.encode, snapshot))
+            return into_bytes(functools.partial(encoder.encode, snapshot, largest=self._largest))
 
     def encode_start(self, step: int, index: int, start: StartFrame | bytes) -> Encoded:
         """Before that: the keyframe of a fragment's `start`. Other ranks than 0 get a `StartFrame.part`."""

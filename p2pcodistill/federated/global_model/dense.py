@@ -147,9 +147,9 @@ class DenseSteps(OuterSteps):
         return True
 
     def _frames_version(self, readers: Collection[Metadata | None]) -> int:
-        """The faster one if the model is large, and all `readers` have said that they read it."""
+        """The faster one if all `readers` have said that they read it."""
         are_able = all(each and each.history.frames_version >= RAW_CODES_VERSION for each in readers)
-        return RAW_CODES_VERSION if are_able and is_large(self._layout.num_weights) else FORMAT_VERSION
+        return RAW_CODES_VERSION if are_able else FORMAT_VERSION
 
     # --- apply ---------------------------------------------------------------------------------------------------------
 

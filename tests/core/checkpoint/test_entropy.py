@@ -17,9 +17,11 @@ from p2pcodistill.core.checkpoint.codec.entropy import (
     MAX_OVERHEAD_BYTES,
     MAX_RAW_BYTES,
     MAX_SYMBOLS,
+    compress_codes,
     compress_raw,
     compress_symbols,
     count_others,
+    decompress_codes,
     decompress_raw,
     decompress_symbols,
     join_zeros,
@@ -179,6 +181,33 @@ def test_a_window_that_claims_gigabytes_is_refused() -> None:
     piece[offset] |= 0x1F
     with pytest.raises(MalformedError):
         decompress_symbols(memoryview(piece), np.empty(10_000, np.uint16))
+
+
+# --- codes -----------------------------------------------------------------------------------------------------------
+
+
+def codes_of(length: int, spread: float) -> np.ndarray[Any, np.dtype[np.uint8]]:
+    return (127 + np.random.default_rng(length).normal(0, spread, length).round()).astype(np.uint8)
+
+
+@pytest.mark.parametrize("length", [1 << 14, BLOCK_BYTES, BLOCK_BYTES + 8, 2 * BLOCK_BYTES + 4096])
+@pytest.mark.parametrize("kind", ["codes", "noise"])
+def test_raw_codes_are_an_ordinary_chunk_of_blosc2(kind: str, length: int) -> None:
+    """Also with a last block that is too short to shrink, and with blocks that cannot."""
+    symbols = codes_of(length, 3.0) if kind == "codes" else random_bytes(length)
+    mask, others = compress_codes(symbols, 127, may_be_raw=True)
+    assert not mask and blosc2.decompress2(others) == symbols.tobytes()
+    into = np.empty_like(symbols)
+    decompress_codes(memoryview(mask), memoryview(others), 127, into, may_be_raw=True)
+    assert np.array_equal(into, symbols)
+
+
+@pytest.mark.parametrize("length", [1024, 1 << 14, 1 << 18])
+@pytest.mark.parametrize("spread", [0.15, 0.25, 0.5, 1.0, 1.4, 2.0, 8.0])
+def test_raw_codes_make_neither_few_nor_sparse_codes_notably_larger(spread: float, length: int) -> None:
+    symbols = codes_of(length, spread)
+    usual, fast = (sum(map(len, compress_codes(symbols, 127, may_be_raw=raw))) for raw in (False, True))
+    assert fast <= 1.03 * usual
 
 
 # --- zeros apart -----------------------------------------------------------------------------------------------------

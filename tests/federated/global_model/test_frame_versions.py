@@ -1,4 +1,4 @@
-"""The members of a large global model agree on the version of their frames."""
+"""The members of a global model agree on the version of their frames."""
 
 from unittest import mock
 
@@ -6,11 +6,9 @@ from federated.global_model.hospitals import INTERVAL_STEPS
 from federated.global_model.test_large import updated
 from federated.global_model.test_restarts import Members
 
-from benchmarks.sites.as_if_large import as_if_large
 from p2pcodistill.federated.global_model import member
 
 
-@as_if_large(3)
 def test_frames_of_version_4_wait_until_every_other_member_has_said_that_it_reads_them() -> None:
     members = Members()
     members.launch("b").codistiller.wait()

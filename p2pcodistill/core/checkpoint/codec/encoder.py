@@ -116,6 +116,8 @@ class FrameEncoder:
         self._num_delta_bytes = 0
         self.num_deltas = 0
         """Delta frames since the last keyframe."""
+        self.read_version = FORMAT_VERSION
+        """The newest version of frames that all receivers are known to read, unless a snapshot says so itself."""
 
     @property
     def reference(self) -> Reference | None:
@@ -176,8 +178,11 @@ class FrameEncoder:
             return None
         return reference
 
-    def encode(self, snapshot: Snapshot, sink: BinaryIO) -> EncodedFrame:
-        """Write the next frame of the chain, and update the reference.
+    def encode(
+        self, snapshot: Snapshot, sink: BinaryIO, largest: Mapping[str, float] | None = None
+    ) -> EncodedFrame:
+        """Write the next frame of the chain, and update the reference. A caller that has the result of `require_finite` for
+        these tensors saves a pass over them by giving it as `largest`.
 
         Raises NonFiniteError, naming the tensor, if a value is NaN or infinite; MalformedError or OversizedError if a frame
         cannot hold the snapshot (its dtypes, or the number or names of its tensors); OSError of the sink.
@@ -190,8 +195,7 @@ class FrameEncoder:
         else:
             # Values that are not finite are found here, before anything has changed.
             threads = _threads_for(snapshot.tensors)
-            found = _largest_by_name(snapshot.tensors, threads)
-            largest = {name: check_finite(name, magnitude) for name, magnitude in found.items()}
+            largest = largest or require_finite(snapshot.tensors)
             self._reference = None
             frame = self._encode_delta(snapshot, largest, reference, sink, threads)
             self._reference = reference
@@ -270,7 +274,7 @@ class FrameEncoder:
     def _encode_delta(
         self,
         snapshot: Snapshot,
-        largest: dict[str, float],
+        largest: Mapping[str, float],
         reference: Reference,
         sink: BinaryIO,
         threads: Threads,
@@ -308,7 +312,7 @@ class FrameEncoder:
 
     def _version_for(self, snapshot: Snapshot) -> int:
         chosen = self._config.format_version
-        return (snapshot.format_version or FORMAT_VERSION) if chosen == "auto" else chosen
+        return (snapshot.format_version or self.read_version) if chosen == "auto" else chosen
 
     def _plan(
         self, snapshot: Snapshot, reference: Reference, coded: list[str], num_whole_bytes: int
@@ -343,7 +347,7 @@ class FrameEncoder:
         self,
         bundle: Bundle,
         snapshot: Snapshot,
-        largest: dict[str, float],
+        largest: Mapping[str, float],
         reference: Reference,
         plan: Plan | None,
         rms: dict[str, float],
@@ -443,10 +447,10 @@ class SideStream:
             yield
 
 
-def require_finite(tensors: Mapping[str, Tensor]) -> None:
-    """Raise NonFiniteError, naming the tensor, if a value is NaN or infinite."""
-    for name, largest in _largest_by_name(tensors, _threads_for(tensors)).items():
-        check_finite(name, largest)
+def require_finite(tensors: Mapping[str, Tensor]) -> dict[str, float]:
+    """The largest magnitude of each. Raises NonFiniteError, naming the tensor, if a value is NaN or infinite."""
+    found = _largest_by_name(tensors, _threads_for(tensors))
+    return {name: check_finite(name, largest) for name, largest in found.items()}
 
 
 def _threads_for(tensors: Mapping[str, Tensor]) -> Threads:
@@ -462,7 +466,7 @@ def _entry(name: str, dtype: torch.dtype, wire: Tensor, encoding: str) -> Tensor
 
 
 def _find_coded(
-    snapshot: Snapshot, reference: Reference, largest: dict[str, float], threads: Threads
+    snapshot: Snapshot, reference: Reference, largest: Mapping[str, float], threads: Threads
 ) -> list[str]:
     """The tensors that a delta frame moves by codes, or by lossless differences if it has no codes."""
     held = {

@@ -4,7 +4,8 @@
 entropy of the byte planes, and decodes at memory speed. *Symbols* (packed codes of delta frames, scales, differences) go
 through Pcodec. Its tANS coder stays within a few percent of the entropy even far below one bit per weight, where the Huffman
 coder inside zstd cannot go. But it encodes at an eighth of the speed, so from version 4 on, codes are raw where that is
-about as small.
+about as small. Codes do not repeat, so zstd should hardly search them for matches. Blosc2 has no parameter for that, so
+their chunks are put together here, as its README_CHUNK_FORMAT specifies.
 
 Decoding trusts nothing. The caller says how many numbers must come out, and no more than that is ever written. A Blosc2
 chunk must look like one written here before Blosc2 sees it, because a chunk's header can name other codecs and filters, even
@@ -13,7 +14,9 @@ ones that Blosc2 would search for on disk and load.
 
 from __future__ import annotations
 
+import itertools
 import struct
+import sys
 from typing import Any
 
 import blosc2
@@ -22,6 +25,11 @@ from numpy.typing import NDArray
 from pcodec import ChunkConfig, DeltaSpec, ModeSpec, standalone
 
 from p2pcodistill.errors import MalformedError
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
 
 MAX_RAW_BYTES = 8 * 1024**2
 """The size of one raw piece before compression."""
@@ -40,12 +48,20 @@ _SYMBOLS_MAGIC = b"pco!"  # a Blosc2 chunk begins with its version, a small numb
 _SAMPLE_SYMBOLS = 1 << 14
 _MIN_RAW_BITS = 2.5  # of entropy a symbol; with less, zstd finds matches by chance, which cost time and bytes
 _MAX_RAW_EXCESS = 1.03
+# The fastest strategy, with the smallest table and the longest matches that it allows: little is left but Huffman's code.
+_CODES_OPTIONS: dict[int, int] = {
+    zstd.CompressionParameter.compression_level: 1,
+    zstd.CompressionParameter.hash_log: 6,
+    zstd.CompressionParameter.min_match: 7,
+}
 _SPLIT_SYMBOLS = 1 << 17  # their indices, of 8 bytes each, stay in the cache
 _CHUNK_HEADER = struct.Struct("<4B3i6s2B6s2B")
-# Flags: 32-byte header; content copied instead of compressed; delta filter; and above these, the codec.
+_CHUNK_VERSIONS = 5, 1  # of the chunk's format, and of its codec's
+# Flags: 32-byte header; content copied instead of compressed; delta filter; one stream a block; and above these, the codec.
 _CHUNK_EXTENDED = 0x05
 _CHUNK_COPIED = 0x02
 _CHUNK_DELTA = 0x08
+_CHUNK_UNSPLIT = 0x10
 _CHUNK_CODEC_SHIFT = 5
 _CHUNK_ZSTD = 4
 _CHUNK_FILTERS = bytes(5) + b"\x01"  # byte shuffle alone, sorted
@@ -68,6 +84,24 @@ def compress_raw(raw: NDArray[np.uint8], itemsize: int) -> bytes:
         nthreads=1,
     )
     return chunk
+
+
+def _compress_raw_codes(symbols: NDArray[np.uint8]) -> bytes:
+    """Like `compress_raw` for single bytes, of which there are some, but twice as fast if they do not repeat."""
+    num_block_bytes = min(len(symbols), BLOCK_BYTES)
+    streams = []
+    for start in range(0, len(symbols), num_block_bytes):
+        block = symbols[start : start + num_block_bytes].data
+        packed = zstd.compress(block, options=_CODES_OPTIONS)
+        stream = packed if len(packed) < len(block) else block  # one as long as its block is a copy
+        streams.append(struct.pack("<i", len(stream)) + stream)
+    *starts, end = itertools.accumulate(map(len, streams), initial=_CHUNK_HEADER.size + 4 * len(streams))
+    flags = _CHUNK_EXTENDED | _CHUNK_UNSPLIT | _CHUNK_ZSTD << _CHUNK_CODEC_SHIFT
+    header = _CHUNK_HEADER.pack(
+        *_CHUNK_VERSIONS, flags, 1, len(symbols), num_block_bytes, end,
+        _CHUNK_FILTERS, blosc2.Codec.ZSTD.value, 0, bytes(6), 0, 0,
+    )  # fmt: skip
+    return b"".join([header, struct.pack(f"<{len(starts)}i", *starts), *streams])
 
 
 def decompress_raw(piece: memoryview, into: NDArray[np.uint8], itemsize: int) -> None:
@@ -147,7 +181,7 @@ def _raw_if_as_small(symbols: NDArray[np.uint8]) -> bytes | None:
     num_bits = -float((shares * np.log2(shares)).sum())
     if num_bits < _MIN_RAW_BITS:
         return None
-    chunk = compress_raw(symbols, 1)
+    chunk = _compress_raw_codes(symbols)
     return chunk if 8 * len(chunk) <= _MAX_RAW_EXCESS * num_bits * len(symbols) else None
 
 

@@ -31,7 +31,7 @@ from p2pcodistill.errors import MalformedError, OversizedError
 
 MAGIC = b"P2PF"
 FORMAT_VERSION = 3
-"""What every release reads, and what is written unless the site's file asks for a later version."""
+"""What every release reads, and what is written unless all receivers are known to read a later version."""
 RAW_CODES_VERSION = 4
 """The newest version, in which the codes of a delta frame may be raw pieces."""
 KEYFRAME = "keyframe"

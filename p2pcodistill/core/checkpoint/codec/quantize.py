@@ -31,9 +31,10 @@ BLOCK_ELEMENTS = 1024
 SEGMENT_ELEMENTS = 1 << 22
 """The number of elements that are encoded into one piece of scales and one of codes, which limits the memory used."""
 CHUNK_ELEMENTS = 1 << 18
-"""The number of elements processed at a time. The buffers fit into the last-level cache, and the overhead of each call is
-small in comparison."""
-_CHUNK_BLOCKS = CHUNK_ELEMENTS // BLOCK_ELEMENTS
+"""The number of elements processed at a time on the host. The buffers fit into the last-level cache, and the overhead of
+each call is small in comparison."""
+DEVICE_CHUNK_ELEMENTS = 1 << 21
+"""The same on an accelerator, where the number of calls matters. The buffers of a thread then take up to 32 MB there."""
 DEAD_ZONE = 0.6
 """For codes with several levels, in steps. Below half a step, it costs more in bits than it gains in precision."""
 INT8_LEVELS = 127
@@ -146,6 +147,8 @@ class Quantizer:
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
+        self._chunk_elements = CHUNK_ELEMENTS if device.type == "cpu" else DEVICE_CHUNK_ELEMENTS
+        self._chunk_blocks = self._chunk_elements // BLOCK_ELEMENTS
         self._whole: _Buffers | None = None
         self._short: _Buffers | None = None
 
@@ -173,17 +176,17 @@ class Quantizer:
         is_rounding = not isinstance(step, Tensor) and _must_round(
             weights, reference, alphabet, step, largest
         )
-        num_chunks = max(1, -(-num_scales // _CHUNK_BLOCKS))
+        num_chunks = max(1, -(-num_scales // self._chunk_blocks))
         steps: Sequence[float | Tensor] = (
-            torch.split(step, _CHUNK_BLOCKS) if isinstance(step, Tensor) else [step] * num_chunks
+            torch.split(step, self._chunk_blocks) if isinstance(step, Tensor) else [step] * num_chunks
         )
         quantize = _quantize_ternary if alphabet.num_levels == 1 else _quantize_uniform
         for chunk_step, target, held, chunk_scales, chunk_symbols in zip(
             steps,
-            torch.split(weights, CHUNK_ELEMENTS),
-            torch.split(reference, CHUNK_ELEMENTS),
-            torch.split(scales, _CHUNK_BLOCKS),
-            torch.split(symbols, _CHUNK_BLOCKS),
+            torch.split(weights, self._chunk_elements),
+            torch.split(reference, self._chunk_elements),
+            torch.split(scales, self._chunk_blocks),
+            torch.split(symbols, self._chunk_blocks),
             strict=True,
         ):
             buffers = self._buffers(len(held))
@@ -219,9 +222,9 @@ class Quantizer:
         if len(symbols) and int(symbols.max()) >= alphabet.num_symbols:
             raise MalformedError("a frame holds a code that its alphabet does not have")
         for held, chunk_scales, chunk_symbols in zip(
-            torch.split(reference, CHUNK_ELEMENTS),
-            torch.split(scales, _CHUNK_BLOCKS),
-            torch.split(symbols, _CHUNK_BLOCKS * alphabet.block_symbols),
+            torch.split(reference, self._chunk_elements),
+            torch.split(scales, self._chunk_blocks),
+            torch.split(symbols, self._chunk_blocks * alphabet.block_symbols),
             strict=True,
         ):
             buffers = self._buffers(len(held))
@@ -232,10 +235,10 @@ class Quantizer:
     def _buffers(self, num_elements: int) -> _Buffers:
         """Buffers are reused for chunks of full size. On the host, where memory is cheap, so are those of the last shorter
         chunk of whole blocks."""
-        is_kept = num_elements == CHUNK_ELEMENTS or self._device.type == "cpu"
+        is_kept = num_elements == self._chunk_elements or self._device.type == "cpu"
         if num_elements % BLOCK_ELEMENTS or not num_elements or not is_kept:
             return _Buffers(num_elements, self._device)
-        if num_elements < CHUNK_ELEMENTS:
+        if num_elements < self._chunk_elements:
             if self._short is None or self._short.held.numel() != num_elements:
                 self._short = _Buffers(num_elements, self._device)
             return self._short
@@ -298,10 +301,13 @@ def _quantize_uniform(buffers: _Buffers, alphabet: Alphabet, step: float | Tenso
     largest = blocks.abs_().amax(1)
     scales.copy_((largest / (_MAX_REACHES * alphabet.num_levels)).clamp_(min=step))
     steps = scales.float().clamp_(min=torch.finfo(torch.float32).tiny)
-    blocks.div_(steps[:, None]).add_(1 - DEAD_ZONE).clamp_(max=alphabet.num_levels)
+    blocks.div_(steps[:, None]).add_(1 - DEAD_ZONE)
+    reaches = largest.div_(steps).add_(1 - DEAD_ZONE)
+    if not (delta.is_cpu and reaches.numpy().max(initial=0) <= alphabet.num_levels):
+        delta.clamp_(max=alphabet.num_levels)
     # Integers are rounded towards zero, and have no -0.0, which receivers do not add either.
     codes.copy_(buffers.int8.copy_(codes.mul_(delta)))
-    scales.mul_(largest.div_(steps).add_(1 - DEAD_ZONE) >= 1)  # none for a block without codes
+    scales.mul_(reaches >= 1)  # none for a block without codes
 
 
 def _move(buffers: _Buffers, alphabet: Alphabet, scales: Tensor, reference: Tensor) -> None:
@@ -324,15 +330,21 @@ _TERNARY_WORD = 1 << 24 | 3 << 16 | 9 << 8 | 27
 _TERNARY_CODES = (np.arange(81)[:, None] // 3 ** np.arange(4) % 3 - 1).astype(np.float32)  # of every symbol
 
 
+def _add_bytes(numbers: Tensor, summand: int, out: Tensor) -> Tensor:
+    """Add to int8 `numbers`, modulo 256. On the host, NumPy does so several times as fast."""
+    if not numbers.is_cpu:
+        return torch.add(numbers, summand, out=out)
+    np.add(numbers.numpy(), summand, out=out.numpy())
+    return out
+
+
 def _pack(codes: Tensor, alphabet: Alphabet, symbols: Tensor) -> None:
-    """Pack int8 codes into symbols, and overwrite the codes. A symbol's digits are its codes plus `num_levels`, lowest
-    first."""
-    digits = codes.add_(alphabet.num_levels).view(torch.uint8)
-    if alphabet.num_digits == 1:
-        symbols.copy_(digits)
-    elif alphabet.num_digits == 2:
+    """Pack int8 codes into symbols, and maybe overwrite the codes. A symbol's digits are its codes plus `num_levels`,
+    lowest first."""
+    _add_bytes(codes, alphabet.num_levels, symbols.view(torch.int8) if alphabet.num_digits == 1 else codes)
+    if alphabet.num_digits == 2:
         symbols.copy_(codes.view(torch.int16).mul_(1 << 8 | alphabet.base).bitwise_right_shift_(8))
-    else:
+    elif alphabet.num_digits == 4:
         words = codes.view(torch.int32)
         symbols.copy_(words.mul_(_TERNARY_WORD).bitwise_right_shift_(24))
 
@@ -340,13 +352,13 @@ def _pack(codes: Tensor, alphabet: Alphabet, symbols: Tensor) -> None:
 def _unpack(symbols: Tensor, alphabet: Alphabet, buffers: _Buffers) -> None:
     """The inverse of `_pack`, into the buffer of fp32 codes."""
     if alphabet.num_digits == 1:
-        buffers.codes.copy_(symbols).sub_(alphabet.num_levels)
+        buffers.codes.copy_(_add_bytes(symbols.view(torch.int8), -alphabet.num_levels, buffers.int8))
     elif alphabet.num_digits == 2:
         pairs, high = buffers.int8.view(torch.int16).copy_(symbols), buffers.spare.view(torch.int16)
         # For numbers below the base's square, this divides by it.
         torch.mul(pairs, math.ceil(2**11 / alphabet.base), out=high).bitwise_right_shift_(11)
         pairs.add_(high, alpha=256 - alphabet.base)
-        buffers.codes.copy_(buffers.int8.sub_(alphabet.num_levels))
+        buffers.codes.copy_(_add_bytes(buffers.int8, -alphabet.num_levels, buffers.int8))
     elif symbols.device.type == "cpu":
         # To NumPy, a row of the table is one number, which it looks up at memory speed.
         rows = buffers.codes.numpy().view(np.complex128)

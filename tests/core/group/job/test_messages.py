@@ -19,7 +19,7 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.telemetry import training_events
 from p2pcodistill.federated.sums.asking import SumAnswered, SumAsked
 
-OF_VERSION_9 = [
+OF_VERSION_10 = [
     "Attach version token host pid num_ranks",
     "TurnedAway why",
     "Attached spec",
@@ -41,7 +41,7 @@ OF_VERSION_9 = [
     "FrameOffered offer",
     "VersionKnown origin incarnation step age_s",
     "TrustChanged teacher is_trusted",
-    "FrameTaken step base_step accepted",
+    "FrameTaken step base_step accepted allows_raw_codes",
     "KeyframeWanted",
     "LinksMeasured rate_bytes_per_s",
     "StopRequested",
@@ -65,7 +65,7 @@ def test_other_messages_need_another_version():
         " ".join([kind.__name__, *(field.name for field in dataclasses.fields(kind))])
         for kind in (carried.get(kind, kind) for kind in kinds)
     ]
-    assert (JOB_LINK_VERSION, messages) == (9, OF_VERSION_9)
+    assert (JOB_LINK_VERSION, messages) == (10, OF_VERSION_10)
 
 
 def test_other_events_of_training_need_another_version():
@@ -77,7 +77,7 @@ def test_other_events_of_training_need_another_version():
         for field in dataclasses.fields(kind)
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
-        9,
+        10,
         "2008d245c1e7e544",
     )
 
