@@ -2,7 +2,8 @@
 
 A sample of a weight is taken after each update, and again once the site has done its part of the step. The weights
 are only read, so nothing is found before the site's first exchange. It is a warning and no refusal, because a solver that
-finds the site's optimum anew in each update looks the same.
+finds the site's optimum anew in each update looks the same. A large step of plain SGD does so now and then, so it takes
+several erased writes, and few that have left a trace.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ _MIN_NUMBERS = 8
 """With fewer, an update could undo a write by chance."""
 _MAX_PACE_RATIO, _MAX_KEPT_SHARE = 3.0, 0.05
 """An update that erases a write is about as long as the update before it, and keeps no part of the write."""
+_MIN_ERASED, _MIN_TRACE_SHARE = 2, 0.15
+"""A warning needs so many erased writes, and two more for each write of which this share was kept."""
 _MAX_SURVIVED, _MAX_JUDGED = 2, 32
 """A weight is no longer watched once so many writes have survived, or have been judged."""
 
@@ -45,9 +48,9 @@ class ErasedWrites(Check):
             if watch.after_update():
                 self._watches.clear()
                 self._warn(
-                    f"an update has erased what the other sites had added to {name!r}. If the script keeps master copies "
-                    "of the weights, this site learns nothing from the others: keep the weights in float32 (with autocast, "
-                    "or a MixedPrecisionPolicy of FSDP2), and update the model's own parameters"
+                    f"updates have repeatedly erased what the other sites had added to {name!r}. If the script keeps "
+                    "master copies of the weights, this site learns nothing from the others: keep the weights in float32 "
+                    "(with autocast, or a MixedPrecisionPolicy of FSDP2), and update the model's own parameters"
                 )
                 return
             if watch.is_done:
@@ -87,7 +90,7 @@ class _Watch:
     def __init__(self, weight: Tensor) -> None:
         self.weight = weight
         self._steps: collections.deque[_Step] = collections.deque()
-        self._num_survived = self._num_judged = 0
+        self._num_survived = self._num_judged = self._num_erased = self._num_traces = 0
 
     @property
     def is_done(self) -> bool:
@@ -98,13 +101,12 @@ class _Watch:
             self._steps[-1] = _Step(self._steps[-1].updated, self._sample())
 
     def after_update(self) -> bool:
-        """Whether an update is now known to have erased a write."""
+        """Whether updates are now known to erase the writes."""
         steps = self._steps
         steps.append(_Step(sample := self._sample(), sample))
         while len(steps) >= 3 and ((arrived := steps[2].updated.arrived) is None or arrived.query()):  # type: ignore[no-untyped-call]
-            if self._is_erased(steps.popleft(), steps[0], steps[1].updated.runs):
-                return True
-        return False
+            self._num_erased += self._is_erased(steps.popleft(), steps[0], steps[1].updated.runs)
+        return self._num_erased >= _MIN_ERASED + 2 * self._num_traces
 
     def _is_erased(self, earlier: _Step, step: _Step, later: Tensor) -> bool:
         """A master copy goes on from where the weight was before the write, as if there had been none. So does a sound
@@ -128,6 +130,7 @@ class _Watch:
             0 < 2 * move.norm() < (move - write).norm() and move.norm() <= _MAX_PACE_RATIO * last_move.norm()
         )
         kept_share = ((move - last_move) * write).sum() / write.square().sum()
+        self._num_traces += bool(kept_share > _MIN_TRACE_SHARE)
         return bool(is_back and abs(kept_share) < _MAX_KEPT_SHARE)
 
     def _sample(self) -> _Sample:

@@ -173,3 +173,28 @@ def test_other_scripts_end_with_the_bits_that_they_have_without_the_check(
 def test_a_solver_without_a_copy_is_only_warned_once(caplog: pytest.LogCaptureFixture) -> None:
     train(solver, torch.float32, noise=0.05)
     assert caplog.text.count("'weight'") == 2, "at each site"
+
+
+@pytest.mark.parametrize(
+    ("erased", "is_warned"), [("x....", False), ("x.x.x.x.", False), ("xx", True), (".xxxxx", True)]
+)
+def test_an_update_that_only_undoes_a_write_now_and_then_is_no_master_copy(
+    erased: str, is_warned: bool
+) -> None:
+    """A large step of plain SGD takes a varying share of a mean back."""
+    generator, found = torch.Generator().manual_seed(0), list[str]()
+    weight = torch.randn(40, 40, generator=generator).requires_grad_()
+    check, kept_shares = (
+        ErasedWrites(lambda: {"w": weight}, found.append),
+        [0.3 * (each != "x") for each in erased],
+    )
+    write = torch.zeros(40, 40)
+    for step in range(4 * len(erased) + 1):
+        weight.data += (
+            0.01 * torch.randn(40, 40, generator=generator) - (1 - kept_shares[step // 4 - 1]) * write
+        )
+        check.after_update(step)
+        write = 0.1 * torch.randn(40, 40, generator=generator) * (step % 4 == 3)
+        weight.data += write
+        check.before_update()
+    assert bool(found) is is_warned
