@@ -31,6 +31,8 @@ class MismatchAdvice(NamedTuple):
 
 
 PLAIN_ADVICE = MismatchAdvice()
+_MAX_RESPELLED = 128
+"""Trying spellings takes time by the square of the members."""
 
 
 def common_version(ours: Terms, theirs: Terms | None) -> int | None:
@@ -68,7 +70,9 @@ class Handshake:
 
     def restate(self, members: Iterable[str], topology_digest: bytes) -> None:
         """State and expect these from now on. Sessions that are ready go on."""
-        self._members_digest = members_digest(members)
+        self._members = [*members]
+        self._members_digest = members_digest(self._members)
+        self._spellings: dict[bytes, str] | None = None
         self._topology_digest = topology_digest
 
     def hello(self, incarnation: int, known_incarnation: int = 0) -> Hello:
@@ -97,10 +101,28 @@ class Handshake:
                 f"{peer} belongs to run {hello.run!r}, this site to run {self.run!r}: give both the same run name"
             )
         if hello.members_digest != self._members_digest:
-            differences.append(f"{peer} {self._advice.members}")
+            differences.append(f"{peer} {self._other_spelling(hello.members_digest) or self._advice.members}")
         elif hello.topology_digest != self._topology_digest:  # with different members it would differ anyway
             known = self._advice.of_known_topology(hello.topology_digest)
             differences.append(f"{peer} {known or self._advice.topology}")
         if differences:
             kind = DigestMismatchError if hello.run == self.run else HelloMismatchError
             raise kind("; ".join(differences))
+
+    def _other_spelling(self, digest: bytes) -> str | None:
+        """A hello only has a digest, so a name that the peer spells differently is found by trying the usual slips."""
+        if self._spellings is None:
+            self._spellings = {}
+            for name in self._members if len(self._members) <= _MAX_RESPELLED else ():
+                slips = (
+                    name.lower(),
+                    name.upper(),
+                    name.title(),
+                    name.replace("_", "-"),
+                    name.replace("-", "_"),
+                )
+                for slip in {*slips} - {name}:
+                    theirs = [slip if each == name else each for each in self._members]
+                    told = f"lists different members: it spells {name!r} as {slip!r}, and all sites must spell it alike"
+                    self._spellings |= dict.fromkeys(map(members_digest, (theirs, sorted(theirs))), told)
+        return self._spellings.get(digest)

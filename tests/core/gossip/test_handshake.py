@@ -45,6 +45,8 @@ def test_sites_that_agree_accept_each_others_hello(handshake: Handshake) -> None
             {"members_digest": bytes(32), "topology_digest": bytes(32)},
             "tokyo lists different members: [^;]*$",
         ),
+        ({"members_digest": members_digest(["berlin", "tokyo", "LIMA"])}, "spells 'lima' as 'LIMA'"),
+        ({"members_digest": members_digest(["Tokyo", "berlin", "lima"])}, "spells 'tokyo' as 'Tokyo'"),
         ({"topology_digest": bytes(32)}, "tokyo .* topology"),
         ({"run": "other", "topology_digest": bytes(32)}, "run 'other'.*; tokyo has a different topology"),
     ],
