@@ -151,7 +151,7 @@ class Codistiller(CoreCodistiller):
 
     def _make_conclusion(self) -> Conclusion:
         testing = self._testing or Testing("", None)
-        testing.check(self._ranks, has_shared=not self._exchanges_weights)
+        testing.check(self._ranks, self.context.warn, has_shared=not self._exchanges_weights)
         self.kept = KeptModel(self.context, self._result_spec, has_consensus=testing.spec is not None)
         averaging = next((each for each in self._strategies if isinstance(each, Averaging)), None)
         made = WriteAndTest(

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.ending import has_declined_all, tell_endings
 from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.core.words import named
 from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.report.teaching import never_averaged
@@ -28,6 +29,11 @@ def figure_lines(state: SiteState, file: str) -> Iterator[str]:
         is_early = any(teacher.is_waiting for teacher in state.learning.teachers.values())
         why = "teachers wait until its validation loss rises"
         yield f"{site} has trained as if alone: {why if is_early else 'no teacher has helped on its data'}."
+    if (kept := state.kept_neighbour) is not None:
+        why = ""
+        if kept.loss is not None and kept.student_loss is not None:
+            why = f": here, they have a held-out loss of {kept.loss:.3f}, and its own had {kept.student_loss:.3f}"
+        yield printable(f"{site} has kept the weights of {named(kept.teacher)} in place of its own{why}.")
     yield from (f"{site} {told}." for told in never_averaged(state))
     if state.convergence is not None:
         yield _capitalised(convergence_in_words(state.convergence, file))

@@ -53,3 +53,10 @@ async def test_a_script_that_fails_on_rank_is_told_of_the_plain_launch(sites, mo
     assert await site.wait() == 0, site.log()
     with pytest.raises(ConfigError, match="single process"):
         parse_model(GroupConfig, {"launch": "plain", "num_ranks": 2}, source="a file")
+
+
+async def test_a_script_that_fails_on_something_else_is_not(sites):
+    (sites.folder / "train.py").write_text("int('n/a')")
+    (site,) = sites.make("berlin", peers=[], group={"script": "train.py", "max_restarts": 0})
+    await site.start()
+    assert await site.wait() != 0 and "ValueError" in site.log() and "launch=plain" not in site.log()

@@ -120,7 +120,8 @@ def test_a_checkpoint_is_only_promised_to_workers_that_keep_one(sign: Event | No
     stop = [*([sign] if sign else []), at(30), NodeStopping("SIGINT")]
     told = "\n".join(lines_of(*stop, GroupExited(137, None)))
     assert ("resumes from their last checkpoint" in told) == (sign is not None)
-    assert ("begins anew" in told) == ("begins anew" in screen_of(*stop)) == (sign is None)
+    assert ("knows of no" in told) == ("knows of no" in screen_of(*stop)) == (sign is None)
+    assert "anew" not in told, "a script may save and resume without the codistiller"
 
 
 def card_of(*events: Event) -> Card:

@@ -54,8 +54,8 @@ class Testing:
     unlike: Sequence[ModelPart] = ()
     """Instances of the other architectures that the script knows."""
 
-    def check(self, ranks: Ranks, *, has_shared: bool) -> None:
-        """On every rank: raise ConfigError if the site could not take its part after training."""
+    def check(self, ranks: Ranks, warn: Callable[[str], None], *, has_shared: bool) -> None:
+        """On every rank: raise ConfigError if the site could not take its part after training, and `warn` of a gap."""
         if self.spec is None:
             return
         if self.test is None and self.site not in self.spec.members:
@@ -70,6 +70,11 @@ class Testing:
             raise ConfigError(
                 f"with cross_site, rank 0 has to write to the node's {self.spec.run_folder}: put run_folder on a disk "
                 "that both have under this path"
+            )
+        if self.test is None:
+            warn(
+                "cross_site has no test= to run, so this site sends its final weights, but tests no model: pass join "
+                f"test=, a function of the model that returns {_FORM}"
             )
 
 

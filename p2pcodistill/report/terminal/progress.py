@@ -246,9 +246,8 @@ def next_start_in_words(progress: SiteState) -> str:
     """Where training goes on if the workers end now."""
     if progress.has_checkpoints:
         return "the next start resumes from their last checkpoint"
-    if progress.has_global_model:
-        return "the node knows of no training checkpoint, so only what the site has contributed is kept"
-    return "the node knows of no training checkpoint, so the training begins anew at the next start"
+    kept = "what the site has contributed is kept, but " if progress.has_global_model else ""
+    return f"{kept}the node knows of no training checkpoint: the workers only resume if they have saved one of their own"
 
 
 def refusals_in_words(refusals: Counter[str]) -> str:

@@ -93,11 +93,11 @@ def warnings_of(state: SiteState) -> list[str]:
 
 
 def unsaved_stop(state: SiteState) -> str | None:
-    """What follows from stopping a script that keeps no training checkpoint."""
+    """What follows from stopping a script that has not shown the node a training checkpoint."""
     if state.has_checkpoints or state.has_finished or state.abandoned or not state.counts_steps:
         return None
     return (
-        f"{next_start_in_words(state)}. To resume, a script saves codistiller.state_dict() with its model once "
+        f"{next_start_in_words(state)}. A script should save codistiller.state_dict() with its model once "
         "stop_requested (docs/how-to/training-loop.md). A second Ctrl-C stops at once"
     )
 

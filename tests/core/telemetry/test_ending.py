@@ -33,8 +33,10 @@ from p2pcodistill.core.telemetry.training_events import (
     TeachersWeighed,
     TrainingEnded,
     TrainingStarted,
+    WeightsAdopted,
     WeightsAveraged,
 )
+from p2pcodistill.report.site_result import figure_lines
 
 BURN_IN_STEPS = 100
 PUBLISHED = FramePublished(1, 100, "keyframe", 10, 20)
@@ -87,6 +89,17 @@ def test_a_site_that_has_learnt_and_taught_lacks_nothing(events):
         ([], Naming("it was never online")),
         ([Refused("tokyo", "unanswered", "nobody answers at x")], Naming("nobody answers at x")),
         ([PeerConnected("tokyo")], Naming("published nothing")),
+        ([Refused(None, "configuration", "its file has a slip")], Naming("it was never online")),
+        (
+            [
+                PeerConnected("tokyo"),
+                Refused("tokyo", "bad-signature", "tokyo announced a checkpoint"),
+                Refused("tokyo", "quarantined", "tokyo is ignored"),
+                Refused("tokyo", "unanswered", "nobody answers at x"),
+            ],
+            Naming("none", "bad-signature", "keygen tokyo"),
+        ),
+        ([PeerConnected("tokyo"), Refused("tokyo", "oversized", "over the cap")], Naming("over the cap")),
         ([PeerConnected("tokyo"), ANNOUNCED], Naming("had not arrived")),
         (
             [PeerConnected("tokyo"), ANNOUNCED, Refused("tokyo", "no-room", "the disk is full")],
@@ -227,3 +240,15 @@ def test_a_teacher_that_was_left_behind_at_once_is_named_with_the_reason_of_the_
     assert not ending_of(state_after(PUBLISHED, SWAPPED, outdated)).is_fault
     (shortfall,) = ending_of(state_after(PUBLISHED, SWAPPED, replace(outdated, step=SWAPPED.step))).shortfalls
     assert outdated.why in shortfall
+
+
+@pytest.mark.parametrize(("step", "is_mean_kept"), [(1000, False), (1000, True), (150, False)])
+def test_a_kept_model_that_is_a_neighbours_is_called_so(step: int, is_mean_kept: bool) -> None:
+    adopted, mean = (
+        WeightsAdopted(step, "tokyo", 1, 900, 0.5, 1.0),
+        FinalMeanTried(1000, ["tokyo"], 0.8, 1.0, is_mean_kept),
+    )
+    told = [*figure_lines(state_after(PUBLISHED, SWAPPED, adopted, mean), "FILE")][1:]
+    assert told == [Naming("kept the weights of tokyo", "0.500", "1.000")] * (
+        step == 1000 and not is_mean_kept
+    )

@@ -390,6 +390,12 @@ def test_sixteen_models_are_read_a_tensor_at_a_time(tmp_path, monkeypatch):
     assert len(members[0].cells) == 17 and max(counts) <= 3
 
 
+def test_a_member_without_a_test_is_told_at_once(tmp_path):
+    assert not Member(tmp_path, "a").said(WorkerWarned)
+    (warned,) = Member(tmp_path, "b", test=None).said(WorkerWarned)
+    assert "cross_site has no test=" in warned.why
+
+
 def test_a_member_that_only_tests_needs_a_test_and_must_not_train(tmp_path):
     with pytest.raises(ConfigError, match="test="):
         Member(tmp_path, "x", test=None)

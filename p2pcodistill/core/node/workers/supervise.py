@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import signal
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -33,6 +34,10 @@ ECHO_S = 2.0
 _HANDLED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 STEADY_S = 3600.0
 """Workers that have run for this long may be restarted as often as at the start."""
+
+_OF_RANKS = re.compile(
+    r"\b(LOCAL_)?RANK\b|WORLD_SIZE|MASTER_(ADDR|PORT)|[Pp]rocess group|init_process_group|Distributed[A-Z]"
+)
 
 
 class StopSwitch:
@@ -177,10 +182,10 @@ class Supervisor:
         self._has_trained |= is_training
 
     def _launch_advice(self, end: GroupEnd) -> str:
-        """For a script that has failed at its start, and may have taken itself for one of several ranks."""
+        """For a script that has failed at its start, with last words about several ranks."""
         config = self._config
         looks_distributed = config.program and config.num_ranks == 1 and config.launch != "plain"
-        if not looks_distributed or self._has_trained or end.signal:
+        if not looks_distributed or self._has_trained or end.signal or not _OF_RANKS.search(end.last_words):
             return ""
         return "; if the script runs by hand, it may take RANK for a distributed launch: try --set group.launch=plain"
 

@@ -13,7 +13,14 @@ from p2pcodistill.core.telemetry.state.refusals import ABSENCES
 from p2pcodistill.core.telemetry.state.site import CoreState, Shortfall, whole
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.core.words import named
-from p2pcodistill.errors import HelloMismatchError, NoRoomError, ProxyError, RevokedError, UnknownPeerError
+from p2pcodistill.errors import (
+    HelloMismatchError,
+    NoRoomError,
+    ProxyError,
+    RevokedError,
+    SignatureError,
+    UnknownPeerError,
+)
 
 _TO_CORRECT = frozenset(
     error.reason for error in (HelloMismatchError, NoRoomError, RevokedError, UnknownPeerError)
@@ -204,12 +211,23 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
         )
     if teacher.in_use is not None:
         return Shortfall(f"{never}its first checkpoint came into use after the last step", is_fault=False)
-    refusal = state.refusals.last_from(name)
+    return _why_none_arrived(state, name, teacher)
+
+
+def _why_none_arrived(state: CoreState, name: str, teacher: TeacherState) -> Shortfall:
+    """A checkpoint that is refused by the node is not known to have been announced, so a refusal comes before all else."""
+    never, refusal = f"it never learnt from {name}: ", state.refusals.cause_from(name)
     was_announced = teacher.announced is not None and not teacher.is_announced_late
-    if was_announced and refusal is not None:
-        label = "" if refusal.reason in ABSENCES else "the last refusal: "
+    was_reached = name in state.known_peers or name in state.relays
+    if refusal is not None and (was_announced or (was_reached and refusal.reason not in ABSENCES)):
+        label = "" if refusal.reason in ABSENCES else "refused as "
+        advice = (
+            f"; compare the identity that is listed for {name} here with what `p2pcodistill keygen {name}` prints there"
+            if refusal.reason == SignatureError.reason
+            else ""
+        )
         return Shortfall(
-            f"{never}none of its checkpoints arrived; {label}{refusal.sentence}",
+            f"{never}none of its checkpoints arrived; {label}{refusal.sentence}{advice}",
             refusal.reason in _TO_CORRECT,
         )
     together = "start the sites together, or let them wait longer for each other (--wait SECONDS)"
@@ -222,7 +240,8 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
         )
     if name in state.learning.met_peers or name in state.relays:
         return Shortfall(
-            f"{never}it was connected, but published nothing while this site trained; train for longer{burn_in}, {together}",
+            f"{never}it was connected, but published nothing while this site trained; if its own node names no trouble, "
+            f"train for longer{burn_in}, {together}",
             is_fault=False,
         )
     if name in state.known_peers or teacher.is_announced_late:
@@ -232,10 +251,14 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
     of_proxy = (
         one for one in state.refusals.open if one.reason == ProxyError.reason
     )  # on the way to a relay
-    refusal = refusal or next(of_proxy, None) or state.refusals.last_from(None)
+    of_stranger = (
+        one for one in reversed(state.refusals.open) if one.peer is None and one.reason != "configuration"
+    )
+    refusal = refusal or next(of_proxy, None) or next(of_stranger, None)
     if refusal is not None:
         return Shortfall(f"{never}it never connected; {refusal.sentence}", refusal.reason in _TO_CORRECT)
     return Shortfall(
-        f"{never}it was never online; check that its node runs, and the address and public identity listed for it",
+        f"{never}it was never online, as far as this site could see; check that its node runs, and the address and "
+        "public identity listed for it",
         is_fault=False,
     )

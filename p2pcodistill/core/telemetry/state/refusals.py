@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from p2pcodistill.errors import (
     HelloMismatchError,
     ProxyError,
+    QuarantinedError,
     ReplayedError,
     RevokedError,
     UnansweredError,
@@ -95,6 +96,15 @@ class Refusals:
     def last_from(self, peer: str | None) -> OpenRefusal | None:
         """The latest refusal of something from `peer` that still matters."""
         return next((refusal for refusal in reversed(self.open) if refusal.peer == peer), None)
+
+    def cause_from(self, peer: str) -> OpenRefusal | None:
+        """Of those, the one that says most: a quarantine only follows from others, and an absence may be over."""
+        found = [refusal for refusal in reversed(self.open) if refusal.peer == peer]
+        return min(
+            found,
+            key=lambda one: (one.reason in ABSENCES, one.reason == QuarantinedError.reason),
+            default=None,
+        )
 
     @property
     def refused(self) -> Counter[str]:

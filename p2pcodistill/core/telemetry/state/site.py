@@ -70,6 +70,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingStarted,
     WaitEnded,
     WarningWithdrawn,
+    WeightsAdopted,
     WorkerWarned,
 )
 
@@ -209,6 +210,8 @@ class CoreState:
     """The teachers that a site without that key has left far behind."""
     final_mean: FinalMeanTried | None = None
     """Whether the site ended with the mean of its own and its teachers' weights."""
+    adopted: WeightsAdopted | None = None
+    """When a teacher's weights last replaced the site's."""
     num_published: int = 0
     """Checkpoints that this site has published."""
     published_s: float | None = None
@@ -449,6 +452,8 @@ class CoreState:
                 self.state = "averaging" if event.phase == "end" else self.state
             case EndedAhead():
                 self.ended_ahead = event
+            case WeightsAdopted():
+                self.adopted = event
             case FinalMeanTried():
                 self.final_mean, self.mean_awaited = event, None
             case Refused() if self.is_expected(event):
@@ -464,6 +469,14 @@ class CoreState:
                 self._refuse(
                     teacher, event.reason, f"teacher {teacher} of step {event.teacher_step}: {event.why}"
                 )
+
+    @property
+    def kept_neighbour(self) -> WeightsAdopted | None:
+        """If the site has ended with a teacher's weights in place of its own: whose, and why."""
+        mean, adopted = self.final_mean, self.adopted
+        if mean is None or adopted is None or mean.is_kept:
+            return None
+        return adopted if adopted.step == mean.step >= self.step else None
 
     @property
     def waiting_share(self) -> float | None:
