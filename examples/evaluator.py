@@ -5,5 +5,6 @@ import torch
 import p2pcodistill
 
 examples = torch.randn(500, 20, generator=torch.Generator().manual_seed(0))
-model = torch.nn.Sequential(torch.nn.Linear(20, 64), torch.nn.ReLU(), torch.nn.Linear(64, 4))  # ddp.py's
+# The architecture of its teachers.
+model = torch.nn.Sequential(torch.nn.Linear(20, 64), torch.nn.ReLU(), torch.nn.Linear(64, 4))
 p2pcodistill.evaluate_teachers(model, p2pcodistill.Shared(examples))

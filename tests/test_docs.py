@@ -118,7 +118,8 @@ def test_python_examples_run_as_printed(page: Path, code: str, tmp_path: Path) -
     """With fewer steps; a second time if the first run leaves something to resume from."""
     if page.suffix == ".py":  # to tell our warnings from those of other libraries
         code = f"import logging\nlogging.basicConfig(format='%(name)s: %(message)s')\n{code}"
-    (tmp_path / "train.py").write_text(code.replace("1000", "3").replace("250", "2"))
+    code = code.replace("1000", "3").replace("250", "2").replace("default=400", "default=3")
+    (tmp_path / "train.py").write_text(code)
     for _ in range(2):
         run = subprocess.run(
             [sys.executable, "train.py"],
