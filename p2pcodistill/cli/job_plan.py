@@ -1,4 +1,4 @@
-"""The plan of a job for `p2pcodistill topology`: the memory of its ranks, its frames, and the interval that a link allows.
+"""The plan of a job for `p2pcodistill topology`: its memory, its frames, and the interval that links and hosts allow.
 
 Everything is calculated from the sizes of the model's tensors, with the figures by which `join` refuses a job.
 """
@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pcodistill.core.checkpoint.fragments import cut_teacher, fragment_sizes, is_always_cut, owners_of
-from p2pcodistill.core.group.host_memory import member_bytes, teacher_bytes
+from p2pcodistill.core.group.host_memory import averaging_bytes, member_bytes, teacher_bytes
+from p2pcodistill.core.transport.rate_limit import MAX_FRAMES_PER_S
 from p2pcodistill.errors import ConfigError
 
 CONTRIBUTION_BITS = 2.0
@@ -34,6 +35,10 @@ _HOST_S_PER_WEIGHT = 40e-9
 _HOST_S_PER_FURTHER_MEMBER = 7e-9
 _SPARSE_HOST_S_PER_WEIGHT = 17e-9
 _SPARSE_HOST_S_PER_FURTHER_MEMBER = 1.5e-9
+_CODING_S_PER_WEIGHT = {False: (16e-9, 7e-9), True: (21e-9, 9e-9)}
+"""What it takes to encode the site's own frames, and to decode those of one teacher, by whether sites average."""
+_NODE_S_PER_BYTE = 4e-9
+"""On the node's main thread, for what it sends and for what it receives."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +53,7 @@ class Job:
     has_global_model: bool
     link_mbit: float | None
     round_trip_ms: float | None = None
+    averages: bool = False
 
     def __post_init__(self) -> None:
         if self.num_frozen < 0:
@@ -69,6 +75,11 @@ class Job:
             return fragment_sizes(self.trained)
         cut = cut_teacher(self.trained, dict.fromkeys(self.trained, _TEACHER_BYTES))
         return [sum(self.trained[name] for name in names) for names in cut]
+
+    @property
+    def num_frames(self) -> int:
+        """Those of an exchange. Fragments are followed by a record."""
+        return len(self.fragments) + (len(self.fragments) > 1)
 
     @property
     def busy_share(self) -> float:
@@ -93,28 +104,64 @@ def even_tensors(num_weights: float) -> dict[str, int]:
     return {f"{index:03}": size + (index < rest) for index in range(_NUM_ASSUMED_TENSORS)}
 
 
-def plan(job: Job, *, num_others: int, exchanges_s: Mapping[float, float]) -> dict[str, Any]:
+def plan(
+    job: Job, *, num_others: int, num_node_bytes: float, exchanges_s: Mapping[float, float]
+) -> dict[str, Any]:
     """All figures as one JSON object.
 
     Args:
         job: What is planned.
         num_others: The other members of a global model, or else the most teachers that a site has.
+        num_node_bytes: What the busiest node sends and receives in an exchange.
         exchanges_s: How long an exchange takes on the link, by its rate in Mbit/s.
     """
     fragments = job.fragments
+    ranks_s = {num_ranks: _rank_s(job, num_ranks, num_others) for num_ranks in job.ranks}
+    limits_s = {
+        "ranks": max(ranks_s.values()),
+        "node": num_node_bytes * _NODE_S_PER_BYTE,
+        "frames": job.num_frames / MAX_FRAMES_PER_S,
+    }
+    keyframe_bytes = _TEACHER_BYTES if job.averages else _KEYFRAME_BYTES  # at most, if fp16 is too coarse
     return {
         "num_parameters": job.num_trained + job.num_frozen,
         "num_trained": job.num_trained,
         "num_fragments": len(fragments),
         "largest_frame_bytes": max(fragments)
-        * (_FRAGMENT_FRAME_BYTES if job.has_global_model else _KEYFRAME_BYTES),
-        "keyframe_bytes": job.num_trained * _KEYFRAME_BYTES,
+        * (_FRAGMENT_FRAME_BYTES if job.has_global_model else keyframe_bytes),
+        "keyframe_bytes": job.num_trained * keyframe_bytes,
         "memory": [_memory(job, num_ranks, num_others) for num_ranks in job.ranks],
+        "host_times": [{"num_ranks": num_ranks, "exchange_s": each} for num_ranks, each in ranks_s.items()],
+        "node_s": limits_s["node"],
+        "frames_s": limits_s["frames"],
         "shortest_intervals": [
-            {"link_mbit": mbit, "interval_s": exchange_s / job.busy_share}
+            {"link_mbit": mbit} | _shortest_interval(job, {"link": exchange_s} | limits_s)
             for mbit, exchange_s in exchanges_s.items()
         ],
     }
+
+
+def _shortest_interval(job: Job, limits_s: Mapping[str, float]) -> dict[str, Any]:
+    """The stages overlap, so the slowest counts."""
+    slowest = max(limits_s, key=limits_s.__getitem__)
+    return {"interval_s": limits_s[slowest] / job.busy_share, "limited_by": slowest}
+
+
+def _rank_s(job: Job, num_ranks: int, num_others: int, density: float | None = None) -> float:
+    """The processor time of an exchange at the busiest of so many ranks."""
+    num_owned = max(_owned(job, num_ranks))
+    if job.has_global_model:
+        return num_owned * _host_s_per_weight(density, num_others)
+    encoding_s, decoding_s = _CODING_S_PER_WEIGHT[job.averages]
+    return num_owned * (encoding_s + num_others * decoding_s)
+
+
+def _owned(job: Job, num_ranks: int) -> list[int]:
+    """The weights whose frames each rank makes."""
+    fragments, owned = job.fragments, [0] * num_ranks
+    for size, owner in zip(fragments, owners_of(fragments, num_ranks), strict=True):
+        owned[owner] += size
+    return owned
 
 
 def advise(
@@ -125,11 +172,9 @@ def advise(
     For the same bytes, sparse steps at a short interval learn more, but at the same interval, denser ones do. So this takes
     the densest steps with which link and host allow about the shortest interval.
     """
-    fragments = job.fragments
-    num_owned = max(*fragments, job.num_trained / min(job.ranks))
     intervals = {}
     for density, bits in _BITS_BY_DENSITY.items():
-        busy_s = max(num_owned * _host_s_per_weight(density, num_others), exchange_s(bits))
+        busy_s = max(_rank_s(job, min(job.ranks), num_others, density), exchange_s(bits))
         intervals[density] = max(_GOOD_INTERVAL_STEPS, math.ceil(busy_s / job.busy_share / step_s))
     # If the delay of the link sets the interval, fewer bits hardly shorten it.
     density = next(each for each, steps in intervals.items() if steps <= 1.5 * min(intervals.values()))
@@ -145,7 +190,7 @@ def _host_s_per_weight(density: float | None, num_others: int) -> float:
 
 def _memory(job: Job, num_ranks: int, num_others: int) -> dict[str, Any]:
     """Bytes at a site with so many ranks, without activations and libraries."""
-    num_teachers = min(1, num_others) if job.has_global_model else num_others
+    num_teachers = min(1, num_others) if job.has_global_model else num_others + job.averages
     training = _TRAINED_BYTES * job.num_trained + _FROZEN_BYTES * job.num_frozen
     teachers = _TEACHER_BYTES * job.num_trained * num_teachers
     memory: dict[str, Any] = {"num_ranks": num_ranks}
@@ -167,7 +212,10 @@ def _host_bytes(
     job: Job, num_ranks: int, num_others: int, *, is_sharded: bool, is_sparse: bool = False
 ) -> list[float]:
     """What the exchange takes at each rank."""
-    fragments = job.fragments
+    fragments, averaging = job.fragments, 0.0
+    if job.averages and num_others:
+        is_published = not is_sharded and (num_ranks == 1 or len(fragments) > 1)
+        averaging = averaging_bytes(num_snapshots=2, is_published=is_published)
 
     def per_weight(*, has_rank_zero: bool) -> float:
         if job.has_global_model:
@@ -182,9 +230,8 @@ def _host_bytes(
         )
 
     if job.has_global_model or len(fragments) > 1:
-        on_host = [0.0] * num_ranks
-        for size, owner in zip(fragments, owners_of(fragments, num_ranks), strict=True):
-            on_host[owner] += size * per_weight(has_rank_zero=True)
-        return on_host
-    of_others = per_weight(has_rank_zero=False) * job.num_trained
-    return [per_weight(has_rank_zero=True) * job.num_trained, *[of_others] * (num_ranks - 1)]
+        return [size * (per_weight(has_rank_zero=True) + averaging) for size in _owned(job, num_ranks)]
+    return [
+        job.num_trained * (per_weight(has_rank_zero=not rank) + averaging / num_ranks)
+        for rank in range(num_ranks)
+    ]

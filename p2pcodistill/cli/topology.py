@@ -31,6 +31,7 @@ from p2pcodistill.core.topology.statistics import (
     num_teachers_at_once,
     spectral_gap,
 )
+from p2pcodistill.core.transport.rate_limit import MAX_FRAMES_PER_S
 from p2pcodistill.core.transport.streams import MAX_STREAMS
 from p2pcodistill.core.words import aligned_lines, counted
 from p2pcodistill.errors import ConfigError, IdentityError, TopologyError
@@ -41,6 +42,12 @@ ADAPTED_TEACHER_SHARE = 1 / 2
 """The same if most weights are frozen: the backward pass computes no gradients for them."""
 PICTURE_SUFFIXES = (".png", ".svg", ".pdf")
 _FP32_BYTES = 4
+_LIMITS = {
+    "link": "the link",
+    "ranks": "the ranks' processor time",
+    "node": "the node's processor time",
+    "frames": "the limit on frames",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +203,8 @@ def _job_figures(
         num_others = facts["num_sites"] - 1
         traffic = dict.fromkeys(("least", "most", "mean"), num_others * facts["checkpoint_bytes"])
         changed = {"upload_bytes": traffic, "download_bytes": traffic, "teacher_compute_ratio": None}
-    num_link_bytes = max((facts | changed)[key]["most"] for key in ("upload_bytes", "download_bytes"))
+    each_way_bytes = [(facts | changed)[key]["most"] for key in ("upload_bytes", "download_bytes")]
+    num_link_bytes = max(each_way_bytes)
     num_frames = len(job.fragments)
     num_frame_bytes = facts["checkpoint_bytes"] / num_frames
     slowest = _slowest_link(topology, num_frame_bytes)
@@ -213,7 +221,7 @@ def _job_figures(
         return float(max(scale * num_link_bytes * 8 / (mbit * 1e6), min(num_others, 1) * one_peer_s))
 
     exchanges_s = {mbit: exchange_s(mbit, assumptions.bits) for mbit in links_mbit}
-    planned = plan(job, num_others=num_others, exchanges_s=exchanges_s)
+    planned = plan(job, num_others=num_others, num_node_bytes=sum(each_way_bytes), exchanges_s=exchanges_s)
     if job.has_global_model and not job.num_frozen:
         advice = functools.partial(advise, job, num_others=num_others, step_s=assumptions.step_s)
         planned["pretraining"] = [
@@ -358,13 +366,29 @@ def _job_rows(planned: dict[str, Any], job: Job, assumptions: Assumptions) -> li
             f"up to {_bytes(planned['keyframe_bytes'])} for each other site that it learns from",
         ),
     ]
+    at_ranks = (
+        f"{_seconds(each['exchange_s'])} at the busiest of {each['num_ranks']:,} ranks"
+        if each["num_ranks"] > 1
+        else f"{_seconds(each['exchange_s'])} at a single rank"
+        for each in planned["host_times"]
+    )
+    rows += [
+        (
+            "processor time of an exchange",
+            f"{', '.join(at_ranks)}, and {_seconds(planned['node_s'])} at the node",
+        ),
+        (
+            "frames of an exchange",
+            f"{job.num_frames:,}, or {_seconds(planned['frames_s'])} at the limit of {MAX_FRAMES_PER_S:g} a second",
+        ),
+    ]
     for each in planned["shortest_intervals"]:
         num_steps = max(1, math.ceil(each["interval_s"] / assumptions.step_s))
         steps = f"{counted(num_steps, 'step')} of {assumptions.step_s:g} s"
         rows.append(
             (
                 f"shortest interval at {each['link_mbit']:g} Mbit/s",
-                f"{_seconds(each['interval_s'])}, or {steps}",
+                f"{_seconds(each['interval_s'])}, or {steps}, because of {_LIMITS[each['limited_by']]}",
             )
         )
     for each in planned.get("pretraining", ()):
@@ -377,6 +401,7 @@ def _job_rows(planned: dict[str, Any], job: Job, assumptions: Assumptions) -> li
             )
         )
     teachers = "the teacher for absent members" if job.has_global_model else "teachers"
+    teachers += " and a mean" * job.averages
     for memory in planned["memory"]:
         num_ranks = memory["num_ranks"]
         for way, name in (
@@ -395,7 +420,7 @@ def _job_rows(planned: dict[str, Any], job: Job, assumptions: Assumptions) -> li
             rows.append(
                 (f"{counted(num_ranks, 'rank')}: host, with a density", _on_host(memory["sparse"], num_ranks))
             )
-    return [*rows, ("not counted", "activations; teachers in bfloat16 take half")]
+    return [*rows, ("not counted", "activations" + "; teachers in bfloat16 take half" * (not job.averages))]
 
 
 def _on_host(memory: dict[str, float], num_ranks: int) -> str:

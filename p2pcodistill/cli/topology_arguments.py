@@ -35,12 +35,13 @@ what the figures mean:
   both ways, and else weights each site and its teachers equally; for a schedule, it
   is the mean per exchange. At every exchange, a site fetches from all teachers that
   the schedule ever gives it. Times on a link include TCP's slow start and its
-  losses, as on a host without BBR.
+  losses, as on a host without BBR. The host's time is for one core at each rank.
 
 examples:
   p2pcodistill topology torus:4x4 --draw torus.png
   p2pcodistill topology topologies/three-continents.json --parameters 1.3e9 \\
       --exchange-interval-s 600
+  p2pcodistill topology ring:4 --average --parameters 1.1e9 --ranks 8
   p2pcodistill topology pair --global-model --model config.json --ranks 8,4 \\
       --link-mbit 1000
 """
@@ -78,7 +79,13 @@ def add_topology(commands: Commands) -> None:
         metavar="N,M,...",
         help="plan a job for sites with these numbers of ranks: memory, frames and the shortest interval (default: 1)",
     )
-    topology.add_argument(
+    way = topology.add_mutually_exclusive_group()
+    way.add_argument(
+        "--average",
+        action="store_true",
+        help="plan a job in which sites also average their weights, which takes larger frames and more memory",
+    )
+    way.add_argument(
         "--global-model",
         action="store_true",
         help="plan a job in which all sites train one model, instead of codistilling",
@@ -167,7 +174,9 @@ def _topology(options: argparse.Namespace) -> int:
 
     bits = CODEC_BITS[options.codec] if options.bits is None else options.bits
     if options.codec == "adaptive" and options.bits is None:
-        bits = adaptive_bits(options.exchanges, is_fine_tuned=options.trained is not None)
+        bits = adaptive_bits(
+            options.exchanges, is_fine_tuned=options.trained is not None, is_averaged=options.average
+        )
         if options.global_model and options.trained is None:
             bits = CONTRIBUTION_BITS
     ranks = parse_ranks("1" if options.ranks is None else options.ranks)
@@ -182,11 +191,19 @@ def _topology(options: argparse.Namespace) -> int:
     )
     job = None
     of_job = (options.ranks, options.link_mbit, options.round_trip_ms)
-    if sizes or options.global_model or any(value is not None for value in of_job):
+    if sizes or options.global_model or options.average or any(value is not None for value in of_job):
         num_trained = options.trained or assumptions.num_parameters
         trained = sizes if sizes and options.trained is None else even_tensors(num_trained)
         num_frozen = round(assumptions.num_parameters - num_trained)
-        job = Job(trained, num_frozen, ranks, options.global_model, options.link_mbit, options.round_trip_ms)
+        job = Job(
+            trained,
+            num_frozen,
+            ranks,
+            options.global_model,
+            options.link_mbit,
+            options.round_trip_ms,
+            options.average,
+        )
     return describe(
         map_files(options.spec, _find_graph_file),
         members=None if options.members is None else options.members.split(","),

@@ -38,7 +38,11 @@ def test_a_global_model_of_eight_billion_weights(show: Any, tmp_path: Path) -> N
     assert job["num_trained"] == NUM_WEIGHTS and job["largest_frame_bytes"] == 3 * EMBEDDING_WEIGHTS
     assert facts["download_bytes"]["most"] == 2 * NUM_WEIGHTS / 4  # two others, at two bits
     assert job["shortest_intervals"] == [
-        {"link_mbit": 1000, "interval_s": pytest.approx(32.12 / 0.8, rel=1e-3)}
+        {"link_mbit": 1000, "interval_s": pytest.approx(NUM_WEIGHTS * 40e-9 / 0.8), "limited_by": "ranks"}
+    ]
+    many = json.loads(show(*arguments, "--ranks", 32, "--link-mbit", 500, "--json")[1])["job"]
+    assert many["shortest_intervals"] == [
+        {"link_mbit": 500, "interval_s": pytest.approx(64.24 / 0.8, rel=1e-3), "limited_by": "link"}
     ]
     eight, one = job["memory"]
     assert (
@@ -52,7 +56,7 @@ def test_a_global_model_of_eight_billion_weights(show: Any, tmp_path: Path) -> N
     shown = rows(show(*arguments)[1])
     assert (
         "16.1 GB" in shown["8 ranks, FSDP2: each device"]
-        and "402 steps" in shown["shortest interval at 1000 Mbit/s"]
+        and "4,016 steps" in shown["shortest interval at 1000 Mbit/s"]
     )
     assert "1 rank: host" in shown and "teachers' forward passes" not in shown
 
@@ -98,6 +102,33 @@ def test_ranks_that_codistil_share_the_fragments_of_large_teachers(show: Any) ->
         memory = job["memory"][0][way]
         assert memory["host_all_ranks_bytes"] == (6 + 2 * 2) * 4e9
         assert memory["host_fullest_rank_bytes"] < 0.27 * memory["host_all_ranks_bytes"]
+
+
+def test_averaging_takes_larger_frames_and_the_slowest_stage_sets_the_interval(show: Any) -> None:
+    def planned(*flags: Any) -> dict[str, Any]:
+        return json.loads(show("pair", "--parameters", 7e9, "--json", *flags)[1])
+
+    plain, averaged = planned("--ranks", 8), planned("--ranks", 8, "--average")
+    assert averaged["checkpoint_bytes"] == pytest.approx(7e9 / 8 * (13.8 + 39 * 3.4) / 40)
+    (without,), (memory,) = plain["job"]["memory"], averaged["job"]["memory"]
+    assert memory["ddp"]["device_teachers_bytes"] == 2 * without["ddp"]["device_teachers_bytes"]
+    for way, num_snapshots in (("ddp", 1), ("fsdp2", 2)):  # under DDP, the other is the published one
+        more_bytes = memory[way]["host_all_ranks_bytes"] - without[way]["host_all_ranks_bytes"]
+        assert more_bytes == num_snapshots * 4 * 7e9
+    for flags, limit in (
+        (("--average", "--ranks", 8, "--link-mbit", 100), "link"),
+        (("--average", "--ranks", 1, "--link-mbit", 1000), "ranks"),
+        (("--average", "--ranks", 64, "--link-mbit", 10_000), "node"),
+        (("--ranks", 64, "--link-mbit", 10_000), "frames"),
+    ):
+        job = planned(*flags)["job"]
+        assert [each["limited_by"] for each in job["shortest_intervals"]] == [limit]
+    assert job["shortest_intervals"][0]["interval_s"] == pytest.approx((job["num_fragments"] + 1) / 8 / 0.8)
+    shown = rows(show("pair", "--parameters", 7e9, "--average")[1])
+    assert (
+        "processor" in shown["shortest interval at 1000 Mbit/s"]
+        and "8 a second" in shown["frames of an exchange"]
+    )
 
 
 def test_adapters_and_the_links_of_a_file(show: Any) -> None:

@@ -46,6 +46,12 @@ def teacher_bytes(
     return (_PUBLISHING_BYTES if publishes else 0) + _REFERENCE_BYTES * num_others * num_copies
 
 
+def averaging_bytes(*, num_snapshots: int, is_published: bool, itemsize: float = 4) -> float:
+    """What averaging adds for each trained parameter, at the one rank that keeps it. If its newest snapshot `is_published`,
+    `teacher_bytes` has counted that."""
+    return (num_snapshots - is_published) * itemsize
+
+
 def require_memory(num_bytes: float, num_parameters: int) -> None:
     """Refuse a run that cannot fit, even if nothing else runs here.
 

@@ -10,10 +10,13 @@ NUM_EXCHANGES = 40
 """The number of exchanges for which the density of `adaptive` holds: they share the first keyframe."""
 FINE_TUNED_DELTA_BITS = 4.0
 """Bits per trained weight of a delta frame in fine-tuning, which has to keep changes that are small beside the weights."""
+AVERAGED_DELTA_BITS = 3.4
+"""The same between sites that average all weights, early in a run (`python -m benchmarks rehearsal`)."""
 
 
-def adaptive_bits(num_exchanges: int, *, is_fine_tuned: bool) -> float:
+def adaptive_bits(num_exchanges: int, *, is_fine_tuned: bool, is_averaged: bool = False) -> float:
     """The mean size of a run's checkpoints with adaptive deltas, in bits per weight that travels."""
     first, mean = CODEC_BITS["keyframes"], CODEC_BITS["adaptive"]
-    delta = FINE_TUNED_DELTA_BITS if is_fine_tuned else (NUM_EXCHANGES * mean - first) / (NUM_EXCHANGES - 1)
+    delta = (NUM_EXCHANGES * mean - first) / (NUM_EXCHANGES - 1)
+    delta = FINE_TUNED_DELTA_BITS if is_fine_tuned else AVERAGED_DELTA_BITS if is_averaged else delta
     return (first + (num_exchanges - 1) * delta) / num_exchanges
