@@ -14,7 +14,7 @@ FAR_OFF = 1.5
 
 
 class RunLength(Check):
-    """Warns once of the length, and once of the links. A run that `has_budget` is planned in tokens."""
+    """Warns once of the length, and once of too few exchanges. A run that `has_budget` is planned in tokens."""
 
     def __init__(self, context: Context, clock: RunClock, *, has_budget: bool) -> None:
         self._config, self._clock = context.config, clock
@@ -43,15 +43,17 @@ class RunLength(Check):
         clock = self._clock
         length, exchanges = clock.length(step), counted(clock.num_exchanges, "exchange")
         num_put_off = clock.num_put_off + clock.is_put_off
-        is_links_fault = clock.num_exchanges < min(2 * num_put_off, self._config.fewest_exchanges)
+        were_put_off = clock.num_exchanges < min(2 * num_put_off, self._config.fewest_exchanges)
+        slow = "the processor, which encodes and decodes the frames," if clock.is_host_slower else "the links"
         if self._goes_by_progress and 0 < FAR_OFF * step < length and not clock.is_assumed(step):
-            why = "; the links had no time for more exchanges" * is_links_fault
+            why = f"; {slow} had no time for more exchanges" * were_put_off
             self._warn(
                 f"training stopped early, after {step} of {length:.0f} planned steps and {exchanges}{why}. {self._advice}"
             )
-        elif is_links_fault and not self._config.wait_s:
+        elif were_put_off and not self._config.wait_s:
+            cores = "Leave each rank some spare cores. " * clock.is_host_slower
             self._warn(
-                f"the links only had time for {exchanges}. With --wait, training takes longer, and sites learn more from "
-                "each other",
+                f"{slow} only had time for {exchanges}. {cores}With --wait, training takes longer, and sites learn more "
+                "from each other",
                 topic="links",
             )

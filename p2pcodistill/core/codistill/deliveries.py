@@ -54,7 +54,8 @@ class Deliveries:
         self.used_grace_s = 0.0
         self._is_overdue = False
         # Only rank 0 uses the following.
-        self._began_s = self._exchanged_s = self._now_s()
+        self._began_s = self._exchanged_s = self._watched_s = self._now_s()
+        self._was_pending = False
         self._announced: dict[str, list[tuple[Version, float]]] = defaultdict(list)  # with their progress
         self._busy_s = self._last_busy_s = 0.0  # the time of transfers, in this exchange and the one before
         self._seen_busy_s: float | None = None
@@ -142,7 +143,7 @@ class Deliveries:
         self._paced.tell_pace(WITHDRAWN if is_withdrawn else b"")
 
     def _watch(self, step: int) -> list[str]:
-        """On rank 0: who is pending. This also measures how long transfers take."""
+        """On rank 0: who is pending. This also measures how long transfers take, and what holds them up."""
         if self._exchange is None or self._ranks.rank:
             return []
         links, inbox, now_s = self._exchange.links(), self._inbox(), self._now_s()
@@ -165,6 +166,12 @@ class Deliveries:
         if travelling and self._seen_busy_s is not None:
             self._busy_s += now_s - self._seen_busy_s
         self._seen_busy_s = now_s if travelling else None
+        passed_s, self._watched_s = now_s - self._watched_s, now_s
+        if self._was_pending and (links.is_encoding or (decoding and not self._rounds.may_swap)):
+            self._clock.host_s += passed_s
+        elif self._was_pending and travelling:
+            self._clock.link_s += passed_s
+        self._was_pending = bool(travelling or decoding)
         return sorted(travelling | decoding)
 
     def _missing_of(self, name: str, step: int) -> Version | None:

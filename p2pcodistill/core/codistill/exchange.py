@@ -65,6 +65,8 @@ class Links:
     fetching: Sequence[str] = ()
     """The teachers of which this site is fetching one."""
     num_students: int = 0
+    is_encoding: bool = False
+    """Whether the students lack that checkpoint because its frames are still being made."""
 
 
 class Exchange(Protocol):

@@ -172,7 +172,8 @@ class Waiting:
         if self._awaited:
             self._began_s = now_s if self._began_s is None else self._began_s
             if (self._awaited, phase) != (before, self._phase):
-                self._report(TeachersAwaited(step, [*self._awaited], phase, self._wait_s))
+                told = "host" if phase == "link" and self._clock.is_host_slower else phase
+                self._report(TeachersAwaited(step, [*self._awaited], told, self._wait_s))
         self._phase, self._uses_grace = phase, reasons == {"grace"}
         if self._awaited and all(map(self._is_under_way, self._awaited)):
             self._clock.postpone_sign_of_life(passed_s)  # it would only add to a link that is too slow
@@ -207,9 +208,12 @@ class Waiting:
         num_exchanges = min(self._fewest, round(1 / clock.usual_interval(step)))
         if (cost_s := left * (num_exchanges * transfer_s - run_s)) < MIN_TOLD_COST_S:
             return
+        slow, included = f"the link to {' and '.join(map(named, sorted(self._slow_links)))}", "encoding"
+        if clock.is_host_slower:
+            slow, included = "the processor, which encodes and decodes the frames,", "the link"
         self._warn(
-            f"the link to {' and '.join(map(named, sorted(self._slow_links)))} is too slow for {num_exchanges} "
-            f"exchanges of {_in_words(transfer_s)} each, encoding included. Waiting for them will add about "
+            f"{slow} is too slow for {num_exchanges} "
+            f"exchanges of {_in_words(transfer_s)} each, {included} included. Waiting for them will add about "
             f"{_in_words(cost_s)} to the remaining {_in_words(left * run_s)} of training. To wait less and learn "
             f"less, set codistillation.min_exchanges below {num_exchanges} at all sites, but not to 0",
             topic="cost of waiting",

@@ -176,7 +176,7 @@ class RankExchange:
         if known is None:
             return Links()
         lacking = known.students if is_encoding else known.lacking
-        return Links(known.paces, lacking, known.fetching, len(known.students))
+        return Links(known.paces, lacking, known.fetching, len(known.students), is_encoding)
 
     def prepare(self, offer: Offer) -> Future[Reference]:
         """Read and decode a teacher's frames on the decoding thread; see `FrameReceiver.prepare` for what the caller must

@@ -4,7 +4,7 @@ A site that waits for its neighbours also exchanges by this clock, and tells its
 taken to make as many steps as this site. Unless they say otherwise, all figures are the same on every rank.
 
 There are three intervals. The *usual* one follows from the length of the run. The *planned* one is shorter at the start,
-since a run may stop long before its length. The *real* one is longer while a weak link puts exchanges off.
+since a run may stop long before its length. The *real* one is longer while a weak link or host puts exchanges off.
 """
 
 from __future__ import annotations
@@ -54,6 +54,8 @@ class RunClock:
         """The progress that the last exchange stands for. Signs of life leave it as it is."""
         self.num_exchanges = self.num_put_off = 0
         """Those of this launch."""
+        self.host_s = self.link_s = 0.0
+        """On rank 0: how long these were incomplete while the site encoded or decoded, and while only its links worked."""
         self.burn_in_end: int | None = None
         """See `note_round`."""
         self.has_stalled = False
@@ -153,6 +155,11 @@ class RunClock:
             return False
         patience = max(0.0 if is_overdue else 1 / 3, self.published)
         return self.is_at_floor(step) or self.progress(step) < self.published + patience
+
+    @property
+    def is_host_slower(self) -> bool:
+        """On rank 0: whether exchanges have taken their time on the site's processor, rather than on its links."""
+        return self.host_s > self.link_s
 
     def is_at_floor(self, step: int) -> bool:
         """Whether a site that waits would get too few exchanges if it trained on without the next."""

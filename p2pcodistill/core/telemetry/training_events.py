@@ -354,7 +354,8 @@ class FinalMeanTried(Event):
 class TeachersAwaited(Event):
     """After `step` updates, the student waits for these `teachers`, each for at most `wait_s` without progress. The `phase`
     is `start` (for a first checkpoint), `keyframe` (that has long been on its way), `pace` (the student is ahead), `link`
-    (for a transfer to or from them, without which the run would get too few exchanges) or `end` (for the last weights)."""
+    (for a transfer to or from them, without which the run would get too few exchanges), `host` (the same, if encoding and
+    decoding take longer than the link) or `end` (for the last weights)."""
 
     name: ClassVar[str] = "teachers-awaited"
     step: int

@@ -53,6 +53,7 @@ _WAITS = {
     "revert": "to take back steps that were made apart",
     "pace": "to catch up",
     "link": "to complete an exchange over a slow link",
+    "host": "to complete an exchange, which keeps the processor busy",
     "end": "to finish",
     "sum": "to add to a sum",
 }

@@ -416,7 +416,7 @@ def _synthetic_lines(groups: Groups) -> list[Text]:
 
 def _keeps_pace(progress: SiteState) -> bool:
     """Such a wait recurs at every exchange, and is no cause for a warning."""
-    return progress.wait is not None and progress.wait.phase in ("pace", "link")
+    return progress.wait is not None and progress.wait.phase in ("pace", "link", "host")
 
 
 def _averaging_lines(groups: Groups) -> list[Text]:

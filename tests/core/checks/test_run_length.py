@@ -18,6 +18,7 @@ def test_a_site_without_a_length_also_hears_of_its_links() -> None:
         num_exchanges=1,
         num_put_off=5,
         is_put_off=False,
+        is_host_slower=False,
     )
     check = RunLength(context, clock, has_budget=False)
     for step in (1, 2):

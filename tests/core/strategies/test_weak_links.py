@@ -125,6 +125,29 @@ def test_a_site_that_does_not_wait_is_told_if_its_link_has_left_few_exchanges() 
     assert "links" in warned.why and "--wait" in warned.why
 
 
+@pytest.mark.parametrize("keys", [{"wait_s": 0.0, "exchange_interval_steps": 2}, {"wait_s": 600.0}])
+def test_a_slow_encoder_is_not_blamed_on_the_link(
+    keys: dict[str, float], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    published_s: dict[FrameSender, float] = {}
+    publish = FrameSender.publish
+
+    def note(sender: FrameSender, snapshot: Snapshot) -> int | None:
+        published_s[sender] = sender._machine.clock()
+        return publish(sender, snapshot)
+
+    def is_busy(sender: FrameSender) -> bool:
+        return sender._machine.clock() < published_s.get(sender, -math.inf) + 8
+
+    monkeypatch.setattr(FrameSender, "publish", note)
+    monkeypatch.setattr(FrameSender, "is_busy", property(is_busy))
+    run = Run(PAIR, STEP_S, **keys)
+    [warned] = run.told("a", WorkerWarned)
+    assert warned.why.startswith("the processor")
+    phases = {each.phase for each in run.told("a", TeachersAwaited)}
+    assert "link" not in phases and ("host" in phases) == (keys["wait_s"] > 0)
+
+
 @pytest.mark.parametrize("wait_s", [0.0, 20.0])
 def test_a_student_that_confirms_nothing_cannot_end_the_exchange(
     wait_s: float, monkeypatch: pytest.MonkeyPatch
