@@ -37,7 +37,8 @@ class CodistillationConfig(StrictModel):
     start from its weights and step."""
     shares_initial_weights: bool | None = None
     """Whether neighbours may fetch this site's initial weights, so that those who have the same only get the change.
-    none: only if the site publishes its first update anyway, as with `--average --wait`."""
+    none: only if the site publishes its first update anyway, as with `--average --wait` if the file does not set
+    `exchange_interval_steps`."""
     burn_in_steps: NonNegativeInt = USUAL_BURN_IN_STEPS
     """Steps before distillation starts, as in the paper: early teachers know little, and models should stay diverse. The
     default ends once the validation loss rises, and checkpoints travel from a tenth of a run whose length is known. A
@@ -45,7 +46,9 @@ class CodistillationConfig(StrictModel):
     ramp_steps: NonNegativeInt = 0
     """Steps after burn-in over which the distillation weight grows from 0; 0: full weight at once, as in the paper."""
     exchange_interval_steps: PositiveInt = 50
-    """Steps between published checkpoints. The first one is published at the end of burn-in, if there is any."""
+    """Steps between published checkpoints. The first one is published at the end of burn-in, if there is any. Setting
+    this key also switches the common start off, so that the first checkpoint travels whole, unless
+    `shares_initial_weights = true`."""
     wait_s: NonNegativeFloat = 0.0
     """Keep pace with the neighbours: wait for them at the start, when this site is ahead in progress, and for
     their last weights. One that makes no progress for this long is given up. Neighbours learn the site's number of steps.
