@@ -9,10 +9,12 @@ from __future__ import annotations
 import itertools
 import os
 import shutil
+import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from p2pcodistill.assembly.mirror.earlier_runs import earlier_runs
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MAX_COPIED_BYTES
 from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles, Way
@@ -36,7 +38,7 @@ def own_folder(
 
     Neighbours of `started_in` belong to the project if they hold a path that the script has `named`. With `start`, the
     project is as an earlier run found it. A run that enters its mirror again finds what it has written. The
-    `shared` folders are links."""
+    `shared` folders are links, and so are the `earlier_runs`, which are all that is seen of `run_root`."""
     mirror = _Mirror(site_folder)
     own = mirrored(site_folder, started_in)
     own.mkdir(parents=True, exist_ok=True)
@@ -48,6 +50,9 @@ def own_folder(
             is_shared = way == "folder" and any(map(path.resolve().is_relative_to, shared))
             mirror.add(path, source, "link" if is_shared else way)
         for folder in shared:  # `start` hides those that the run has made
+            mirror.add(folder, folder, "link")
+        begun_s = start.launches[0][0] if start and start.launches else time.time()
+        for folder in earlier_runs(run_root, site_folder, begun_s):
             mirror.add(folder, folder, "link")
         yield own
     finally:
@@ -64,8 +69,22 @@ def project_paths(started_in: Path, run_root: Path, named: Collection[Path]) -> 
             is_of_project = folder == started_in or (folder == started_in.parent and is_named)
             if is_of_project and not run_root.is_relative_to(entry):
                 yield from _paths_of(entry)
+            elif folder == started_in and entry != run_root:
+                beside = [*itertools.islice(_beside(run_root, entry), _MAX_MIRRORED_FILES + 1)]
+                yield from (
+                    (path, "outside") for path in (beside if len(beside) <= _MAX_MIRRORED_FILES else [entry])
+                )
             else:
                 yield entry, "outside"
+
+
+def _beside(run_root: Path, folder: Path) -> Iterator[Path]:
+    """All that `folder` holds but `run_root`, which lies deeper in it."""
+    for entry in entries(folder):
+        if not run_root.is_relative_to(entry):
+            yield entry
+        elif entry != run_root:
+            yield from _beside(run_root, entry)
 
 
 def _paths_of(entry: Path) -> list[tuple[Path, Way]]:

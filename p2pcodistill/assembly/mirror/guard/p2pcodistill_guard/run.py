@@ -46,6 +46,15 @@ class Run:
         """Whether `path` was made since the run, or its simulation, began. Raises OSError."""
         return birth_s(path) > self._since_s
 
+    def is_in_earlier_run(self, path: Path) -> bool:
+        """Whether `path` leads into the folder of another run, which was there before this one began."""
+        return any(
+            os.path.isfile(events := folder / "events.jsonl")  # noqa: PTH113
+            and all((folder / name).is_file() for name in ("config.json", "lock"))
+            and not (self.folder.is_relative_to(folder) or self.is_new(events))
+            for folder in real(path).parents
+        )
+
     def is_shared(self, path: Path) -> bool:
         """Whether `path` leads into `group.shared_folders`."""
         return any(map(real(path).is_relative_to, self._shared))

@@ -1,4 +1,4 @@
-"""Outside its own folder, a run changes only what it has made itself, and logs and caches.
+"""Outside its own folder, a run changes only what it has made itself, and logs and caches. It only reads earlier runs.
 
 Before the script writes to a link in its mirror, that link becomes a file of its own. If it would reach another's file
 in any other way, it gets a `GuardPermissionError`.
@@ -51,6 +51,8 @@ def before_write(run: Run, path: Path, change: Change) -> None:
 def before_making(run: Run, path: Path) -> None:
     """The script is about to make a file or folder, unless that exists."""
     if not (os.path.lexists(path) or run.holds(path)):
+        if run.is_in_earlier_run(path):
+            raise GuardPermissionError(refusal(real(path)))
         is_cache = callers.is_caching() or (not callers.is_script() and is_in_cache(real(path), run.project))
         run.journal.note(real(path), LIBRARY if is_cache else run.name)
 
@@ -114,6 +116,8 @@ def _is_allowed(run: Run, path: Path, change: Change) -> bool:
     file, writer = real(path), run.writer_of(path)
     if writer == run.name or run.holds(file) or file.parts[1] in ("proc", "sys"):
         return True
+    if run.is_in_earlier_run(file):
+        return False
     if run.is_new(file) and (run.is_shared(file) or (writer is None and _may_be_own(run, path, change))):
         return True
     content = content_of(file)
