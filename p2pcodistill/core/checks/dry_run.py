@@ -70,11 +70,8 @@ def _dry_run(context: Context, logits: Tensor, inputs: Any, targets: Any) -> Non
     student, bank, gate, config = context.model, context.teachers, context.gate, context.config
     # Between its two passes, a sharded student has other parameters than its own, and its state must not be read.
     is_sharded = bank.student.is_sharded
-    if not is_sharded and not bank.fits_student():
-        raise ConfigError(
-            "the model has changed since p2pcodistill.join: call join after moving, casting, resizing or adapting the "
-            "model, and register buffers that change their shape with persistent=False"
-        )
+    if not is_sharded:
+        bank.check_student()
     _allow_more_graphs()
     if not gate.outputs.are_numbers(config.loss):
         _require_logits(gate.outputs, logits)

@@ -22,6 +22,7 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import START, Schema, own_names
 from p2pcodistill.core.distributed.shards import full_tensor, to_local
+from p2pcodistill.core.teachers.changed_tensors import describe_change
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.gate import MEAN, Verdict
 from p2pcodistill.core.teachers.local import LentTensors
@@ -29,7 +30,7 @@ from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.precision import PackedTensor, Precision, copy_packed
 from p2pcodistill.core.teachers.subclasses import plain
 from p2pcodistill.core.telemetry.training_events import TeacherGated, TeacherReadmitted
-from p2pcodistill.errors import MalformedError
+from p2pcodistill.errors import ConfigError, MalformedError
 
 State: TypeAlias = Any
 """What a model carries from one batch to the next: tensors in (named) tuples, lists and dicts, or None."""
@@ -187,10 +188,15 @@ class TeacherBank:
         }
         return sum(plain.values()) + sum(tensor.num_bytes for tensor in packed.values())
 
-    def fits_student(self) -> bool:
-        """Whether the student still has the tensors and the device that it had when the bank was created."""
-        is_same = self._kind is not None and self.student.schema() == self._kind.schema
-        return is_same and device_of(self.student.module) == self.device
+    def check_student(self) -> None:
+        """Raise ConfigError unless the student has the tensors and the device that it had when the bank was created."""
+        state, device = self.student.read(), device_of(self.student.module)
+        if self._kind is not None and state.schema != self._kind.schema:
+            raise ConfigError(describe_change(self._kind.schema, state))
+        if device != self.device:
+            raise ConfigError(
+                f"the model has changed from {self.device} to {device} since p2pcodistill.join: call join after moving it"
+            )
 
     def is_like_student(self, name: str) -> bool:
         """Whether the student could have the weights of the teacher `name`."""

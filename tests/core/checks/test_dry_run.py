@@ -282,3 +282,12 @@ def test_logits_near_one_half_are_no_sigmoid_of_a_teachers_near_zero() -> None:
     theirs = torch.tensor([0.001, -0.002, 0.0, 0.001])
     assert _is_sigmoid_of(theirs.sigmoid(), theirs)
     assert not _is_sigmoid_of(torch.tensor([0.45, 0.52, 0.56, 0.49]), theirs)
+
+
+def test_an_observer_that_gets_its_shape_from_the_first_batch_needs_one_before_join() -> None:
+    model = linear(0)
+    model.register_buffer("min_val", torch.zeros(0))
+    codistiller = Codistiller(model, CodistillationConfig(), exchange=Teachers(), teachers=[{"a": 1.0}])
+    model.get_buffer("min_val").resize_(4).zero_()
+    with pytest.raises(ConfigError, match=r"'min_val'.*one batch before join"):
+        codistiller.loss(model(INPUTS), INPUTS)
