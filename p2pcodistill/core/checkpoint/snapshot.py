@@ -280,20 +280,29 @@ def take_snapshot(model: nn.Module, step: int, *, on_device: bool = False) -> Sn
     return snapshot
 
 
-def copy_state(state: Snapshot, *, on_device: bool = False) -> Snapshot:
+def copy_state(
+    state: Snapshot, *, on_device: bool = False, made: Mapping[str, Tensor] | None = None
+) -> Snapshot:
     """A snapshot with copies of the tensors of `state`, which are a model's own. From a GPU, they may still be in progress:
-    `wait` before reading them. Sharded tensors are gathered, in which all ranks have to take part."""
+    `wait` before reading them. Sharded tensors are gathered, in which all ranks have to take part.
+
+    Some whole tensors may have contiguous copies on the host, just `made` on the current stream. These are used as they are,
+    unless the snapshot is to lie elsewhere.
+    """
     # To the host, only copies into pinned memory go on in the background. Updates that are queued later wait for them.
     tensors: dict[str, Tensor] = {}
     gpus: set[torch.device] = set()
     for name, own in state.tensors.items():
         tensor = full_tensor(own)  # one at a time: all of them may not fit on one device
-        tensors[name] = tensor.to(
-            tensor.device if on_device else "cpu",
-            copy=True,
-            memory_format=torch.contiguous_format,
-            non_blocking=tensor.is_cuda and not on_device,
-        )
+        if made is not None and name in made and (tensor.is_cpu or not on_device):
+            tensors[name] = made[name]
+        else:
+            tensors[name] = tensor.to(
+                tensor.device if on_device else "cpu",
+                copy=True,
+                memory_format=torch.contiguous_format,
+                non_blocking=tensor.is_cuda and not on_device,
+            )
         if tensor.is_cuda:
             gpus.add(tensor.device)
     copied = [

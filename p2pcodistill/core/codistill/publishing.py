@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from types import MappingProxyType
 from typing import Any
 
 import torch
@@ -35,6 +36,7 @@ from p2pcodistill.core.telemetry.training_events import SnapshotSkipped
 from p2pcodistill.errors import MachineError, SchemaMismatchError
 
 _NO_STEP = -1
+_NO_COPIES: Mapping[str, Tensor] = MappingProxyType({})
 
 
 class Publisher:
@@ -78,19 +80,33 @@ class Publisher:
         if self._average is not None and averaging_is_due(self._config, num_steps, burn_in_steps):
             self._average.update()
 
-    def publish(self, num_steps: int, *, is_last: bool = False, is_declined: bool = False) -> None:
+    def publish(
+        self,
+        num_steps: int,
+        *,
+        is_last: bool = False,
+        is_declined: bool = False,
+        copies: Mapping[str, Tensor] = _NO_COPIES,
+    ) -> None:
         """At an exchange, on every rank that has a publisher: publish the model after `num_steps` updates, or its average,
-        unless this or a later step has been published, or a strategy has declined."""
+        unless this or a later step has been published, or a strategy has declined.
+
+        Of some tensors of the model, a strategy may have just made `copies` on the host. These are not copied again."""
         if not is_declined:
-            self.publish_at_end(num_steps, is_last=is_last)
+            self._publish_whole(num_steps, copies, is_last=is_last)
 
     def publish_at_end(self, num_steps: int, *, is_last: bool) -> None:
         """The same at the end of training. Unless the model is sharded, rank 0 may be the only one to call it."""
+        self._publish_whole(num_steps, _NO_COPIES, is_last=is_last)
+
+    def _publish_whole(self, num_steps: int, copies: Mapping[str, Tensor], *, is_last: bool) -> None:
         if not self._is_due(num_steps):
             return
         with self._source() as part:
             if self._is_rank_zero:
-                snapshot = part.take_snapshot(num_steps, on_device=self.on_device)
+                snapshot = copy_state(
+                    part.read(num_steps), on_device=self.on_device, made=self._usable(copies, part)
+                )
                 self._exchange.publish(self._placed(self._marked(snapshot, is_last=is_last)))
             else:
                 part.help_with_snapshot()
@@ -126,6 +142,10 @@ class Publisher:
         with in_training_mode(self._model.module):
             self._published = self._sampler.take()
             yield self._model
+
+    def _usable(self, copies: Mapping[str, Tensor], source: ModelPart) -> Mapping[str, Tensor]:
+        """`copies` of the model are neither those of its average, nor whole if it is sharded."""
+        return copies if source is self._model and not source.is_sharded else _NO_COPIES
 
     def _marked(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
         """Sites that wait begin with an exchange after one update, and stand still for its keyframes."""
@@ -194,21 +214,30 @@ class FragmentPublisher(Publisher):
         self._own = rpc.pair(OwnFragments(layout, rpc.rank, state.buffers, device, self._marked))
         self._encoder = TeacherEncoder(layout, rpc, self._own)
 
-    def publish(self, num_steps: int, *, is_last: bool = False, is_declined: bool = False) -> None:
+    def publish(
+        self,
+        num_steps: int,
+        *,
+        is_last: bool = False,
+        is_declined: bool = False,
+        copies: Mapping[str, Tensor] = _NO_COPIES,
+    ) -> None:
         """See `Publisher`. Rank 0 decides for all."""
         if self._config.published_average_decay == 0:
-            self._publish_together(num_steps, is_last=is_last, is_declined=is_declined)
+            self._publish_together(num_steps, copies, is_last=is_last, is_declined=is_declined)
         elif not is_declined:
             self._publish_alone(num_steps, is_last=is_last)
 
     def publish_at_end(self, num_steps: int, *, is_last: bool) -> None:
         """See `Publisher`."""
         if self._model.is_sharded:
-            self._publish_together(num_steps, is_last=is_last, is_declined=False)
+            self._publish_together(num_steps, _NO_COPIES, is_last=is_last, is_declined=False)
         else:
             self._publish_alone(num_steps, is_last=is_last)
 
-    def _publish_together(self, num_steps: int, *, is_last: bool, is_declined: bool) -> None:
+    def _publish_together(
+        self, num_steps: int, copies: Mapping[str, Tensor], *, is_last: bool, is_declined: bool
+    ) -> None:
         is_due = not is_declined and self._is_due(num_steps)
         is_due, skipped_step = self._ranks.broadcast_object([is_due, self._skipped_step])
         self._own.drop(skipped_step)
@@ -216,17 +245,18 @@ class FragmentPublisher(Publisher):
             return
         with self._source() as part:
             state = part.read(num_steps)
-            self._own.keep(self._copy_own(state))
+            self._own.keep(self._copy_own(state, self._usable(copies, part)))
         self._ranks.barrier()  # all owners have their part before rank 0 asks for a frame
         self._hand_over(state, is_last=is_last)
 
-    def _copy_own(self, state: Snapshot) -> Snapshot:
+    def _copy_own(self, state: Snapshot, made: Mapping[str, Tensor] = _NO_COPIES) -> Snapshot:
         copies = []
         for name, owner in self._layout.owners.items():
             tensor = state.tensors[name]
             gathered = self._transfers.gather(name, tensor, owner) if self._rpc.world_size > 1 else tensor
             if owner == self._rpc.rank and gathered is not None:
-                copies.append(copy_state(replace(state, tensors={name: gathered}), on_device=self.on_device))
+                one = replace(state, tensors={name: gathered})
+                copies.append(copy_state(one, on_device=self.on_device, made=made))
         tensors = {name: tensor for each in copies for name, tensor in each.tensors.items()}
         return replace(
             state, tensors=tensors, copied=tuple(event for each in copies for event in each.copied)

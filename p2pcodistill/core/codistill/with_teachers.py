@@ -220,6 +220,13 @@ class WithTeachers(Collaboration):
         """See `Link`."""
         return self._optimizers()
 
+    def follows_moves(self) -> bool:
+        """See `Link`."""
+        has_copies = self._config.published_average_decay > 0 or self._optimizers().copies_of(
+            self._bank.student
+        )
+        return self._ranks.min_max(bool(has_copies))[1] > 0
+
     @torch.no_grad()
     def note_move(self, amounts: Mapping[str, Tensor]) -> None:
         """See `Link`."""
@@ -259,10 +266,11 @@ class WithTeachers(Collaboration):
         self._deliveries.tell(step, is_last=is_last)
         if may_publish := self._may_publish(step):
             self._bank.student.check_frozen()
+        copies = {name: copy for each in self._strategies for name, copy in each.keep_copies(step).items()}
         if self._publisher is not None:
             self._offer_start(step, is_declined=not may_publish)
             self._publisher.position = self._run_clock.position(step, is_last=is_last)
-            self._publisher.publish(step, is_last=is_last, is_declined=not may_publish)
+            self._publisher.publish(step, is_last=is_last, is_declined=not may_publish, copies=copies)
             self._note_withdrawals(self._publisher, step, is_last=is_last)
 
     def _note_withdrawals(self, publisher: Publisher, step: int, *, is_last: bool) -> None:

@@ -116,6 +116,13 @@ class Link(Protocol):
             Those that `join` was given, or else those that have made steps since.
         """
 
+    def follows_moves(self) -> bool:
+        """On every rank: whether `note_move` has anything to do.
+
+        Returns:
+            Whether any rank has such copies of the student's tensors.
+        """
+
     def note_move(self, amounts: Mapping[str, Tensor]) -> None:
         """Say that a strategy has changed the student's tensors, so that copies of them follow at once: a published moving
         average, and that of a schedule-free optimizer.
@@ -253,6 +260,18 @@ class Strategy:
             False to skip this exchange.
         """
         return True
+
+    def keep_copies(self, step: int) -> Mapping[str, Tensor]:
+        """Called after `before_publish` of all strategies, when the student is as it will be published.
+
+        Args:
+            step: The number of completed updates.
+
+        Returns:
+            Contiguous copies on the host that it has just made of the student's tensors, by name. They are published in
+            place of further copies, so they must never change.
+        """
+        return {}
 
     def before_last_publish(self, step: int) -> None:
         """Called before the student is published at the end of training, perhaps on rank 0 alone.

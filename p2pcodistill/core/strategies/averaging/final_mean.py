@@ -5,13 +5,13 @@ of each teacher are candidates, too, also if they have another start: a run may 
 So are the site's own from before a mean of the very last steps, which left no time to recover.
 Each candidate, the site's own weights included, is also tried with statistics of batch norm that are measured anew.
 
-Weights are changed in place, tensor by tensor, and what may have to be restored waits on the host.
+Weights are changed in place, tensor by tensor, and what may have to be restored waits on the host of its owning rank.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 
 import torch
@@ -20,6 +20,7 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.initial_weights import tells_last
 from p2pcodistill.core.strategies.averaging.batch_norm import share_statistics
 from p2pcodistill.core.strategies.averaging.moves import Move, Origin, floats_of, running_statistics
+from p2pcodistill.core.strategies.averaging.owners import Owners
 from p2pcodistill.core.strategies.averaging.trials import MeanTrials
 from p2pcodistill.core.strategies.base import Context, Evaluate
 from p2pcodistill.core.strategies.divergence import has_diverged
@@ -123,6 +124,7 @@ class FinalMean:
     def _choose(self, names: list[str], evaluate: Evaluate) -> bool:
         """Leave the best candidate in the student. Returns whether the student has changed."""
         step, recent = self._num_steps, self._trials.recent
+        self._take_those_of_rank_zero()
         first = own = self._copy_to_host()
         first_loss = self._loss(evaluate)
         own_loss, own_fresh = self._try_fresh(evaluate, first_loss)
@@ -144,15 +146,15 @@ class FinalMean:
             self._put(teachers, own if has_own else None)
             losses[index, False], statistics[index, False] = self._try_fresh(evaluate, self._loss(evaluate))
             if self._statistics:
-                self._set({name: own[name] for name in self._statistics})
+                self._set(own, self._statistics)
                 losses[index, True] = self._loss(evaluate)
         best = min((key for key in losses if losses[key] < own_loss), key=losses.__getitem__, default=None)
         if best is None:
-            self._set(own)
+            self._set(own, self._names)
         else:
             teachers, has_own = candidates[best[0]]
             self._put(teachers, own if has_own else None)
-            self._set({name: own[name] for name in self._statistics if best[1]})
+            self._set(own, self._statistics if best[1] else ())
             if not has_own:
                 version = self._bank.versions[teachers[0]]
                 self._report(WeightsAdopted(step, teachers[0], *version, losses[best], own_loss))
@@ -171,9 +173,8 @@ class FinalMean:
             return False
         with torch.no_grad(), in_training_mode(self._student.module):
             state = floats_of(self._student)
-            self._link.note_move(
-                Move({name: state[name] for name in first}, Origin(first), 1.0).amounts(state)
-            )
+            now = {name: state[name] for name in self._names}
+            self._trials.tell_of(Move(now, Origin(first), 1.0, owners=self._trials.owners), state)
         return True
 
     def _try_fresh(self, evaluate: Evaluate, loss: float) -> tuple[float, list[Tensor]]:
@@ -207,22 +208,31 @@ class FinalMean:
             states = [opened.enter_context(self._bank.opened(teacher)) for teacher in teachers]
             states += [] if own is None else [{**own}]
             student = floats_of(self._student)
-            for name in self._names:
+            for name in self._trials.owners.own(self._names):
                 total = torch.zeros_like(
                     student[name], dtype=torch.promote_types(student[name].dtype, torch.float32)
                 )
                 for state in states:
                     total += state[name].to(total.device)
                 student[name].copy_(total.div_(len(states)))
+            self._trials.owners.broadcast(student, self._names)
+
+    @torch.no_grad()
+    def _take_those_of_rank_zero(self) -> None:
+        """A script may have loaded its best weights there alone. They must not be mixed with those of other owners."""
+        with in_training_mode(self._student.module):
+            from_zero = Owners(dict.fromkeys(self._trials.owners.rank_of, 0), self._ranks)
+            from_zero.broadcast(floats_of(self._student), self._names)
 
     def _copy_to_host(self) -> dict[str, Tensor]:
         with in_training_mode(self._student.module):
             state = floats_of(self._student)
-            return on_host({name: state[name] for name in self._names})
+            return on_host({name: state[name] for name in self._trials.owners.own(self._names)})
 
     @torch.no_grad()
-    def _set(self, tensors: Mapping[str, Tensor]) -> None:
+    def _set(self, tensors: Mapping[str, Tensor], names: Collection[str]) -> None:
         with in_training_mode(self._student.module):
             own = floats_of(self._student)
-            for name, tensor in tensors.items():
-                own[name].copy_(tensor)
+            for name in self._trials.owners.own(names):
+                own[name].copy_(tensors[name])
+            self._trials.owners.broadcast(own, names)

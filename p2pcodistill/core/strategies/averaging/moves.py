@@ -1,13 +1,15 @@
 """The arithmetic of a move towards a teacher: share * (teacher - origin).
 
-It is computed on the student's device, one tensor at a time, from the teacher that is there already. So it needs no further
-copy of the model, and the training thread never waits for one.
+It is computed on the student's device, a few rows at a time, from the teacher that is there already. So it needs no further
+copy of the model, and the training thread never waits for one. Under DDP, only the `owners` compute.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from types import EllipsisType
+from typing import TypeAlias
 
 import torch
 from torch import Tensor
@@ -15,8 +17,13 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.strategies.averaging.owners import Owners, buckets
 from p2pcodistill.core.teachers.bank import buffers_of
 from p2pcodistill.core.teachers.part import ModelPart
+
+_HOST_NUMBERS, _DEVICE_NUMBERS = 1 << 17, 1 << 24
+"""Are computed at a time. On the host, intermediate results then stay in the cache; a device needs few, large calls."""
+_Rows: TypeAlias = slice | EllipsisType
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,84 +34,107 @@ class Origin:
     later: Mapping[str, Tensor] | None = None
     position: float = 0.0
 
-    def tensor(self, name: str, present: Tensor) -> Tensor:
-        """One of these weights, beside the `present` one. It must not be changed."""
-        earlier = _beside((self.earlier or {}).get(name, present), present)
+    def tensor(self, name: str, present: Tensor, rows: _Rows = ...) -> Tensor:
+        """These `rows` of one of these weights, beside the `present` one. They must not be changed."""
+        earlier = _beside((self.earlier or {}).get(name, present)[rows], present)
         if not self.position:
             return earlier
-        return earlier.lerp(_beside((self.later or {}).get(name, present), present), self.position)
+        return earlier.lerp(_beside((self.later or {}).get(name, present)[rows], present), self.position)
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
     """Each tensor in `theirs` moves by `share` of its difference from the `origin`. Without an origin, `theirs` holds these
-    differences. The `buffers`, such as codebooks, could leave their range in that way, so they move from where they are."""
+    differences. The `buffers`, such as codebooks, could leave their range in that way, so they move from where they are.
+
+    A rank only needs the origins and differences of the tensors that the `owners` give it. All ranks make the same calls.
+    """
 
     theirs: Mapping[str, Tensor]
     origin: Origin | None
     share: float
     buffers: Container[str] = ()
+    owners: Owners = field(default_factory=Owners)
 
-    def start(self, name: str, present: Tensor) -> Tensor:
-        """What this tensor of the teacher is compared with."""
-        return present if name in self.buffers or self.origin is None else self.origin.tensor(name, present)
+    def _start(self, name: str, present: Tensor, rows: _Rows) -> Tensor:
+        """What these rows of the teacher's tensor are compared with."""
+        if name in self.buffers or self.origin is None:
+            return present[rows]
+        return self.origin.tensor(name, present, rows)
 
-    def difference(self, name: str, present: Tensor) -> Tensor:
-        """Where a share of 1 would move this tensor, in at least float32. It must not be changed."""
-        theirs = _beside(self.theirs[name], present)
-        return (
-            theirs if self.origin is None and name not in self.buffers else theirs - self.start(name, present)
-        )
+    def _difference(self, name: str, present: Tensor, rows: _Rows = ...) -> Tensor:
+        """Where a share of 1 would move these rows, in at least float32. It must not be changed."""
+        theirs = _beside(self.theirs[name][rows], present)
+        if self.origin is None and name not in self.buffers:
+            return theirs
+        return theirs - self._start(name, present, rows)
 
     def add_to(self, state: Mapping[str, Tensor]) -> None:
         """Move the tensors of `state`."""
-        for name in self.theirs:
-            state[name].add_(self.difference(name, state[name]), alpha=self.share)
+        for name in self.owners.own(self.theirs):
+            for rows in _rows_of(state[name]):
+                state[name][rows].add_(self._difference(name, state[name], rows), alpha=self.share)
+        self.owners.broadcast(state, self.theirs)
 
-    def amounts(self, state: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
-        """What `add_to` would add to each tensor. It is computed when it is read, so only while `state` has not moved."""
-        return _Amounts(self, state)
+    def put_origin(self, state: Mapping[str, Tensor], present: Mapping[str, Tensor], share: float) -> None:
+        """Give `state` the origin plus this `share` of the difference, for a student with these `present` weights."""
+        for name in self.owners.own(self.theirs):
+            for rows in _rows_of(state[name]):
+                target = state[name][rows].copy_(self._start(name, present[name], rows))
+                if share:
+                    target.add_(self._difference(name, present[name], rows), alpha=share)
+        self.owners.broadcast(state, self.theirs)
+
+    def amounts(self, state: Mapping[str, Tensor]) -> Iterator[Mapping[str, Tensor]]:
+        """What `add_to` would add to each tensor, a few tensors at a time. Read them all before `state` moves."""
+        for names in buckets({name: state[name] for name in self.theirs}, _DEVICE_NUMBERS):
+            own = {name: self.share * self._difference(name, state[name]) for name in self.owners.own(names)}
+            amounts = {
+                name: own[name] if name in own else torch.empty_like(state[name], dtype=_wide(state[name]))
+                for name in names
+            }
+            self.owners.broadcast(amounts, names)
+            yield amounts
 
     def on_host(self, state: Mapping[str, Tensor]) -> Move:
-        """The same move, which outlasts the teacher's checkpoint and the student's snapshots."""
-        kept = {}
-        for name, theirs in self.theirs.items():
-            tensor = theirs if name in self.buffers else self.difference(name, state[name])
+        """The same move, which outlasts the teacher's checkpoint and the student's snapshots. Tensors that other ranks own
+        are on the meta device."""
+        kept = {name: torch.empty_like(theirs, device="meta") for name, theirs in self.theirs.items()}
+        for name in self.owners.own(self.theirs):
+            tensor = self.theirs[name] if name in self.buffers else self._difference(name, state[name])
             kept[name] = tensor.to("cpu", copy=name in self.buffers, non_blocking=tensor.is_cuda)
         return replace(self, theirs=kept, origin=None)
 
 
-class _Amounts(Mapping[str, Tensor]):
-    def __init__(self, move: Move, state: Mapping[str, Tensor]) -> None:
-        self._move, self._state = move, state
-
-    def __getitem__(self, name: str) -> Tensor:
-        return self._move.share * self._move.difference(name, self._state[name])
-
-    def __contains__(self, name: object) -> bool:
-        return name in self._move.theirs
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._move.theirs)
-
-    def __len__(self) -> int:
-        return len(self._move.theirs)
+def _wide(tensor: Tensor) -> torch.dtype:
+    """At least float32: a 16-bit difference would lose small changes."""
+    return torch.promote_types(tensor.dtype, torch.float32)
 
 
 def _beside(tensor: Tensor, present: Tensor) -> Tensor:
-    """On the device of `present`, in at least float32: a 16-bit difference would lose small changes."""
-    moved = tensor.to(present.device, non_blocking=present.is_cuda)
-    return moved.to(torch.promote_types(present.dtype, torch.float32))
+    """On the device of `present`, in at least float32."""
+    return tensor.to(present.device, non_blocking=present.is_cuda).to(_wide(present))
+
+
+def _rows_of(tensor: Tensor) -> Sequence[_Rows]:
+    """The pieces in which `tensor` is computed."""
+    max_numbers = _HOST_NUMBERS * torch.get_num_threads() if tensor.is_cpu else _DEVICE_NUMBERS
+    if tensor.numel() <= max_numbers:
+        return [...]
+    num_rows = max(1, max_numbers * len(tensor) // tensor.numel())
+    return [slice(start, start + num_rows) for start in range(0, len(tensor), num_rows)]
 
 
 def distance_and_size(
     own: Mapping[str, Tensor], theirs: Mapping[str, Tensor], names: Collection[str], ranks: Ranks
 ) -> tuple[float, float]:
-    """On every rank: the root mean squares of the difference between these tensors, and of the `own` ones."""
+    """On every rank: the root mean squares of the difference between these tensors, and of the `own` ones. Ranks may
+    name different tensors."""
     norms = [
-        torch.linalg.vector_norm(each, dtype=torch.promote_types(each.dtype, torch.float32)).float()
+        torch.linalg.vector_norm(each, dtype=_wide(each)).float()
         for name in names
-        for each in (theirs[name] - own[name], own[name])
+        for rows in _rows_of(own[name])
+        for each in (theirs[name][rows] - own[name][rows], own[name][rows])
     ]
     count = torch.tensor([sum(own[name].numel() for name in names)], dtype=torch.float64, device="cpu")
     sums = torch.cat([on_host_at_once(norms).double().view(-1, 2).square().sum(0), count])

@@ -14,9 +14,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-import torch
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.host_copy import HostCopy
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.core.strategies.averaging.moves import Origin
 
@@ -26,7 +26,7 @@ MAX_ANNOUNCED = 64
 
 @dataclass(slots=True)
 class _Snapshot:
-    tensors: dict[str, Tensor]
+    copy: HostCopy
     outdated_for: set[str] = field(default_factory=set)
 
 
@@ -42,8 +42,8 @@ class Origins:
             str, Version
         ] = {}  # the last version of each teacher that counted or was left out
 
-    def remember(self, step: int, state: Mapping[str, Tensor], interval_steps: float) -> None:
-        """Keep a copy of `state`, which the student publishes after `step` updates."""
+    def remember(self, step: int, state: Mapping[str, Tensor], interval_steps: float) -> Mapping[str, Tensor]:
+        """Keep a copy of `state`, which the student publishes after `step` updates. Returns that copy."""
         used_up = [at for at, each in self._snapshots.items() if each.outdated_for >= self._teachers]
         if not used_up and len(self._snapshots) > 1:
             older, newer = sorted(self._snapshots)
@@ -54,12 +54,9 @@ class Origins:
                 for at in announced.values()
             )
             used_up = [newer if is_awaited else older]
-        spare = (
-            self._snapshots.pop(used_up[0]).tensors if used_up else {}
-        )  # new memory costs more than the copy
-        self._snapshots[step] = _Snapshot(
-            {name: _copy(tensor, spare.pop(name, None)) for name, tensor in state.items()}
-        )
+        copy = HostCopy(state, self._snapshots.pop(used_up[0]).copy if used_up else None)
+        self._snapshots[step] = _Snapshot(copy)
+        return copy.tensors
 
     def forget_snapshots(self) -> None:
         """They are of other weights, or nothing more will be compared."""
@@ -102,7 +99,9 @@ class Origins:
         ]
         if not since:
             return None
-        usable = {at: each.tensors for at, each in self._snapshots.items() if name not in each.outdated_for}
+        usable = {
+            at: each.copy.tensors for at, each in self._snapshots.items() if name not in each.outdated_for
+        }
         near, time = interval_steps / 2, float(min(since))
         if abs(time - like_step) <= interval_steps and any(abs(at - like_step) <= near for at in usable):
             time = like_step
@@ -133,11 +132,3 @@ class Origins:
             name: {Version(incarnation, known): at for incarnation, known, at in announced}
             for name, announced in saved["heard"].items()
         }
-
-
-def _copy(tensor: Tensor, spare: Tensor | None) -> Tensor:
-    """The stream that fills the copy is the one that reads it later, so nobody has to wait for it."""
-    if spare is None or (spare.shape, spare.dtype) != (tensor.shape, tensor.dtype):
-        with torch.inference_mode(False):
-            return tensor.to("cpu", copy=True, non_blocking=tensor.is_cuda)
-    return spare.copy_(tensor, non_blocking=tensor.is_cuda)

@@ -15,6 +15,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from torch import Tensor
+
 from p2pcodistill.core.strategies.averaging.final_mean import FinalMean
 from p2pcodistill.core.strategies.averaging.moves import floats_of, running_statistics
 from p2pcodistill.core.strategies.averaging.trials import MeanTrials
@@ -51,10 +53,8 @@ class Averaging(Strategy):
                 self._trials.after_first_update(step)
         self._has_updated = True
 
-    def before_publish(self, step: int) -> bool:
-        if self._trials is not None:
-            self._trials.remember(step)
-        return True
+    def keep_copies(self, step: int) -> Mapping[str, Tensor]:
+        return {} if self._trials is None else self._trials.remember(step)
 
     def after_load(self, teacher: str, step: int) -> None:
         if self._trials is not None:

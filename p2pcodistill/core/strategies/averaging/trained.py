@@ -15,6 +15,7 @@ from torch import Tensor
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.strategies.averaging.moves import floats_of, on_host_at_once
+from p2pcodistill.core.strategies.averaging.owners import Owners
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.part import ModelPart
@@ -28,12 +29,18 @@ FIRST_STEPS = 10
 
 
 class TrainedTensors:
-    """Watches `part`, and will `report` what it leaves out. All ranks make the same calls, and get the same answers."""
+    """Watches `part`, and will `report` what it leaves out. All ranks make the same calls, and get the same answers.
+    Only the `owners` look at the values of a weight."""
 
     def __init__(
-        self, part: ModelPart, ranks: Ranks, report: Callable[[Event], None] = lambda _: None
+        self,
+        part: ModelPart,
+        ranks: Ranks,
+        report: Callable[[Event], None] = lambda _: None,
+        owners: Owners | None = None,
     ) -> None:
         self._part, self._ranks, self._report = part, ranks, report
+        self._owners = owners or Owners()
         self._updates = Updates(part)
         self._updates.watch()
         self._buffers = part.read().buffers - self._updates.statistics
@@ -54,12 +61,13 @@ class TrainedTensors:
             if self._with_gradient():
                 self._trained &= self._buffers  # a resumed run may train other parameters
             state = self._state()
-            self._checksums = _checksums({name: state[name] for name in state if name not in self._buffers})
+            watched = self._owners.own(name for name in state if name not in self._buffers)
+            self._checksums = _checksums({name: state[name] for name in watched})
 
     def look(self) -> None:
         """Decide anew. If no weight has changed, as at a learning rate of zero, the last result stands."""
         state = self._state()
-        self.note_training(state, self._checksums)
+        self._changed |= self._read(state, self._checksums)
         changed, self._changed = self._on_any_rank(self._changed, state), set()
         weights = self._with_gradient() or {*self._part.parameters()}  # a script may never call `backward`
         learnt = changed & (weights | self._updates.statistics)
@@ -139,18 +147,19 @@ class TrainedTensors:
 
     def note_training(self, state: Mapping[str, Tensor], names: Collection[str]) -> None:
         """Whatever has happened to these tensors of `state` so far was training. Call it before averaging changes them."""
-        before = self._checksums
-        self._read(state, names)
-        self._changed |= {name for name in before if before[name] != self._checksums[name]}
+        self._changed |= self._read(state, {*names} - self._changed)
 
     def note_move(self, state: Mapping[str, Tensor], names: Collection[str]) -> None:
         """Averaging has just changed these tensors of `state`, which is no training."""
-        self._read(state, names)
+        self._read(state, {*names} - self._changed)  # the others count as trained until the next look anyway
         self._updates.after_write()
 
-    def _read(self, state: Mapping[str, Tensor], names: Collection[str]) -> None:
-        moved = {name: state[name] for name in names if name in self._checksums and name in state}
-        self._checksums = self._checksums | _checksums(moved)
+    def _read(self, state: Mapping[str, Tensor], names: Collection[str]) -> set[str]:
+        """Renew these checksums. Returns the names of those that have changed."""
+        before = self._checksums
+        found = _checksums({name: state[name] for name in names if name in before and name in state})
+        self._checksums = before | found
+        return {name for name in found if found[name] != before[name]}
 
     def _state(self) -> dict[str, Tensor]:
         """With the local parameters: if only these change, the others are no longer trained."""

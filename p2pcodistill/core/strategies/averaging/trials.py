@@ -25,6 +25,7 @@ from p2pcodistill.core.strategies.averaging.moves import (
     running_statistics,
 )
 from p2pcodistill.core.strategies.averaging.origins import Origins
+from p2pcodistill.core.strategies.averaging.owners import Owners
 from p2pcodistill.core.strategies.averaging.rule import YOUNG_UNTIL, Action, decide
 from p2pcodistill.core.strategies.averaging.trained import TrainedTensors
 from p2pcodistill.core.strategies.averaging.validation import MoveValidation
@@ -82,8 +83,9 @@ class MeanTrials:
         self.is_auto = context.config.averaging_share == "auto"
         self._shares = shares_of(context.schedule, context.config.averaging_share)
         self._buffers, self._statistics = student.read().buffers, running_statistics(student)
+        self.owners = Owners.of(student, context.ranks)
         self.origins = Origins(self._bank.teachers)
-        self.trained = TrainedTensors(student, context.ranks, context.report)
+        self.trained = TrainedTensors(student, context.ranks, context.report, self.owners)
         self.validation = MoveValidation(context)
         self._trial: _Proposal | None = None
         self._first_loss: float | None = None  # of the weights that the student came with
@@ -105,15 +107,22 @@ class MeanTrials:
         if self.is_auto and self._clock.progress(step) <= YOUNG_UNTIL:
             self._first_loss = self.validation.own_loss()
 
-    def remember(self, step: int) -> None:
-        """Call this when the student publishes, after `step` updates."""
-        if self._unlike.keys() != self._bank.teachers.keys():
-            self.trained.look()
-            names = [name for name in self.trained.names() if name not in self._buffers]
-            with in_training_mode(self._student.module):
-                state = floats_of(self._student)
-                own = {name: state[name] for name in names}
-                self.origins.remember(step, own, self._clock.interval_steps(step))
+    def remember(self, step: int) -> Mapping[str, Tensor]:
+        """Call this when the student publishes, after `step` updates. Returns the copies that this rank has made."""
+        if self._unlike.keys() == self._bank.teachers.keys():
+            return {}
+        self.trained.look()
+        names = self.owners.own(name for name in self.trained.names() if name not in self._buffers)
+        with in_training_mode(self._student.module):
+            state = floats_of(self._student)
+            own = {name: state[name] for name in names}
+            return self.origins.remember(step, own, self._clock.interval_steps(step))
+
+    def tell_of(self, move: Move, state: Mapping[str, Tensor]) -> None:
+        """Let the copies of the student's `state` that follow it make this `move`."""
+        if self._link.follows_moves():
+            for amounts in move.amounts(state):
+                self._link.note_move(amounts)
 
     def advance(self, step: int) -> None:
         """After `step` updates and a round of agreement: end the gate's trial if there is a result, and go on."""
@@ -240,7 +249,9 @@ class MeanTrials:
                 )
             (self.suspected.add if is_suspect else self.suspected.discard)(name)
             if action is not Action.KEEP:
-                move = Move(theirs, origin, self._shares[name] if is_like else 1.0, self._buffers)
+                move = Move(
+                    theirs, origin, self._shares[name] if is_like else 1.0, self._buffers, self.owners
+                )
                 self._propose(_Proposal(name, version, told, action, move, step))
         if not (is_like or self.is_like(name)):
             interval = max(clock.usual_interval(step), clock.interval_with(name, step))
@@ -270,7 +281,7 @@ class MeanTrials:
         weights = [name for name in theirs if name not in self._buffers]
         with in_training_mode(self._student.module):
             own = floats_of(self._student)
-            distance, size = distance_and_size(own, theirs, weights, self._ranks)
+            distance, size = distance_and_size(own, theirs, self.owners.own(weights), self._ranks)
             travelled = self._link.start.distance_to(self._student.read(), weights)
             explained = MAX_DISTANCE_RATIO * max(1.0, version.step / step) * travelled + DRAFT_ROUNDING * size
             limits = [(distance, min(size, explained))]
@@ -362,7 +373,7 @@ class MeanTrials:
                 self._bank.copy_student(like=name)
                 self.recent = RecentMean(name, version, step)
             state = floats_of(self._student)
-            self._link.note_move(move.amounts(state))
+            self.tell_of(move, state)
             self.trained.note_training(state, move.theirs)
             move.add_to(state)
             self.trained.note_move(state, move.theirs)

@@ -67,7 +67,8 @@ class MoveValidation:
         student = self._bank.student
         with in_training_mode(student.module), self._bank.opened(MEAN) as own:
             state = floats_of(student)
+            if share is not None:
+                move.put_origin(state, own, share)
+                return
             for name in move.theirs:
-                state[name].copy_(own[name] if share is None else move.start(name, own[name]))
-                if share:
-                    state[name].add_(move.difference(name, own[name]), alpha=share)
+                state[name].copy_(own[name])

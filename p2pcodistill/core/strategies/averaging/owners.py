@@ -1,0 +1,97 @@
+"""Under DDP, each weight has one rank that keeps its snapshots and computes its moves. The others take the result.
+
+So a site holds averaging's copies on the host once, however many ranks it has, and its replicas stay identical to the bit.
+Results go from device to device, in the job's own process group, as the gradients do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.fragments import owners_of
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.series.teachers import TeacherLayout
+from p2pcodistill.core.teachers.part import ModelPart
+
+_BUCKET_NUMBERS = 1 << 18
+"""Smaller tensors travel together."""
+
+
+@dataclass(frozen=True, slots=True)
+class Owners:
+    """The owning one of the `ranks`, by tensor. Every rank works on its own values of a tensor that is not listed."""
+
+    rank_of: Mapping[str, int] = field(default_factory=dict)
+    ranks: Ranks = field(default_factory=Ranks)
+
+    @classmethod
+    def of(cls, part: ModelPart, ranks: Ranks) -> Owners:
+        """On all ranks. Whoever publishes a fragment also owns its weights, so that one snapshot serves for both."""
+        if ranks.world_size == 1 or not ranks.min_max(_can_broadcast(part, ranks))[0]:
+            return cls()
+        state = part.read()
+        sizes = {
+            name: each.numel()
+            for name, each in state.tensors.items()
+            if name not in state.buffers and each.is_floating_point() and each.numel()
+        }
+        layout = TeacherLayout(state.schema, ranks.world_size)
+        if layout.is_cut or not sizes:
+            return cls({name: layout.owners[name] for name in sizes}, ranks)
+        return cls(dict(zip(sizes, owners_of([*sizes.values()], ranks.world_size), strict=True)), ranks)
+
+    def own(self, names: Iterable[str]) -> list[str]:
+        """Those of `names` on which this rank works."""
+        return [name for name in names if self.rank_of.get(name, self.ranks.rank) == self.ranks.rank]
+
+    def broadcast(self, tensors: Mapping[str, Tensor], names: Iterable[str]) -> None:
+        """On all ranks, with the same `names`: give these `tensors` their owners' values, in place."""
+        groups: dict[tuple[int, torch.dtype], dict[str, Tensor]] = {}
+        for name in names:
+            if name in self.rank_of:
+                groups.setdefault((self.rank_of[name], tensors[name].dtype), {})[name] = tensors[name]
+        if groups:
+            self.ranks.barrier()  # NCCL's timeout would also run while another rank validates or saves
+        for (owner, _), group in groups.items():
+            for bucket in buckets(group, _BUCKET_NUMBERS):
+                self._broadcast_bucket([group[name] for name in bucket], owner)
+
+    def _broadcast_bucket(self, tensors: list[Tensor], owner: int) -> None:
+        is_in_place = len(tensors) == 1 and tensors[0].is_contiguous()
+        flat = tensors[0].view(-1) if is_in_place else torch.cat([each.reshape(-1) for each in tensors])
+        dist.broadcast(flat.view(torch.uint8), owner)  # backends know few dtypes
+        if is_in_place:
+            torch.autograd.graph.increment_version(tensors[0])
+        elif owner != self.ranks.rank:
+            for tensor, values in zip(tensors, flat.split([*map(torch.numel, tensors)]), strict=True):
+                tensor.copy_(values.view(tensor.shape))
+
+
+def buckets(tensors: Mapping[str, Tensor], max_numbers: int) -> Iterator[list[str]]:
+    """The names of all `tensors`, in lists of at most so many numbers. A larger tensor has a list of its own."""
+    bucket: list[str] = []
+    size = 0
+    for name in sorted(tensors, key=lambda name: tensors[name].numel()):
+        if bucket and size + tensors[name].numel() > max_numbers:
+            yield bucket
+            bucket, size = [], 0
+        bucket.append(name)
+        size += tensors[name].numel()
+    if bucket:
+        yield bucket
+
+
+def _can_broadcast(part: ModelPart, ranks: Ranks) -> bool:
+    """Whether these are all ranks of the job, each has the whole model on one device, and the job's group connects those
+    devices. Gloo would take a GPU's weights through the host."""
+    if part.is_sharded or not dist.is_initialized() or ranks.world_size != dist.get_world_size():
+        return False
+    device, *others = {weight.device for weight in part.parameters().values()} or {torch.device("cpu")}
+    backends = dict(each.split(":") for each in dist.get_backend_config().split(","))
+    backend = backends.get(device.type)
+    return not others and backend is not None and (device.type == "cpu" or backend != "gloo")
