@@ -37,7 +37,7 @@ from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.group.exchange import RankExchange
-from p2pcodistill.core.group.link_messages import FrameOffered, FrameReady, FrameTaken
+from p2pcodistill.core.group.link_messages import FragmentArrived, FrameOffered, FrameReady, FrameTaken
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.teachers.part import ModelPart
@@ -94,6 +94,8 @@ class EchoExchange(RankExchange):
             with self._offered:
                 self._offered_step = step
                 self._offered.notify_all()
+        elif not any(word.startswith("copies=") for word in words):
+            self.obey(FragmentArrived(Offer("echo", 1, message.step, str(self._frames), tuple(self.chain))))
 
 
 def take_echo(codistiller: Codistiller, exchange: EchoExchange) -> None:

@@ -41,8 +41,8 @@ class Follower(ABC):
         A chain that does not pass through the version held has to be applied from its keyframe; the reference is dropped.
         """
         versions = [frame.version for frame in chain]
-        if self.version in versions:
-            return chain[versions.index(self.version) + 1 :]
+        if (reached := self._reached()) is not None and reached in versions:
+            return chain[versions.index(reached) + 1 :]
         self._drop()
         self.num_frames = self.num_delta_bytes = 0
         return chain
@@ -61,6 +61,10 @@ class Follower(ABC):
     @abstractmethod
     def _drop(self) -> None:
         """Forget the reference and its version."""
+
+    def _reached(self) -> Version | None:
+        """The version of the last frame that has been applied, if later ones may follow it."""
+        return self.version
 
     def _count(self, frame: bytes | memoryview, *, is_delta: bool) -> None:
         self.num_frames += 1

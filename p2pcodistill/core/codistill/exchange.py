@@ -81,8 +81,8 @@ class Exchange(Protocol):
     def prepare(self, offer: Offer) -> Future[Reference]:
         """Every rank: read and decode a checkpoint without blocking the training thread.
 
-        The reference does not change until the same teacher's next offer is prepared. The future raises RefusedError if a
-        frame is not acceptable, and OSError if one cannot be read.
+        The reference does not change until the same teacher is released, or its next offer is prepared. The future raises
+        RefusedError if a frame is not acceptable, and OSError if one cannot be read.
         """
 
     def forget(self, teacher: str) -> None:
@@ -133,6 +133,10 @@ class SeriesExchange(Exchange, Protocol):
 
     def cut_oversized(self) -> None:
         """Rank 0, before anything is published: snapshots travel as series if their keyframe would be too large."""
+
+    def release(self, teacher: str) -> None:
+        """Every rank, once all are done with the last reference of `teacher`: it may change before the next offer is
+        prepared, so that fragments are decoded as they arrive. Never blocks."""
 
     def follow_teachers(self, fragments: TeacherFragments) -> None:
         """Every rank, before anything is prepared: these teachers may arrive as series."""

@@ -15,7 +15,7 @@ from p2pcodistill.core.checkpoint.position import WITHDRAWN, Position
 from p2pcodistill.core.checkpoint.snapshot import METADATA
 from p2pcodistill.core.codistill.bulletin import Bulletin, max_bulletin_bytes
 from p2pcodistill.core.codistill.candidates import Candidate, Candidates, Vote
-from p2pcodistill.core.codistill.exchange import Exchange, Inbox, PacedExchange
+from p2pcodistill.core.codistill.exchange import Exchange, Inbox, PacedExchange, SeriesExchange
 from p2pcodistill.core.distributed.consensus import SLOW_STEP_S, Agreement
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.transfers import Transfers
@@ -57,6 +57,7 @@ class TeacherRounds:
         self._strategies, self._run_clock = strategies, run_clock
         self._loaded: set[str] = set()  # in the round that is being concluded
         self._exchange = exchange
+        self._series_exchange = exchange if isinstance(exchange, SeriesExchange) else None
         self._ranks = ranks
         self._agreement = Agreement(ranks, max_bulletin_bytes(bank.teachers))
         self._bank, self._gate, self._ages, self._limits = bank, gate, ages, limits
@@ -184,6 +185,7 @@ class TeacherRounds:
         for candidate, vote in self._candidates.conclude(votes):
             self._settle(candidate, vote, step)
         self._candidates.take_up(bulletin.offers, self._exchange)
+        self._release_references()
         self._run_clock.note_round(step, has_stalled=bulletin.has_stalled)
         self._apply_limits(bulletin, step)
         versions = self._bank.versions.items()
@@ -206,6 +208,13 @@ class TeacherRounds:
         self.run(step)  # finds them
         self._candidates.wait()
         self.run(step)  # and loads them
+
+    def _release_references(self) -> None:
+        """Of the teachers whose last candidate has been loaded, or who have had none."""
+        if self._series_exchange is not None:
+            for name in self._bank.teachers.keys() - self.refused:
+                if self._candidates.version(name) is None:
+                    self._series_exchange.release(name)
 
     def _ages_of(self, name: str) -> tuple[float, float]:
         return (

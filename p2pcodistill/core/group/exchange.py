@@ -45,6 +45,7 @@ from p2pcodistill.core.group.link import RankLink
 from p2pcodistill.core.group.link_messages import (
     CheckpointWanted,
     CopyWanted,
+    FragmentArrived,
     FrameOffered,
     FrameTaken,
     KeyframeWanted,
@@ -236,6 +237,10 @@ class RankExchange:
         if self._sender is not None:
             self._sender.whole.cuts_oversized = True
 
+    def release(self, teacher: str) -> None:
+        """See `SeriesExchange`."""
+        self._receiver.release(teacher)
+
     def follow_teachers(self, fragments: TeacherFragments) -> None:
         """See `SeriesExchange`."""
         self._receiver.teacher_fragments = fragments
@@ -306,6 +311,9 @@ class RankExchange:
             case FrameOffered(offer):
                 with self._lock:
                     self._take(offer)
+            case FragmentArrived(offer):
+                newest = self._offers.get(offer.teacher)
+                self._receiver.decode_ahead(offer, None if newest is None else newest.version)
             case VersionKnown():
                 with self._lock:
                     self._note(order)

@@ -126,6 +126,14 @@ class FrameOffered:
 
 
 @dataclass(frozen=True, slots=True)
+class FragmentArrived:
+    """node -> rank: a teacher's next checkpoint is on its way. This `offer` has its chain so far, which ends with a
+    fragment, so it can be decoded, but not loaded. Its files may go at any time."""
+
+    offer: Offer
+
+
+@dataclass(frozen=True, slots=True)
 class FrameTaken:
     """node -> rank: the frame of a `FrameReady` has been published; or, if not `accepted`, refused: then start a new
     chain. It `allows_raw_codes` in the next frames if all students are known to read that version of frames."""
@@ -245,7 +253,7 @@ _FirstNodeOrder: TypeAlias = (
     | OwnFramesRecovered
     | CopyWanted
 )
-NodeOrder: TypeAlias = _FirstNodeOrder | RunFinished | LinksKnown | StartWanted
+NodeOrder: TypeAlias = _FirstNodeOrder | RunFinished | LinksKnown | StartWanted | FragmentArrived
 """What the node sends after its welcome."""
 NodeMessage: TypeAlias = Welcome | NodeOrder
 _TYPES: tuple[type[Any], ...] = (
@@ -257,6 +265,7 @@ _TYPES: tuple[type[Any], ...] = (
     PaceTold,
     LinksKnown,
     StartWanted,
+    FragmentArrived,
 )
 """New types go last, since a job and its node may be of different releases."""
 _PLAIN_TYPES: dict[str, tuple[type, ...]] = {
@@ -273,7 +282,7 @@ def encode_link_message(message: RankMessage | NodeMessage) -> bytes:
         fields: tuple[Any, ...] = (message.record,)
     elif isinstance(message, ServiceRequest | ServiceAnswer):
         fields = message.fields
-    elif isinstance(message, FrameOffered):
+    elif isinstance(message, FrameOffered | FragmentArrived):
         fields = (offer_fields(message.offer),)
     elif isinstance(message, Welcome):
         fields = ([*map(offer_fields, message.offers)], [*map(astuple, message.known)], message.revoked)
@@ -302,6 +311,8 @@ def decode_link_message(data: bytes, event_types: EventTypes = CORE_EVENTS) -> R
             )
         if cls is FrameOffered:
             return FrameOffered(_read_offer(*fields[0]))
+        if cls is FragmentArrived:
+            return FragmentArrived(_read_offer(*fields[0]))
         if cls is TeachersFinished:
             return TeachersFinished(tuple(map(str, fields[0])))
         if cls is LinksKnown:

@@ -4,6 +4,9 @@ The decoding thread moves a teacher's reference in place, and hands it to the tr
 Only when the training thread has loaded or refused that checkpoint (see `codistill.candidates`) does it prepare the
 teacher's next one. So a reference never moves while it is being loaded, and no copies are made, except for a GPU: it copies
 from pinned memory while training goes on.
+
+A teacher in fragments is also decoded *ahead*, while its frames arrive, once the training thread has released its last
+reference. That only saves `prepare` some work: the teacher in use is a copy, which changes as a whole or not at all.
 """
 
 from __future__ import annotations
@@ -152,7 +155,11 @@ class FrameReceiver:
         self._own_source = own_source or self._source
         self._start: Future[StartFrame | None] = Future()
         self._starts_wanted: dict[str, StartWanted] = {}
+        self._arrived: dict[str, tuple[Offer, Version | None]] = {}  # the arguments of `decode_ahead`
+        self._released: set[str] = set()
         # Only the decoding thread changes these.
+        self._prepared: dict[str, Version] = {}
+        self._failed_ahead: set[str] = set()
         self._followers: dict[str, Follower] = {}
         self._wanted: dict[str, CopyWanted] = {}
         self._unreadable: set[str] = set()
@@ -172,6 +179,7 @@ class FrameReceiver:
         The caller must no longer be using the reference of the teacher's previous offer. The future raises RefusedError if a
         frame is not acceptable, FileNotFoundError if newer frames have replaced one, and OSError.
         """
+        self._released.discard(offer.teacher)
         fragments = self.teacher_fragments
         if not offer.is_series or fragments is None or offer.teacher not in fragments.layouts:
             return submit(self._thread, lambda: self._advance(offer))
@@ -179,6 +187,18 @@ class FrameReceiver:
             return submit(self._thread, lambda: self._advance_series(offer, fragments))
         self.forget(offer.teacher)  # whole frames of an earlier launch
         return fragments.expect(offer.teacher)
+
+    def release(self, teacher: str) -> None:
+        """See `SeriesExchange`."""
+        if teacher not in self._released:
+            self._released.add(teacher)
+            self._thread.put(functools.partial(self._advance_ahead, teacher))
+
+    def decode_ahead(self, arrived: Offer, after: Version | None) -> None:
+        """At rank 0, from any thread: apply the frames that have `arrived` of a series, as soon as the teacher has been
+        released `after` its newest offer, which has this version."""
+        self._arrived[arrived.teacher] = arrived, after
+        self._thread.put(functools.partial(self._advance_ahead, arrived.teacher))
 
     def read(
         self, offer: Offer, files: Sequence[ChainFile], take: Callable[[ChainFile, memoryview], None]
@@ -265,22 +285,47 @@ class FrameReceiver:
         )
 
     def _advance_series(self, offer: Offer, fragments: TeacherFragments) -> Reference:
-        follower = self._followers.get(offer.teacher)
-        if not isinstance(follower, TeacherFollower):
-            follower = TeacherFollower(fragments, offer.teacher, max_bytes=self._max_frame_bytes)
-            self._followers[offer.teacher] = follower
+        follower = self._series_follower(offer.teacher, fragments)
         try:
             reference = self._follow(follower, offer, self._own_source)
         except BaseException:
             fragments.tell(offer.teacher, None)
             raise
         fragments.tell(offer.teacher, follower)
+        self._prepared[offer.teacher] = offer.version
+        self._failed_ahead.discard(offer.teacher)
         return reference
+
+    def _advance_ahead(self, teacher: str) -> None:
+        """Whatever has arrived meanwhile is decoded together, so the owners work at the same time if they fall behind."""
+        fragments, (offer, after) = self.teacher_fragments, self._arrived.get(teacher, (None, None))
+        if fragments is None or offer is None or teacher not in fragments.layouts:
+            return
+        is_free = teacher in self._released and after == self._prepared.get(teacher)
+        if not is_free or teacher in self._failed_ahead:
+            return
+        follower = self._series_follower(teacher, fragments)
+        try:
+            self._deliver(follower, offer, self._own_source)
+            follower.catch_up()
+        except Exception:  # `prepare` meets it again, and knows whose fault it is
+            self._failed_ahead.add(teacher)
+
+    def _series_follower(self, teacher: str, fragments: TeacherFragments) -> TeacherFollower:
+        follower = self._followers.get(teacher)
+        if not isinstance(follower, TeacherFollower):
+            follower = TeacherFollower(fragments, teacher, max_bytes=self._max_frame_bytes)
+            self._followers[teacher] = follower
+        return follower
+
+    @staticmethod
+    def _deliver(follower: Follower, offer: Offer, source: FrameSource) -> None:
+        files = follower.remaining(offer.frames)
+        source.deliver(offer, files, lambda file, frame: follower.apply(file.version, frame))
 
     def _follow(self, follower: Follower, offer: Offer, source: FrameSource) -> Reference:
         with self._reporting_damage(offer):
-            files = follower.remaining(offer.frames)
-            source.deliver(offer, files, lambda file, frame: follower.apply(file.version, frame))
+            self._deliver(follower, offer, source)
             reference = follower.reference
         self._thread.put(lambda: self._copy_if_due(offer.teacher))
         return reference

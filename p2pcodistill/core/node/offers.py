@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES, cheapest_path
-from p2pcodistill.core.checkpoint.manifest import Part, Version
+from p2pcodistill.core.checkpoint.manifest import Part, SignedManifest, Version
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.checkpoint.store.backend import Frame
 from p2pcodistill.core.checkpoint.store.store import AnyStore
@@ -57,6 +57,16 @@ class Offers:
         self._offered[teacher] = [*self._offered.get(teacher, ()), chain][-_NUM_OFFERS_KEPT:]
         self._ages.forget(teacher, offer.version)
         return offer
+
+    def up_to(self, fragment: SignedManifest) -> Offer | None:
+        """The stored chain that ends with this `fragment` of a teacher, if the ranks may decode it before its record.
+
+        A copy is left out: the ranks write it from the version that it repeats, which they have to keep until then."""
+        origin = fragment.manifest.origin
+        if self._steps_of_frames or fragment.log_length or fragment.manifest.copied is not None:
+            return None
+        chain = cheapest_path(self._store.frames(origin), None, fragment.version)
+        return self._describe(chain) if chain else None
 
     def renew_logs(self) -> list[Offer]:
         """Another part of each log is needed. Returns the offers that begin earlier than before."""

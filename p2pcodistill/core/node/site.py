@@ -38,6 +38,7 @@ from p2pcodistill.core.gossip.protocol import Gossip
 from p2pcodistill.core.gossip.role import Role, StoredState
 from p2pcodistill.core.group.link_messages import (
     ChainBroken,
+    FragmentArrived,
     FrameOffered,
     KeyframeWanted,
     LinksKnown,
@@ -363,8 +364,11 @@ class Site:
                 self.uploads.serve(action.peer, action.frame_id, action.index)
             case gossip.StoreChunk() | gossip.BeginFetch() | gossip.CompleteFrame():
                 return await self._fetch(action)
+            case gossip.OfferFrame(signed) if signed.part is Part.FRAGMENT:
+                if world.ranks.is_heard and (offer := self.offers.up_to(signed)):
+                    await world.ranks.send(FragmentArrived(offer))
             case gossip.OfferFrame(signed):
-                if signed.part is not Part.FRAGMENT and (offer := self.offers.extend(signed.manifest.origin)):
+                if offer := self.offers.extend(signed.manifest.origin):
                     await world.ranks.send(FrameOffered(offer))
             case gossip.AbandonFrame(frame_id):
                 self._starts.abandon(frame_id)

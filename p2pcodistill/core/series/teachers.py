@@ -29,7 +29,9 @@ from p2pcodistill.core.checkpoint.codec.encoder import (
 from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION, FrameHeader, read_header
 from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
+from p2pcodistill.core.checkpoint.codec.threads import Threads
 from p2pcodistill.core.checkpoint.fragments import cut_teacher, is_always_cut, owners_of
+from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import METADATA, Schema, Snapshot, dtype_name
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import FramesConfig
@@ -89,6 +91,10 @@ class TeacherLayout:
         """The numbers in the fragments of these `ranks`."""
         return sum(size for size, owner in zip(self.sizes, self.rank_of, strict=True) if owner in ranks)
 
+    def threads_of(self, rank: int) -> Threads:
+        """For the work on any fragment of this `rank`: as many as its whole share is worth."""
+        return Threads(self.num_owned(range(rank, rank + 1)))
+
     def schema_of(self, index: int) -> Schema:
         """The schema of one fragment's frames. A tied name travels with the tensor that holds its values."""
         tensors = {name: self.schema.tensors[name] for name in self.fragments[index]}
@@ -119,7 +125,7 @@ class OwnFragments:
         self._snapshots: dict[int, Snapshot] = {}  # by step; the training thread adds and drops them
         self._largest: dict[str, float] = {}  # of the snapshot that was checked last
         self._encoders: dict[int, FrameEncoder] = {}
-        self._stream = SideStream()
+        self._stream, self._threads = SideStream(), layout.threads_of(rank)
 
     def keep(self, snapshot: Snapshot) -> None:
         """Take copies of this rank's tensors."""
@@ -146,7 +152,7 @@ class OwnFragments:
             snapshot = self._snapshots[step]
             snapshot.wait()
             with self._stream.beside_training(snapshot.tensors):
-                self._largest = require_finite(snapshot.tensors)
+                self._largest = require_finite(snapshot.tensors, self._threads)
 
     def restart(self, config: FramesConfig) -> None:
         """Begin a new chain. The fragments share the budget of a delta frame."""
@@ -154,7 +160,7 @@ class OwnFragments:
         for index in self._indices:
             share_bytes = budget_bytes and math.ceil(budget_bytes * sizes[index] / sum(sizes))
             own_config = config.model_copy(update={"delta_budget_bytes": share_bytes})
-            self._encoders[index] = FrameEncoder(own_config, quantizers)
+            self._encoders[index] = FrameEncoder(own_config, quantizers, self._threads)
 
     def encode(self, step: int, index: int, frame_step: int, limit_bytes: int | None) -> Encoded:
         """After `check`: the next frame of a fragment. `limit_bytes` is for all fragments together."""
@@ -380,7 +386,7 @@ class _Decoders(DecodedFragments):
     """At one rank: its fragments of one teacher. Each frame moves its fragment in place."""
 
     def __init__(self, teachers: TeacherFragments, teacher: str, max_bytes: int) -> None:
-        super().__init__()
+        super().__init__(teachers.layouts[teacher].threads_of(teachers.rpc.rank))
         self._layout, self._max_bytes = teachers.layouts[teacher], max_bytes
         self._is_spread = teachers.rpc.world_size > 1
 
@@ -389,7 +395,9 @@ class _Decoders(DecodedFragments):
         if not is_delta:
             self._references.pop(index, None)
         base, schema = self._references.pop(index, None), self._layout.schema_of(index)
-        self._references[index] = decode_frame(frame, base, max_bytes=self._max_bytes, schema=schema)
+        self._references[index] = decode_frame(
+            frame, base, max_bytes=self._max_bytes, schema=schema, threads=self._threads
+        )
 
     def assemble(self, record_frame: bytes, wire_dtypes: Mapping[str, str]) -> Reference:
         """The checkpoint with this record, whose other tensors have travelled in these dtypes."""
@@ -411,7 +419,12 @@ class _Decoders(DecodedFragments):
 
 
 class TeacherFollower(FragmentFollower[_Decoders]):
-    """At rank 0: the `Follower` of one of the `teachers`. Whether the record's digests fit is for the bank to check."""
+    """At rank 0: the `Follower` of one of the `teachers`. Whether the record's digests fit is for the bank to check.
+
+    It may stop between two fragments, and go on from there. Until the next record, it has no `version`.
+    """
+
+    _last: Version | None
 
     def __init__(self, teachers: TeacherFragments, teacher: str, *, max_bytes: int) -> None:
         self._teachers, self._teacher, self._layout = teachers, teacher, teachers.layouts[teacher]
@@ -430,6 +443,26 @@ class TeacherFollower(FragmentFollower[_Decoders]):
         frame = io.BytesIO()
         encode_reference_keyframe(self._last_record(), frame)
         return functools.partial(self._fragments.assemble, frame.getvalue(), self._wire_dtypes)
+
+    def apply(self, version: Version, frame: bytes | memoryview) -> None:
+        """See `FragmentFollower`."""
+        super().apply(version, frame)
+        self._last = version
+
+    def catch_up(self) -> None:
+        """Decode all fragments that have been applied, without waiting for a later frame. Raises like `apply`."""
+        try:
+            self._wave.run()
+        except BaseException:
+            self._drop()
+            raise
+
+    def _reached(self) -> Version | None:
+        return self._last
+
+    def _drop(self) -> None:
+        super()._drop()
+        self._last = None
 
     def _is_record(self, names: Sequence[str]) -> bool:
         return CHECKSUMS in names

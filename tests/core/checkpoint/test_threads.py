@@ -198,6 +198,19 @@ def test_the_threads_follow_the_model_the_cores_and_a_containers_quota(
     assert [*map(choose_num_threads, sizes)] == [1, 1, min(3, expected), min(8, expected)]
 
 
+@pytest.mark.parametrize(
+    ("num_own_cores", "quota", "expected"),
+    [(32, "max 1", 4), (2, "max 1", 2), (32, "24 1", 3), (32, "2 1", 1)],
+)
+def test_the_ranks_of_a_machine_share_its_cores(num_own_cores, quota, expected, tmp_path, monkeypatch):
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
+    monkeypatch.setattr(os, "cpu_count", lambda: 32)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(num_own_cores), raising=False)
+    monkeypatch.setattr(cores, "_QUOTA_PATH", tmp_path / "cpu.max")
+    (tmp_path / "cpu.max").write_text(quota)
+    assert choose_num_threads(10**10) == expected
+
+
 @pytest.mark.parametrize(("num_cores", "num_training"), [(2, 0), (2, 1), (4, 4), (8, 6), (32, 4)])
 def test_threads_make_room_for_training_and_come_back_when_it_ends(num_cores, num_training):
     """The scheduler here gives each thread the same share."""

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import torch
+from helpers.patience import GENEROUS_S
 from helpers.wording import Naming
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -18,12 +19,15 @@ from torch import Tensor, nn
 from benchmarks.large_models.teacher_fragments import EchoExchange
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
+from p2pcodistill.core.checkpoint.codec import threads
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.fragments import cut_teacher, max_whole_bytes
 from p2pcodistill.core.checkpoint.manifest import Part, Version
+from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, schema_of
 from p2pcodistill.core.distributed.rpc import RankRpc
-from p2pcodistill.core.group.link_messages import FrameReady
+from p2pcodistill.core.group.link_messages import ChainBroken, FrameReady
+from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.series import base as series
 from p2pcodistill.core.series.teachers import (
     SeriesReader,
@@ -177,6 +181,30 @@ def test_every_checkpoint_teaches_and_new_chains_cost_their_students_nothing() -
     assert run.copies.students["a"].codistiller.teacher_staleness_steps["b"] <= INTERVAL_STEPS
 
 
+def test_fragments_are_decoded_as_they_come_and_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also with the new chains, for whose copies the student has to keep the last version."""
+    apply, prepare = TeacherFollower.apply, FrameReceiver.prepare
+    applied: list[tuple[int, Version]] = []
+    left_to_prepare = []
+
+    def note_frame(follower: TeacherFollower, version: Version, frame: bytes) -> None:
+        applied.append((id(follower), version))
+        apply(follower, version, frame)
+
+    def note_offer(receiver: FrameReceiver, offer: Offer) -> Any:
+        num_before, prepared = len(applied), prepare(receiver, offer)
+        left_to_prepare.append(len(applied) - num_before)
+        return prepared
+
+    monkeypatch.setattr(TeacherFollower, "apply", note_frame)
+    monkeypatch.setattr(FrameReceiver, "prepare", note_offer)
+    run = Run().go(8.0, "ab")
+    assert run.versions("a", "b") == [(1, step) for step in range(4, 32, 4)]
+    assert run.nodes["a"].store.chain("b")[0].signed.manifest.copied
+    assert set(left_to_prepare) == {1}, "the record"
+    assert len(set(applied)) == len(applied)
+
+
 @pytest.mark.parametrize("victim", ["delta", "copy"])
 def test_a_teacher_that_dies_between_two_fragments_leaves_its_last_version(
     victim: str, monkeypatch: pytest.MonkeyPatch
@@ -201,6 +229,7 @@ def test_a_teacher_that_dies_between_two_fragments_leaves_its_last_version(
     store = run.nodes["a"].store
     assert store.chain("b")[-1].version.step < store.held("b").step == last[0]
     whole_version = run.versions("a", "b")[-1]
+    assert run.copies.students["a"].codistiller.teacher_versions["b"] == whole_version
     run.nodes["a"].kill()
     run.taught.clear()
     run.go(3.0, "ac")
@@ -379,6 +408,91 @@ def follow(frames: dict[int, bytes]) -> dict[str, Tensor]:
     for step, frame in frames.items():
         follower.apply(Version(1, step), frame)
     return follower.reference.tensors
+
+
+class Student:
+    """The decoding thread of a student of b, whose first three versions have the steps 8 to 11, 16 to 19, and 24 to 27."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.frames, self.sent = folder, frames_of(folder, 3, FramesConfig()), list[Any]()
+        for step, frame in self.frames.items():
+            (folder / f"{step}.frame").write_bytes(frame)
+        self.receiver = FrameReceiver(folder, 1 << 30, self.sent.append)
+        self.receiver.teacher_fragments = TeacherFragments(
+            {"b": TeacherLayout(schema_of(make_model()))}, RankRpc()
+        )
+
+    def offer(self, last_step: int) -> Offer:
+        files = tuple(ChainFile(1, step, f"{step}.frame") for step in self.frames if step <= last_step)
+        return Offer("b", 1, last_step // 8, str(self.folder), files)
+
+    def prepare(self, last_step: int) -> dict[str, Tensor]:
+        return self.receiver.prepare(self.offer(last_step)).result(GENEROUS_S).tensors
+
+    def arrive(self, last_step: int) -> None:
+        self.receiver.decode_ahead(self.offer(last_step), Version(1, last_step // 8 - 1))
+        self.receiver.read(self.offer(last_step), (), print).result(GENEROUS_S)  # waits for the thread
+
+    def has_version(self, tensors: dict[str, Tensor], last_step: int) -> bool:
+        expected = follow({step: frame for step, frame in self.frames.items() if step <= last_step})
+        return all(torch.equal(tensors[name], tensor) for name, tensor in expected.items())
+
+
+@pytest.fixture
+def student(tmp_path: Path) -> Iterator[Student]:
+    made = Student(tmp_path)
+    yield made
+    made.receiver.close()
+
+
+def test_fragments_move_the_last_reference_in_place_but_only_once_it_is_released(student: Student) -> None:
+    tensors = student.prepare(11)
+    student.arrive(18)
+    assert student.has_version(tensors, 11)
+    student.receiver.release("b")
+    student.arrive(18)
+    assert student.has_version(tensors, 19) and not student.has_version(tensors, 11)
+    student.arrive(26)
+    assert student.has_version(tensors, 19), "an offer that has yet to be prepared is not passed"
+    assert student.has_version(student.prepare(19), 19)
+
+
+def test_the_last_version_can_be_had_again_after_a_series_has_broken_off(student: Student) -> None:
+    student.prepare(11)
+    student.receiver.release("b")
+    student.arrive(17)
+    assert student.has_version(student.prepare(11), 11) and not student.sent
+
+
+def test_a_damaged_fragment_is_only_reported_with_the_offer_that_has_it(student: Student) -> None:
+    student.prepare(11)
+    student.receiver.release("b")
+    (student.folder / "17.frame").write_bytes(student.frames[17][:-1])
+    student.arrive(17)
+    assert not student.sent
+    with pytest.raises(MalformedError):
+        student.prepare(19)
+    assert student.sent == [ChainBroken("b", 1, 19)]
+
+
+def test_the_threads_of_a_fragment_follow_the_whole_share_of_its_rank(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    in_order, numbers = threads.Threads.in_order, []
+
+    def note(self: threads.Threads, jobs: Any) -> Any:
+        jobs = [*jobs]
+        if any(size == WIDTH**2 for size, _ in jobs):
+            numbers.append(self._num_threads)
+        return in_order(self, jobs)
+
+    monkeypatch.setattr(threads, "ELEMENTS_PER_THREAD", WIDTH**2)
+    monkeypatch.setattr(threads, "usable_cores", lambda _: 8)
+    monkeypatch.setattr(threads.Threads, "in_order", note)
+    frames = frames_of(tmp_path, 2)
+    num_encoding = len(numbers)
+    follow(frames)
+    assert 0 < num_encoding < len(numbers) and set(numbers) == {NUM_FRAGMENTS}
 
 
 def test_a_mixture_of_two_versions_is_refused(tmp_path: Path) -> None:

@@ -62,7 +62,12 @@ _QUANTIZERS = Quantizers()
 
 
 def decode_frame(
-    frame: bytes | memoryview, base: Reference | None, *, max_bytes: int, schema: Schema | None = None
+    frame: bytes | memoryview,
+    base: Reference | None,
+    *,
+    max_bytes: int,
+    schema: Schema | None = None,
+    threads: Threads | None = None,
 ) -> Reference:
     """The reference that `frame` leads to: a new one for a keyframe, or `base` itself, moved in place, for a delta frame.
 
@@ -73,7 +78,7 @@ def decode_frame(
     """
     view = memoryview(frame).cast("B")
     header = read_header(view, max_bytes=max_bytes)
-    threads = Threads(sum(entry.num_elements for entry in header.entries))
+    threads = threads or Threads(sum(entry.num_elements for entry in header.entries))
     if header.base is None:
         if schema is not None:
             schema.check(header.schema, is_header=True)

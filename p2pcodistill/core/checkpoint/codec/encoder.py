@@ -106,9 +106,11 @@ class FrameEncoder:
     as the first. If an error occurs after something has been written for a frame, the chain starts again with a keyframe.
     """
 
-    def __init__(self, config: FramesConfig, quantizers: Quantizers | None = None) -> None:
-        """Encoders that take turns may share their `quantizers`."""
-        self._config = config
+    def __init__(
+        self, config: FramesConfig, quantizers: Quantizers | None = None, threads: Threads | None = None
+    ) -> None:
+        """Encoders that take turns may share their `quantizers` and `threads`."""
+        self._config, self._threads = config, threads
         self._reference: Reference | None = None
         self._rate = RateControl(config) if config.delta not in ("lossless", "off") else None
         self._quantizers = quantizers or Quantizers()
@@ -194,8 +196,8 @@ class FrameEncoder:
             self._begin_chain(frame)
         else:
             # Values that are not finite are found here, before anything has changed.
-            threads = _threads_for(snapshot.tensors)
-            largest = largest or require_finite(snapshot.tensors)
+            threads = _threads_for(snapshot.tensors, self._threads)
+            largest = largest or require_finite(snapshot.tensors, threads)
             self._reference = None
             frame = self._encode_delta(snapshot, largest, reference, sink, threads)
             self._reference = reference
@@ -208,7 +210,7 @@ class FrameEncoder:
         snapshot needs. Raises like `encode`."""
         first.wait()
         self._reference, tensors, written = None, {}, {}
-        require_finite(first.tensors)
+        require_finite(first.tensors, self._threads)
         for name, tensor in first.tensors.items():
             before, pieces = start.before(name, tensor)
             dtype = self._choose_wire_dtype(first, name, largest_magnitude(name, before))
@@ -220,7 +222,7 @@ class FrameEncoder:
                 tensors[name] = empty_tensor(tensor.shape, dtype, tensor.device).copy_(rounded)
         dtypes = {name: tensor.dtype for name, tensor in first.tensors.items()}
         reference = Reference(step, tensors, dtypes, first.aliases, checksum_tensors(tensors.values()))
-        frame = encode_reference_keyframe(reference, sink, start_pieces=written)
+        frame = encode_reference_keyframe(reference, sink, start_pieces=written, threads=self._threads)
         self._reference = reference
         self._begin_chain(frame)
         return frame
@@ -232,7 +234,7 @@ class FrameEncoder:
             return None
         if step is not None:
             self._reference.step = step
-        frame = encode_reference_keyframe(self._reference, sink)
+        frame = encode_reference_keyframe(self._reference, sink, threads=self._threads)
         self._begin_chain(frame)
         return frame
 
@@ -240,7 +242,7 @@ class FrameEncoder:
         self._num_keyframe_bytes, self._num_delta_bytes, self.num_deltas = keyframe.num_bytes, 0, 0
 
     def _encode_keyframe(self, snapshot: Snapshot, sink: BinaryIO) -> tuple[EncodedFrame, Reference]:
-        threads, sources = _threads_for(snapshot.tensors), snapshot.tensors
+        threads, sources = _threads_for(snapshot.tensors, self._threads), snapshot.tensors
         # Cast all before writing anything, as one may not be finite.
         tensors = {
             name: empty_tensor(source.shape, self._choose_wire_dtype(snapshot, name, 0.0), source.device)
@@ -447,14 +449,15 @@ class SideStream:
             yield
 
 
-def require_finite(tensors: Mapping[str, Tensor]) -> dict[str, float]:
+def require_finite(tensors: Mapping[str, Tensor], threads: Threads | None = None) -> dict[str, float]:
     """The largest magnitude of each. Raises NonFiniteError, naming the tensor, if a value is NaN or infinite."""
-    found = _largest_by_name(tensors, _threads_for(tensors))
+    found = _largest_by_name(tensors, _threads_for(tensors, threads))
     return {name: check_finite(name, largest) for name, largest in found.items()}
 
 
-def _threads_for(tensors: Mapping[str, Tensor]) -> Threads:
-    return Threads(sum(map(torch.numel, tensors.values())), {tensor.device for tensor in tensors.values()})
+def _threads_for(tensors: Mapping[str, Tensor], shared: Threads | None) -> Threads:
+    threads = shared or Threads(sum(map(torch.numel, tensors.values())))
+    return threads.on({tensor.device for tensor in tensors.values()})
 
 
 def _largest_by_name(tensors: Mapping[str, Tensor], threads: Threads) -> dict[str, float]:
@@ -505,7 +508,11 @@ def _gains_by_draft(start: Tensor, tensor: Tensor) -> bool:
 
 
 def encode_reference_keyframe(
-    reference: Reference, sink: BinaryIO, *, start_pieces: Mapping[str, Sequence[memoryview]] | None = None
+    reference: Reference,
+    sink: BinaryIO,
+    *,
+    start_pieces: Mapping[str, Sequence[memoryview]] | None = None,
+    threads: Threads | None = None,
 ) -> EncodedFrame:
     """Write a reference as a keyframe, bit for bit. If it is a start, `start_pieces` has what is compressed already."""
     writer, written = FrameWriter(sink), start_pieces or {}
@@ -514,7 +521,7 @@ def encode_reference_keyframe(
         copying_jobs(written[name]) if name in written else exact_jobs(wire)
         for name, wire in reference.tensors.items()
     ]
-    write_entries(writer, entries, jobs, _threads_for(reference.tensors))
+    write_entries(writer, entries, jobs, _threads_for(reference.tensors, threads))
     num_body_bytes = writer.num_bytes
     writer.finish(reference.step, None, reference.checksum, reference.aliases)
     word = f" start={writer.num_bytes - num_body_bytes}" if start_pieces is not None else ""

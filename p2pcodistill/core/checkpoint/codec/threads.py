@@ -7,9 +7,11 @@ the same whatever the number of threads. Jobs spend their time in PyTorch, NumPy
 from __future__ import annotations
 
 import contextlib
+import copy
 import ctypes
 import itertools
 import math
+import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -35,10 +37,11 @@ Job: TypeAlias = tuple[int, Callable[[], T]]
 
 
 def choose_num_threads(num_elements: int) -> int:
-    """The most threads for a frame of this many elements, counting the one that asks."""
+    """The most threads for a rank that works on this many elements of a model, counting the one that asks."""
     if num_elements <= ELEMENTS_PER_THREAD:
         return 1
-    return min(math.ceil(num_elements / ELEMENTS_PER_THREAD), MAX_THREADS, usable_cores())
+    num_cores = usable_cores(int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+    return min(math.ceil(num_elements / ELEMENTS_PER_THREAD), MAX_THREADS, num_cores)
 
 
 class Pace:
@@ -66,13 +69,19 @@ class Pace:
 
 
 class Threads:
-    """Does jobs on the calling thread and on helpers, which last for one call. `num_elements` are those of the whole frame.
-    On the GPUs among `devices`, helpers use the caller's stream."""
+    """Does jobs on the calling thread and on helpers, which last for one call. `num_elements` are those of a whole frame,
+    or of all fragments that a rank owns."""
 
-    def __init__(self, num_elements: int = 0, devices: Iterable[torch.device] = ()) -> None:
+    def __init__(self, num_elements: int = 0) -> None:
         self._num_threads = choose_num_threads(num_elements)
-        self._devices = devices
+        self._devices: Iterable[torch.device] = ()
         self._pace = Pace(self._num_threads)
+
+    def on(self, devices: Iterable[torch.device]) -> Threads:
+        """The same, at the same pace, but helpers use the caller's stream on the GPUs among `devices`."""
+        threads = copy.copy(self)
+        threads._devices = devices
+        return threads
 
     def run_groups(self, groups: Sequence[Sequence[Job[T]]]) -> list[list[T]]:
         """The results of each group of jobs, such as those of one tensor; see `in_order`."""

@@ -49,6 +49,7 @@ from p2pcodistill.core.group.link_messages import (
     ChainBroken,
     CheckpointWanted,
     EventHappened,
+    FragmentArrived,
     FrameOffered,
     FrameReady,
     Left,
@@ -138,7 +139,7 @@ class AttachedWorkers:
 
     async def send(self, message: NodeOrder) -> None:
         """See `Workers`."""
-        if isinstance(message, FrameOffered):
+        if isinstance(message, FrameOffered | FragmentArrived):
             self._note(message.offer)
         if self._job is not None:
             _tell(self._job.route, message)

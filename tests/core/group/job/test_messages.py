@@ -54,6 +54,7 @@ OF_VERSION_10 = [
     "PaceTold data",
     "LinksKnown paces students lacking fetching",
     "StartWanted origin incarnation step footer asked_s",
+    "FragmentArrived offer",
 ]
 
 
