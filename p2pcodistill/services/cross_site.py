@@ -7,7 +7,6 @@ and of its file only what the ranks cannot rebuild.
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections.abc import Mapping
 from pathlib import Path
@@ -17,8 +16,6 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip import withholding
-from p2pcodistill.core.gossip.codec import send
-from p2pcodistill.core.gossip.fetching.pieces import PieceRequests
 from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece
 from p2pcodistill.core.gossip.protocol import DEFAULT_STALL_TIMEOUT_S
 from p2pcodistill.core.gossip.statements import Topic
@@ -34,7 +31,7 @@ from p2pcodistill.core.telemetry.node_events import (
 )
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import MalformedError, NoRoomError, RefusedError
-from p2pcodistill.federated.cross_site.download import FileDownload, read_piece
+from p2pcodistill.federated.cross_site.download import KeptDownload
 from p2pcodistill.federated.cross_site.folder import (
     Arrivals,
     CrossSiteFolder,
@@ -44,11 +41,11 @@ from p2pcodistill.federated.cross_site.folder import (
     write_note,
 )
 from p2pcodistill.federated.cross_site.standing import Standing, Standings
-from p2pcodistill.services.start import REQUEST
+from p2pcodistill.services.file_transfers import FileTransfers
 
 TOPIC_NAME = "cross-site"
 MARK = b"kept-weights-of:"
-"""The id of a body is this, followed by the hash of a file."""
+"""See `FileTransfers`."""
 MIN_HEARTBEAT_S = 5.0
 HEARTBEAT_PER_MEMBER_S = 0.5
 MIN_PATIENCE_BEATS = 4
@@ -71,9 +68,6 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         self._here: dict[str, KeptFile] = {}  # the members' files that are on the disk
         self._changes: dict[str, KeptFile] = {}  # and their changes
         self._served: set[tuple[str, str]] = set()
-        self._downloads: dict[str, FileDownload] = {}  # by peer
-        self._retries: dict[tuple[str, str], tuple[float, float]] = {}  # by peer and hash: time and pause
-        self._requests = PieceRequests()
         self._arrivals: Arrivals | None = None
         self._other_digests: set[str] = set()  # of the consensus models that the user has been warned of
         self._num_fetched = 0
@@ -94,6 +88,9 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
     def attach(self, site: Site) -> None:
         """Go on from the site's stored statement."""
         super().attach(site)
+        self._transfers = FileTransfers[KeptDownload](
+            site, MARK, lambda digest: [self._path_of(*each) for each in self._owners(digest).items()]
+        )
         self._folder.members.mkdir(parents=True, exist_ok=True)
         self._folder.arrivals.unlink(missing_ok=True)
         self._standings = Standings(site.world.clock())
@@ -118,7 +115,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
             self._connected_s[event.peer] = self.site.world.clock()
         elif isinstance(event, PeerDisconnected):
             self._connected_s.pop(event.peer, None)
-            self._drop_download(event.peer)
+            self._transfers.drop(event.peer)
             if event.has_finished:  # if it has made a statement, that counts all the same
                 self._without.add(event.peer)
 
@@ -292,52 +289,43 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
 
     async def hear_peer(self, peer: str, message: ServiceMessage | ServicePiece) -> list[gossip.Event] | None:
         """Take what has the MARK."""
-        if isinstance(message, ServicePiece):
-            if not message.body_id.startswith(MARK.hex()):
-                return None
-            await self._receive(peer, message)
-        elif not message.data.startswith(MARK):
+        if not self._transfers.concerns(message):
             return None
-        elif len(message.data) != REQUEST.size:
+        if isinstance(message, ServicePiece):
+            await self._receive(peer, message)
+        elif (request := self._transfers.read_request(message)) is None:
             return [gossip.TransportRefused(peer, MalformedError.reason)]
         else:
-            body_id, index = REQUEST.unpack(message.data)
-            await self._serve(peer, body_id.hex(), index)
+            await self._serve(peer, *request)
         return []
 
-    async def _serve(self, peer: str, body_id: str, index: int) -> None:
-        owners = self._owners(body_id)
+    async def _serve(self, peer: str, digest: str, index: int) -> None:
+        owners = self._owners(digest)
         member = next((name for name in owners if self._may_have(peer, name)), None)
         if member is None:
             return
-        if (peer, body_id) not in self._served:
-            self._served.add((peer, body_id))
+        if (peer, digest) not in self._served:
+            self._served.add((peer, digest))
             await self.site.report(KeptWeightsServed(peer, member, owners[member].num_bytes))
-        self.site.uploads.serve(peer, body_id, index, self._read_piece)
+        self._transfers.serve(peer, digest, index)
 
-    def _owners(self, body_id: str) -> dict[str, KeptFile]:
+    def _owners(self, digest: str) -> dict[str, KeptFile]:
         held = *self._here.items(), *self._changes.items()
-        return {member: file for member, file in held if MARK.hex() + file.hash == body_id}
-
-    def _read_piece(self, body_id: str, index: int) -> bytes:
-        for member, file in self._owners(body_id).items():
-            with contextlib.suppress(OSError):
-                return read_piece(self._path_of(member, file), index)
-        return b""
+        return {member: file for member, file in held if file.hash == digest}
 
     # --- fetching ----------------------------------------------------------------------------------------------------
 
     async def _fetch(self, now_s: float) -> None:
         """Ask each idle peer for a file that it holds."""
-        offered, stalled = self._offered(), self._requests.cancel_stalled(now_s)
-        for peer, download in list(self._downloads.items()):
-            if peer in stalled or download.file not in (
+        offered, downloads, stalled = self._offered(), self._transfers.downloads, self._transfers.stalled()
+        for peer, download in list(downloads.items()):
+            if peer in stalled or download.kept not in (
                 offered.get(download.member),
                 self._change_of(download.member),
             ):
-                self._retry_later(peer, download.file)
+                self._retry_later(peer, download.kept)
         for member in self._lacking():
-            fetched = [each.member for each in self._downloads.values()]
+            fetched = [each.member for each in downloads.values()]
             if member not in offered or member in fetched or (fetched and self._config.global_model):
                 continue
             file, change = offered[member], self._change_of(member)
@@ -345,7 +333,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
                 if member in self._changes:
                     continue
                 file = change if self._holders(change, now_s) else file
-            if holders := [peer for peer in self._holders(file, now_s) if peer not in self._downloads]:
+            if holders := [peer for peer in self._holders(file, now_s) if peer not in downloads]:
                 await self._begin(member if member in holders else holders[0], member, file)
 
     def _holders(self, file: KeptFile, now_s: float) -> list[str]:
@@ -354,7 +342,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
             for peer, standing in self._standings.of.items()
             if file.hash in (*standing.holds, *standing.changes)
             and self._takes_part(peer)
-            and self._retries.get((peer, file.hash), (now_s, 0.0))[0] <= now_s
+            and self._transfers.due_s(peer, file.hash) <= now_s
         ]
 
     async def _begin(self, peer: str, member: str, file: KeptFile) -> None:
@@ -363,36 +351,24 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
             path = self._path_of(member, file)
             if path.exists():  # the ranks have just rebuilt it
                 return
-            self._downloads[peer] = FileDownload(member, file, path, self.site.world.store.room_bytes)
+            download = KeptDownload(member, file, path, self.site.world.store.room_bytes)
         except (RefusedError, OSError) as error:
             await self._refuse(peer, member, file, error)
         else:
-            await self._ask(peer, self._downloads[peer])
-
-    async def _ask(self, peer: str, download: FileDownload) -> None:
-        body_id, now_s = MARK + bytes.fromhex(download.file.hash), self.site.world.clock()
-        for index in self._requests.ask(
-            peer, body_id.hex(), download.file.num_bytes, download.wanted(), now_s
-        ):
-            await self.site.perform(send(peer, ServiceMessage(REQUEST.pack(body_id, index))))
+            await self._transfers.begin(peer, download)
 
     async def _receive(self, peer: str, piece: ServicePiece) -> None:
-        """A piece that is not under way is the late answer to a request that is void."""
-        download, now_s = self._downloads.get(peer), self.site.world.clock()
-        if download is None or not self._requests.receive(peer, piece.body_id, piece.index, now_s):
+        if (download := self._transfers.claim(peer, piece)) is None:
             return
         try:
-            is_whole = await self.site.world.aside(download.put, piece.index, piece.data)
+            await self._transfers.put(peer, download, piece)
         except (RefusedError, OSError) as error:
-            await self._refuse(peer, download.member, download.file, error)
+            await self._refuse(peer, download.member, download.kept, error)
             return
         self._num_fetched += 1
-        if is_whole:
-            self._drop_download(peer)
+        if download.is_done:
             self._find_files()
-            await self._fetch(now_s)
-        else:
-            await self._ask(peer, download)
+            await self._fetch(self.site.world.clock())
 
     async def _refuse(self, peer: str, member: str, file: KeptFile, error: RefusedError | OSError) -> None:
         self._retry_later(peer, file)
@@ -403,10 +379,4 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
 
     def _retry_later(self, peer: str, file: KeptFile) -> None:
         """Each pause is twice as long, so that a damaged copy cannot keep the others waiting for ever."""
-        _, pause_s = self._retries.get((peer, file.hash), (0.0, DEFAULT_STALL_TIMEOUT_S / 2))
-        self._retries[peer, file.hash] = self.site.world.clock() + pause_s, 2 * pause_s
-        self._drop_download(peer)
-
-    def _drop_download(self, peer: str) -> None:
-        self._downloads.pop(peer, None)
-        self._requests.cancel(peer)
+        self._transfers.retry_later(peer, file.hash, DEFAULT_STALL_TIMEOUT_S / 2)

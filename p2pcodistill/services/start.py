@@ -7,41 +7,36 @@ start launches no workers. It fetches the checkpoint from one peer at a time, an
 from __future__ import annotations
 
 import contextlib
-import math
 import struct
-from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
 from p2pcodistill.assembly.config import NodeConfig, run_folder_of
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.gossip import events as gossip
-from p2pcodistill.core.gossip.codec import send
-from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES, PieceRequests
 from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece, Statement
 from p2pcodistill.core.gossip.protocol import DEFAULT_STALL_TIMEOUT_S
 from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.node.process import Node
 from p2pcodistill.core.node.service import Service
+from p2pcodistill.core.node.site import Site
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import AdmissionAwaited, PeerDisconnected, StartServed
 from p2pcodistill.errors import ChecksumError, MalformedError, RefusedError
-from p2pcodistill.federated.global_model.checkpoints.download import Download
+from p2pcodistill.federated.global_model.checkpoints.download import CheckpointDownload
 from p2pcodistill.federated.global_model.checkpoints.store import (
     MANIFEST_FILE,
     MAX_MANIFEST_BYTES,
     CheckpointStore,
 )
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.services.file_transfers import FileTransfers
 
 TOPIC_NAME = "start"
 MARK = b"checkpoint-file:"
-"""The id of a body is this, followed by the hash of a file."""
-REQUEST = struct.Struct(">32sI")
-"""The id of a body, and the index of a piece."""
+"""See `FileTransfers`."""
 _HOLDING = struct.Struct(">16sI?")
 _MAX_PAUSE_S = 600.0
 
@@ -63,14 +58,6 @@ class Holding(NamedTuple):
         raise MalformedError("it does not name a checkpoint")
 
 
-@dataclass(slots=True)
-class _Source:
-    """A peer to fetch from. After each failure, it is left alone for twice as long."""
-
-    pause_s: float = DEFAULT_STALL_TIMEOUT_S
-    due_s: float = -math.inf
-
-
 class StartService(Service[NodeConfig, SiteState]):
     """Serves or fetches the start that `config` names. A damaged copy in `store` counts as none."""
 
@@ -79,14 +66,11 @@ class StartService(Service[NodeConfig, SiteState]):
         self._store = store
         self._start = start = store.start_of(config)
         self._is_missing = start is None or bool(start and store.damaged(start))
-        self._served: dict[str, Path] = {}  # by the id of a body
+        self._served: dict[str, Path] = {}  # by hash
         self._num_bytes = 0
         self._holding = b""
         self._recipients: set[str] = set()
-        self._download: Download | None = None
-        self._sources: defaultdict[str, _Source] = defaultdict(_Source)
-        self._peer: str | None = None
-        self._requests = PieceRequests()
+        self._download: CheckpointDownload | None = None
         self._told = self.awaited
 
     @classmethod
@@ -116,6 +100,13 @@ class StartService(Service[NodeConfig, SiteState]):
             "and start again"
         )
 
+    def attach(self, site: Site) -> None:
+        """See `Service`."""
+        super().attach(site)
+        self._transfers = FileTransfers[CheckpointDownload](
+            site, MARK, lambda digest: [self._served[digest]] if digest in self._served else []
+        )
+
     async def run(self, node: Node[NodeConfig, SiteState]) -> None:
         """Keep the means to launch the workers."""
         self._restart_node = node.trust.restart_node
@@ -126,25 +117,24 @@ class StartService(Service[NodeConfig, SiteState]):
 
     async def observe(self, event: Event) -> None:
         """Requests end with their session."""
-        if isinstance(event, PeerDisconnected) and event.peer == self._peer:
-            self._peer = None
+        if isinstance(event, PeerDisconnected):
+            self._transfers.drop(event.peer)
 
     async def hear_peer(self, peer: str, message: ServiceMessage | ServicePiece) -> list[gossip.Event] | None:
         """Take what has the MARK. Revoked and retired members have no session, and so do not get here."""
-        if isinstance(message, ServicePiece):
-            if not message.body_id.startswith(MARK.hex()):
-                return None
-            await self._receive(peer, message)
-        elif not message.data.startswith(MARK):
+        if not self._transfers.concerns(message):
             return None
-        elif len(message.data) != REQUEST.size or peer not in self.site.role.students:
+        if isinstance(message, ServicePiece):
+            await self._receive(peer, message)
+        elif (
+            request := self._transfers.read_request(message)
+        ) is None or peer not in self.site.role.students:
             return [gossip.TransportRefused(peer, MalformedError.reason)]
         else:
-            body_id, index = REQUEST.unpack(message.data)
-            if self._start and body_id.hex() in self._served and peer not in self._recipients:
+            if self._start and request[0] in self._served and peer not in self._recipients:
                 self._recipients.add(peer)
                 await self.site.report(StartServed(peer, self._start, self._num_bytes))
-            self.site.uploads.serve(peer, body_id.hex(), index, self._read_piece)
+            self._transfers.serve(peer, *request)
         return []
 
     # --- serving -----------------------------------------------------------------------------------------------------
@@ -160,7 +150,7 @@ class StartService(Service[NodeConfig, SiteState]):
                 return
             manifest = store.manifest(start)
             names = {start: MANIFEST_FILE} | {file.digest: name for name, file in manifest.files.items()}
-            self._served = {MARK.hex() + digest: store.path(start) / name for digest, name in names.items()}
+            self._served = {digest: store.path(start) / name for digest, name in names.items()}
             self._num_bytes = manifest.num_bytes
             manifest_bytes = (store.path(start) / MANIFEST_FILE).stat().st_size
             self._holding = _HOLDING.pack(bytes.fromhex(start), manifest_bytes, start == store.initial)
@@ -168,17 +158,11 @@ class StartService(Service[NodeConfig, SiteState]):
         if stated is None or stated.body != self._holding:
             await self.site.feed_locked(gossip.Declared(TOPIC_NAME, self._holding))
 
-    def _read_piece(self, body_id: str, index: int) -> bytes:
-        with contextlib.suppress(KeyError, OSError), self._served[body_id].open("rb") as file:
-            file.seek(index * PIECE_BYTES)
-            return file.read(PIECE_BYTES)
-        return b""
-
     # --- fetching ----------------------------------------------------------------------------------------------------
 
     async def _fetch(self) -> None:
         """Choose a peer, unless one is delivering."""
-        site, now_s = self.site, self.site.world.clock()
+        site = self.site
         held = {name: Holding.read(each) for name, each in site.gossip.statements.newest(TOPIC_NAME).items()}
         if self._start is None:
             given = held.get(self._config.initial_weights_from or "")
@@ -186,58 +170,47 @@ class StartService(Service[NodeConfig, SiteState]):
                 return
             self._start = given.digest.hex()
             await site.world.aside(self._store.set_initial, self._start)
-        if self._peer is not None:
-            if self._peer not in self._requests.cancel_stalled(now_s):
-                return
-            self._sources[self._peer].due_s = now_s
-        ready = site.gossip.peers_ready
-        holders = [name for name in ready if name in held and held[name].digest.hex() == self._start]
-        due = [name for name in holders if self._sources[name].due_s <= now_s]
-        self._peer = peer = min(due, key=lambda name: self._sources[name].due_s, default=None)
-        if peer is not None:
-            self._download = self._download or Download(self._store, self._start, site.world.store.room_bytes)
-            self._download.begin(held[peer].manifest_bytes)
-            self._requests.cancel(peer)
-            await self._ask(peer, self._download)
-        elif not holders:
+        start, transfers = self._start, self._transfers
+        for stalled in transfers.downloads.keys() & transfers.stalled():
+            transfers.put_last(stalled, start)
+        if transfers.downloads:
+            return
+        holders = [
+            name for name in site.gossip.peers_ready if name in held and held[name].digest.hex() == start
+        ]
+        peer = min(holders, key=lambda name: transfers.due_s(name, start), default=None)
+        if peer is None:
             await self._tell(self.awaited)
-
-    async def _ask(self, peer: str, download: Download) -> None:
-        now_s = self.site.world.clock()
-        for file, missing in download.wanted():
-            body_id = MARK + bytes.fromhex(file.digest)
-            for index in self._requests.ask(peer, body_id.hex(), file.num_bytes, missing, now_s):
-                await self.site.perform(send(peer, ServiceMessage(REQUEST.pack(body_id, index))))
-        percent = 10 * int(10 * download.done_share)
-        await self._tell(f"fetches the checkpoint {self._start} from {peer}: {percent} %")
+        elif transfers.due_s(peer, start) <= site.world.clock():
+            self._download = self._download or CheckpointDownload(
+                self._store, start, site.world.store.room_bytes
+            )
+            self._download.begin(held[peer].manifest_bytes)
+            await transfers.begin(peer, self._download)
+            await self._tell_progress(peer, self._download)
 
     async def _receive(self, peer: str, piece: ServicePiece) -> None:
-        """A piece that is not under way is the late answer to a request that is void."""
-        download, now_s = self._download, self.site.world.clock()
-        if download is None or peer != self._peer:
-            return
-        source = self._sources[peer]
-        if not self._requests.receive(peer, piece.body_id, piece.index, now_s):
+        if self._start is None or (download := self._transfers.claim(peer, piece)) is None:
             return
         try:
-            await self.site.world.aside(
-                download.put, piece.body_id.removeprefix(MARK.hex()), piece.index, piece.data
-            )
+            await self._transfers.put(peer, download, piece)
         except RefusedError as error:
             advice = f". It {self.awaited}" if isinstance(error, ChecksumError) else ""
-            self._peer = None
-            source.due_s = now_s + source.pause_s
-            source.pause_s = min(2 * source.pause_s, _MAX_PAUSE_S)
+            self._transfers.retry_later(peer, self._start, DEFAULT_STALL_TIMEOUT_S, _MAX_PAUSE_S)
             await self._tell(
                 f"cannot take the checkpoint {self._start} from {peer}, and will try again: {error}{advice}"
             )
             return
         if not download.is_done:
-            await self._ask(peer, download)
+            await self._tell_progress(peer, download)
         else:
             self._is_missing = False
             await self._tell(f"has fetched the checkpoint {self._start}")
             self._restart_node()
+
+    async def _tell_progress(self, peer: str, download: CheckpointDownload) -> None:
+        percent = 10 * int(10 * download.done_share)
+        await self._tell(f"fetches the checkpoint {self._start} from {peer}: {percent} %")
 
     async def _tell(self, in_words: str | None) -> None:
         if in_words and in_words != self._told:

@@ -37,7 +37,8 @@ from p2pcodistill.federated.cross_site.folder import (
 from p2pcodistill.federated.cross_site.standing import Standing
 from p2pcodistill.federated.global_model.checkpoints.store import digest_of_file
 from p2pcodistill.report.outgoing import Kind, items_of
-from p2pcodistill.services.cross_site import MARK, REQUEST, CrossSiteService
+from p2pcodistill.services.cross_site import MARK, CrossSiteService
+from p2pcodistill.services.file_transfers import REQUEST
 
 NAMES = [*IDENTITIES]
 PATIENCE_S = 30

@@ -26,7 +26,8 @@ from p2pcodistill.federated.global_model.checkpoints.store import (
 )
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.report.outgoing import Kind, items_of
-from p2pcodistill.services.start import MARK, REQUEST, TOPIC_NAME, Holding, StartService
+from p2pcodistill.services.file_transfers import REQUEST
+from p2pcodistill.services.start import MARK, TOPIC_NAME, Holding, StartService
 
 LARGE, SMALL = "weights-0000.safetensors", "weights-0001.safetensors"
 SIZES = {"buffers.safetensors": 16, LARGE: 12 * PIECE_BYTES + 5, SMALL: 2 * PIECE_BYTES}
