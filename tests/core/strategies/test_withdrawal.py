@@ -21,6 +21,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     FinalMeanTried,
     SnapshotSkipped,
+    TensorsLeftOut,
     WaitEnded,
     WorkerWarned,
 )
@@ -95,6 +96,7 @@ def test_two_sites_that_prune_do_not_wait_for_each_other(keys: dict[str, float],
         assert pair.ended_s(site) < 10
         why = pair.told(site, SnapshotSkipped)[-1].why
         assert "gone: '0.weight'; new: '0.weight_mask', '0.weight_orig'" in why and "persistent" not in why
+        assert not pair.told(site, TensorsLeftOut), "the new name of the weight is trained as well"
 
 
 @pytest.mark.parametrize(("step", "burn_in_steps"), [(5, 0), (2, 4)])

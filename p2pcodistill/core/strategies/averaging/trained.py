@@ -44,6 +44,7 @@ class TrainedTensors:
         self._updates = Updates(part)
         self._updates.watch()
         self._buffers = part.read().buffers - self._updates.statistics
+        self._known = frozenset(floats_of(part))  # what `Updates` watches
         self._first_step: int | None = None
         self._checksums: dict[str, int] = {}
         self._changed: set[str] = set()  # since the last look
@@ -124,7 +125,7 @@ class TrainedTensors:
 
     def _tell(self, but: Collection[str] = ()) -> None:
         """Name each tensor once: early in a launch, or at its end if it has had a gradient."""
-        floats, trained = floats_of(self._part).keys(), {*self._names()}
+        floats, trained = floats_of(self._part).keys() & self._known, {*self._names()}
         if trained <= self._buffers | self._updates.statistics:
             return
         statistics, told = floats & self._updates.statistics, self._told or set()
