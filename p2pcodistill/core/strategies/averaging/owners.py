@@ -35,6 +35,10 @@ class Owners:
         if ranks.world_size == 1 or not ranks.min_max(_can_broadcast(part, ranks))[0]:
             return cls()
         state = part.read()
+        is_on_host = all(each.is_cpu for each in state.tensors.values())
+        lowest, highest = ranks.min_max(2 * int.from_bytes(state.schema.hash[:7]) + is_on_host)
+        if lowest != highest:  # after training, a script may have cast or moved the model of one rank
+            return cls()
         sizes = {
             name: each.numel()
             for name, each in state.tensors.items()
