@@ -6,9 +6,10 @@ weights writes the bytes of that keyframe itself, and only fetches the chunks wh
 
 from __future__ import annotations
 
+import functools
 import io
 import mmap
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import BinaryIO
 
 import torch
@@ -16,26 +17,36 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.decoder import decode_tensor
 from p2pcodistill.core.checkpoint.codec.entries import EXACT, TensorEntry
+from p2pcodistill.core.checkpoint.codec.entropy import MAX_RAW_BYTES
 from p2pcodistill.core.checkpoint.codec.frames import FrameWriter, read_footer, read_header, read_pieces
 from p2pcodistill.core.checkpoint.codec.pieces import exact_jobs
-from p2pcodistill.core.checkpoint.codec.reference import checksum_tensors, combine_checksums
+from p2pcodistill.core.checkpoint.codec.reference import combine_checksums
+from p2pcodistill.core.checkpoint.codec.scan import checksum_tensor
 from p2pcodistill.core.checkpoint.initial_weights import telling_last
 from p2pcodistill.core.checkpoint.manifest import MAX_COUNTER
 from p2pcodistill.core.checkpoint.position import Position
 from p2pcodistill.core.checkpoint.snapshot import METADATA, START
-from p2pcodistill.errors import OversizedError
+from p2pcodistill.core.distributed.whole import Whole, bytes_of
+from p2pcodistill.errors import MalformedError, OversizedError
 
 
-def write_start(tensors: Iterable[tuple[str, Tensor]], sink: BinaryIO) -> None:
-    """Write what `StartFrame` reads, with one tensor on the host at a time. Raises RefusedError and OSError."""
+def write_start(tensors: Iterable[tuple[str, Tensor | Whole]], sink: BinaryIO) -> None:
+    """Write what `StartFrame` reads, with one piece on the host at a time. Raises RefusedError and OSError."""
     writer, checksums = FrameWriter(sink), []
-    for name, own in tensors:
-        tensor = own.cpu().contiguous()
-        for piece in _pieces_of(tensor):
-            writer.add_piece(piece)
-        writer.end_tensor(name, tensor.dtype, tensor.dtype, tensor.shape, EXACT)
-        checksums.append(checksum_tensors([tensor]))
+    for name, tensor in tensors:
+        whole, checksum = Whole.of(tensor), 0
+        for part, added in _parts_of(whole):
+            checksum += added
+            writer.add_piece(*_pieces_of(part))
+        writer.end_tensor(name, whole.dtype, whole.dtype, whole.shape, EXACT)
+        checksums.append(checksum)
     writer.finish(0, None, combine_checksums(checksums), {})
+
+
+def _parts_of(whole: Whole) -> Iterator[tuple[Tensor, int]]:
+    """The numbers of each piece of a frame, and what they add to the tensor's checksum."""
+    for index, part in enumerate(whole.pieces(MAX_RAW_BYTES // whole.dtype.itemsize)):
+        yield bytes_of(part).view(whole.dtype), checksum_tensor(bytes_of(part), index * MAX_RAW_BYTES)
 
 
 def _pieces_of(tensor: Tensor) -> list[bytes]:
@@ -43,13 +54,16 @@ def _pieces_of(tensor: Tensor) -> list[bytes]:
 
 
 class StartFrame:
-    """Reads the `frame` of `write_start` one tensor at a time, on any thread. All methods raise RefusedError."""
+    """Reads the `frame` of `write_start` on demand, and on any thread. `max_bytes` caps the size of its tensors. All
+    methods raise RefusedError."""
 
-    def __init__(self, frame: bytes | mmap.mmap) -> None:
+    def __init__(self, frame: bytes | mmap.mmap, *, max_bytes: int = MAX_COUNTER) -> None:
         self._frame = frame
-        self._header = read_header(memoryview(frame), max_bytes=MAX_COUNTER)
+        self._header = read_header(memoryview(frame), max_bytes=max_bytes)
         bundles = read_pieces(memoryview(frame), self._header)
         self._entries = {bundle.whole.name: (bundle.whole, pieces) for bundle, pieces in bundles}
+        self.names = [*self._entries]
+        self._held: tuple[str, int, Tensor] | None = None  # a piece that has only been read in part
 
     @property
     def num_weights(self) -> int:
@@ -58,10 +72,10 @@ class StartFrame:
 
     def is_intact(self) -> bool:
         """Whether the tensors have their checksum."""
-        checksums = (checksum_tensors([self.tensor(name)]) for name in self._entries)
+        checksums = (sum(added for _, added in _parts_of(self.whole(name))) for name in self.names)
         return combine_checksums(checksums) == self._header.checksum
 
-    def has(self, name: str, like: Tensor | TensorEntry) -> bool:
+    def has(self, name: str, like: Tensor | Whole | TensorEntry) -> bool:
         """Whether there is a tensor with this name, dtype and shape."""
         entry, _ = self._entries.get(name, (None, None))
         return entry is not None and (entry.dtype, entry.shape) == (like.dtype, tuple(like.shape))
@@ -71,6 +85,25 @@ class StartFrame:
         tensor = decode_tensor(*self._entries[name])
         self._release()
         return tensor
+
+    def whole(self, name: str) -> Whole:
+        """The same, which is decoded piece by piece."""
+        entry, _ = self._entries[name]
+        if entry.encoding != EXACT:
+            raise MalformedError(f"a frame's tensor {name!r} is not exact")
+        return Whole(entry.wire_dtype, entry.shape, functools.partial(self._read, name))
+
+    def _read(self, name: str, start: int, stop: int) -> Tensor:
+        (entry, pieces), parts = self._entries[name], []
+        size = MAX_RAW_BYTES // entry.wire_dtype.itemsize
+        for index in range(start // size, -(-stop // size)):
+            first, length, held = index * size, min(size, entry.num_elements - index * size), self._held
+            if held is None or held[:2] != (name, index):
+                held = name, index, decode_tensor(entry._replace(shape=(length,)), [pieces[index]])
+                self._release()
+            self._held = held if stop < first + length else None
+            parts.append(held[2][max(0, start - first) : stop - first])
+        return parts[0] if len(parts) == 1 else torch.cat(parts)
 
     def part(self, names: Iterable[str]) -> bytes:
         """A frame of some tensors, for the rank that owns them. Its pieces are only copied, so it has no checksum."""

@@ -5,8 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import mmap
-import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 from torch import Tensor
@@ -15,8 +14,9 @@ from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
 from p2pcodistill.core.codistill.exchange import Exchange, StartExchange
 from p2pcodistill.core.diagnostics import warn
+from p2pcodistill.core.distributed.meeting import await_rank_zero
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.shards import full_tensor
+from p2pcodistill.core.distributed.whole import Whole, gathered, require_room
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import RefusedError
 
@@ -53,28 +53,24 @@ class KeptStart:
         """Take the student's present weights."""
         if not self._is_used:
             return
-        own = self._student.read().tensors
-        tensors = ((name, full_tensor(each)) for name, each in own.items())
         self.frame, self._samples = None, self._start.samples
         try:
-            if not self._ranks.rank:
-                self.frame = self._write(tensors, sum(each.numel() * each.itemsize for each in own.values()))
+            with gathered(self._ranks, self._student.read().tensors) as tensors:
+                if tensors is not None:
+                    self.frame = self._write(tensors)
         except (OSError, RefusedError) as error:
             warn(f"the initial weights cannot be kept, so they will travel: {error}")
             self.close(has_finished=False)
-        for _ in tensors:  # all ranks gather all tensors
-            pass
 
-    def _write(self, tensors: Iterator[tuple[str, Tensor]], num_bytes: int) -> StartFrame:
+    def _write(self, tensors: Mapping[str, Whole]) -> StartFrame:
         if self._path is None:
-            write_start(tensors, frame := io.BytesIO())
+            write_start(tensors.items(), frame := io.BytesIO())
             return StartFrame(frame.getvalue())
         staged = self._path.with_suffix(".new")
         staged.unlink(missing_ok=True)  # a mapped file must not change
-        if shutil.disk_usage(staged.parent).free < _SPARE_MODELS * num_bytes:
-            raise OSError(f"that takes {_SPARE_MODELS * num_bytes:,} free bytes in {staged.parent}")
+        require_room(staged.parent, _SPARE_MODELS * sum(each.nbytes for each in tensors.values()))
         with staged.open("wb") as file:
-            write_start(tensors, file)
+            write_start(tensors.items(), file)
         return _open(staged)
 
     def settle(self, *, is_resumed: bool = False) -> None:
@@ -90,6 +86,8 @@ class KeptStart:
         self.close(has_finished=False)
         if self._exchange is not None:
             self._exchange.hold_start(self.frame)
+        if is_resumed and self._is_used:
+            await_rank_zero(self._ranks)
 
     def _is_start(self) -> bool:
         """The `frame` is not if the site has resumed without its file, or has adopted a neighbour's start."""

@@ -150,7 +150,9 @@ class _Reader:
 
     def __init__(self, ranks: Ranks, tensors: list[Tensor]) -> None:
         self._ranks, self.tensors = ranks, tensors
-        self._held: tuple[int, int, Tensor] | None = None
+        self._held: tuple[int, int, int, Tensor] | None = (
+            None  # the index, a start and a stop, and those numbers
+        )
         self.is_gathering = False
 
     def whole(self, index: int) -> Whole:
@@ -159,20 +161,20 @@ class _Reader:
 
     def _read(self, index: int, start: int, stop: int) -> Tensor:
         tensor = self.tensors[index]
-        if self._held is not None:
-            held_index, first, flat = self._held
-            if held_index == index and first <= start and stop <= first + len(flat):
-                return flat[start - first : stop - first]
-            del flat
-        self._held, size = None, math.prod(tensor.shape[1:])
-        end = max(stop, start + _GATHERED_ELEMENTS) if is_sharded(tensor) else stop
-        rows = (start // size, -(-min(end, tensor.numel()) // size))
-        if not _has_rows(tensor):
-            rows = (0, tensor.numel() // size)
-        flat = self._gather(index, *rows) if is_sharded(tensor) else _rows_of(tensor, *rows)
-        if len(flat) > stop - start:
-            self._held = index, rows[0] * size, flat
-        return flat[start - rows[0] * size : stop - rows[0] * size]
+        if self._held is None or not (
+            self._held[0] == index and self._held[1] <= start < stop <= self._held[2]
+        ):
+            self._held, size = None, math.prod(tensor.shape[1:])
+            end = min(max(stop, start + _GATHERED_ELEMENTS), tensor.numel()) if is_sharded(tensor) else stop
+            first, last = (
+                (start // size, -(-end // size)) if _has_rows(tensor) else (0, tensor.numel() // size)
+            )
+            flat = self._gather(index, first, last) if is_sharded(tensor) else _rows_of(tensor, first, last)
+            self._held = index, first * size, last * size, flat
+        _, offset, end, flat = self._held
+        if stop == end:
+            self._held = None
+        return flat[start - offset : stop - offset]
 
     def _gather(self, index: int, first: int, last: int) -> Tensor:
         self.is_gathering = True

@@ -17,15 +17,16 @@ from __future__ import annotations
 
 import contextlib
 import math
+import mmap
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.manifest import DIGEST_BYTES, digest_chunks
 from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
+from p2pcodistill.core.distributed.whole import Whole
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.errors import MalformedError, RefusedError
 from p2pcodistill.federated.results import weights
@@ -42,7 +43,7 @@ _HEADER_BYTES = 16 << 20
 
 
 def save_with_change(
-    tensors: Mapping[str, Tensor],
+    tensors: Mapping[str, Tensor | Whole],
     header: Header,
     start: StartFrame,
     trained: Collection[str],
@@ -50,11 +51,13 @@ def save_with_change(
     change_path: Path,
 ) -> bool:
     """Save `tensors` with the change of the `trained` matrices rounded, and that change. Returns False, and leaves
-    no change, if that would spare little. Raises OSError."""
-    parts: dict[str, Tensor] = {}
+    no change, if that would spare little. The `tensors` are read three times, piece by piece. Raises OSError."""
+    parts: dict[str, Whole] = {}
     with contextlib.suppress(RefusedError):  # such as for a constant that is not finite
         for name, tensor in tensors.items():
-            parts |= _parts_of(name, tensor, start, may_round=name in trained and tensor.ndim > 1)
+            parts |= _parts_of(
+                name, Whole.of(tensor), start, may_round=name in trained and len(tensor.shape) > 1
+            )
         max_bytes = _MAX_SIZE_SHARE * sum(each.nbytes for each in tensors.values())
         if sum(each.nbytes for name, each in parts.items() if name.startswith("whole.")) > max_bytes:
             return False
@@ -63,7 +66,8 @@ def save_with_change(
             "header": header.model_dump_json().encode(),
             "digests": b"".join(digest_chunks(path, PIECE_BYTES)),
         }
-        parts |= {name: torch.frombuffer(bytearray(data), dtype=torch.uint8) for name, data in said.items()}
+        for name, data in said.items():
+            parts[name] = Whole.of(torch.frombuffer(bytearray(data), dtype=torch.uint8))
         with change_path.open("wb") as file:
             write_start(parts.items(), file)
         if change_path.stat().st_size <= max_bytes:
@@ -72,33 +76,65 @@ def save_with_change(
     return False
 
 
-def _parts_of(name: str, tensor: Tensor, start: StartFrame, *, may_round: bool) -> dict[str, Tensor]:
-    if tensor.is_floating_point() and tensor.itemsize > 1 and start.has(name, tensor):
-        if torch.equal(before := start.tensor(name), tensor):
-            return {f"step.{name}": torch.zeros((), device="cpu")}
-        change = tensor.double().sub(before)
-        rms, size = (float(each.norm()) / math.sqrt(each.numel()) for each in (change, before.float()))
-        if may_round and 0 < rms < _MAX_MOVED_SHARE * size:
-            step = 2.0 ** math.floor(math.log2(rms / _STEPS_PER_RMS))
-            codes = change.div_(step).round_().int()
-            return {f"step.{name}": change.new_tensor(step), f"codes.{name}": (codes << 1) ^ (codes >> 31)}
-    return {f"whole.{name}": tensor}
+def _parts_of(name: str, whole: Whole, start: StartFrame, *, may_round: bool) -> dict[str, Whole]:
+    if whole.dtype.is_floating_point and whole.dtype.itemsize > 1 and start.has(name, whole):
+        before = start.whole(name)
+        if all(map(torch.equal, before.pieces(), whole.pieces())):
+            return {f"step.{name}": Whole.of(torch.zeros((), device="cpu"))}
+        if may_round and (step := _step_of(whole, before)):
+
+            def read_codes(*span: int) -> Tensor:
+                change = whole.read(*span).to("cpu", torch.float64, copy=True).sub_(before.read(*span))
+                codes = change.div_(step).round_().int()
+                return (codes << 1) ^ (codes >> 31)
+
+            return {
+                f"step.{name}": Whole.of(torch.tensor(step, dtype=torch.float64, device="cpu")),
+                f"codes.{name}": Whole(torch.int32, whole.shape, read_codes),
+            }
+    return {f"whole.{name}": whole}
 
 
-def _tensors_of(parts: Mapping[str, Tensor], start: StartFrame) -> dict[str, Tensor]:
-    """The product is exact, and the sum is rounded as in `consensus.plain_mean`, so all processors agree."""
+def _step_of(whole: Whole, before: Whole) -> float:
+    """0 if the tensor is not to be rounded."""
+    change = size = 0.0
+    for now, then in zip(whole.pieces(), before.pieces(), strict=True):
+        change = math.hypot(change, float(now.to(torch.float64, copy=True).sub_(then).norm()))
+        size = math.hypot(size, float(then.float().norm()))
+    if not 0 < change < _MAX_MOVED_SHARE * size:
+        return 0.0
+    return math.ldexp(1.0, math.floor(math.log2(change / math.sqrt(whole.numel()) / _STEPS_PER_RMS)))
+
+
+def _tensors_of(parts: Mapping[str, Whole], start: StartFrame) -> dict[str, Whole]:
     tensors = {}
     for key, part in parts.items():
         kind, _, name = key.partition(".")
         if kind == "whole":
             tensors[name] = part
         elif kind == "step":
-            tensors[name] = tensor = start.tensor(name)
-            if step := float(part):
-                codes = parts[f"codes.{name}"].view(tensor.shape)
-                moved = ((codes >> 1) ^ -(codes & 1)).double().mul_(step).add_(tensor)
-                tensor.copy_(moved if tensor.dtype == torch.float64 else moved.float())
+            before, step = start.whole(name), float(_small(part))
+            tensors[name] = _moved(before, step, parts[f"codes.{name}"]) if step else before
     return tensors
+
+
+def _moved(before: Whole, step: float, codes: Whole) -> Whole:
+    """The product is exact, and the sum is rounded as in `consensus.plain_mean`, so all processors agree."""
+    if codes.numel() != before.numel():
+        raise ValueError("a tensor has another number of codes")
+
+    def read(*span: int) -> Tensor:
+        zigzag = codes.read(*span)
+        moved = ((zigzag >> 1) ^ -(zigzag & 1)).double().mul_(step).add_(before.read(*span))
+        return moved if before.dtype == torch.float64 else moved.float().to(before.dtype)
+
+    return Whole(before.dtype, before.shape, read)
+
+
+def _small(part: Whole) -> Tensor:
+    if part.nbytes > _HEADER_BYTES:
+        raise ValueError("its description is too long")
+    return part.tensor()
 
 
 def rebuild(change_path: Path, start: StartFrame, path: Path) -> list[int]:
@@ -107,9 +143,11 @@ def rebuild(change_path: Path, start: StartFrame, path: Path) -> list[int]:
     max_bytes = 8 * start.num_weights + _HEADER_BYTES
     if change_path.stat().st_size > max_bytes:
         raise MalformedError("the change is that of a larger model")
-    parts = decode_frame(change_path.read_bytes(), None, max_bytes=max_bytes).tensors
     try:
-        header, digests = (parts[name].numpy().tobytes() for name in ("header", "digests"))
+        with change_path.open("rb") as file:
+            frame = StartFrame(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ), max_bytes=max_bytes)
+        parts = {name: frame.whole(name) for name in frame.names}
+        header, digests = (_small(parts[name]).numpy().tobytes() for name in ("header", "digests"))
         weights.save(_tensors_of(parts, start), Header.model_validate_json(header), path)
     except (KeyError, ValueError, TypeError, RuntimeError) as error:
         raise MalformedError(f"the change does not fit this model: {error}") from None

@@ -12,6 +12,7 @@ from safetensors.torch import load_file
 
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
+from p2pcodistill.core.distributed.whole import PIECE_ELEMENTS, Whole
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.federated.cross_site.change import rebuild, save_with_change
@@ -61,6 +62,24 @@ def test_one_other_number_in_the_start_costs_one_piece(tmp_path, name):
     start[name][2, 3] += 1e-6
     pieces = rebuild(tmp_path / "change", StartFrame(frame_of(start)), tmp_path / "guess")
     assert len(pieces) == (tmp_path / "sent").stat().st_size // PIECE_BYTES
+
+
+def test_a_large_tensor_is_rounded_and_rebuilt_piece_by_piece(tmp_path):
+    torch.manual_seed(0)
+    start, sizes = torch.randn(5, PIECE_ELEMENTS - 3).bfloat16(), []
+    kept = start + 0.01 * torch.randn_like(start)
+
+    def read(first, stop):
+        sizes.append(stop - first)
+        return kept.view(-1)[first:stop]
+
+    assert offer(tmp_path, {"a": start}, {"a": Whole(kept.dtype, kept.shape, read)})
+    assert max(sizes) <= 2 * PIECE_ELEMENTS
+    rebuild(tmp_path / "change", StartFrame(frame_of({"a": start})), tmp_path / "guess")
+    assert (tmp_path / "guess").read_bytes() == (tmp_path / "sent").read_bytes()
+    torch.testing.assert_close(load_file(tmp_path / "sent")["a"], kept, atol=0.0105 / 32, rtol=2**-7)
+    parts = decode_frame((tmp_path / "change").read_bytes(), None, max_bytes=1 << 26).tensors  # as 0.9.0 does
+    assert parts["codes.a"].shape == kept.shape
 
 
 def test_weights_that_have_moved_far_are_sent_as_they_are(tmp_path):
