@@ -21,7 +21,7 @@ from p2pcodistill.core.strategies.averaging.owners import Owners, buckets
 from p2pcodistill.core.teachers.bank import buffers_of
 from p2pcodistill.core.teachers.part import ModelPart
 
-_HOST_NUMBERS, _DEVICE_NUMBERS = 1 << 17, 1 << 24
+_HOST_NUMBERS, _DEVICE_NUMBERS = 1 << 16, 1 << 24
 """Are computed at a time. On the host, intermediate results then stay in the cache; a device needs few, large calls."""
 _Rows: TypeAlias = slice | EllipsisType
 

@@ -72,7 +72,7 @@ class Owners:
         if is_in_place:
             torch.autograd.graph.increment_version(tensors[0])
         elif owner != self.ranks.rank:
-            for tensor, values in zip(tensors, flat.split([*map(torch.numel, tensors)]), strict=True):
+            for tensor, values in zip(tensors, torch.split(flat, [*map(torch.numel, tensors)]), strict=True):
                 tensor.copy_(values.view(tensor.shape))
 
 
