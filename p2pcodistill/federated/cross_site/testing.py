@@ -40,6 +40,9 @@ _INDEPENDENT = (
     "test= gives the same figures for random weights: let it score the model that it is given, and not a moving average "
     "or a checkpoint"
 )
+_NO_ROOM = (
+    "the site's own weights fit neither on the disk of its run folder nor into memory meanwhile: make room"
+)
 _MAX_REASON_CHARS = 300
 _MAX_ROWS = 1 << 53
 
@@ -162,6 +165,8 @@ class Tester:
             same_random_numbers(context.teachers.device),
             context.judge.asking("report"),
         ):
+            if load is not None and not backup.has_values:
+                return _NO_ROOM, []
             try:
                 if load is not None:
                     load()
@@ -182,13 +187,15 @@ class Tester:
 
     @contextlib.contextmanager
     def _restoring(self, part: ModelPart) -> Iterator[Backup]:
-        backup = Backup(part, self._context.ranks.world_size)
+        folder = None if self._kept.path is None else self._kept.path.parent
+        backup, is_alone = Backup(part, self._context.ranks, folder), True
         torch.clear_autocast_cache()  # within the script's autocast, it holds casts of other weights
         try:
             yield backup
+            is_alone = False
         finally:
             torch.clear_autocast_cache()
-            if lost := backup.restore():
+            if lost := backup.restore(is_alone=is_alone):
                 saved = f" The kept model is in {self._kept.path}" if self._kept.path else ""
                 self._context.warn(
                     f"test= has changed {some_of(lost)}, which cannot be undone, so the script's model and further "

@@ -17,6 +17,8 @@ from torch.distributed.fsdp import fully_shard
 from p2pcodistill import load_weights
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.federated.cross_site import restoring
 from p2pcodistill.federated.results import weights
 from p2pcodistill.federated.results.changes import Changes, checksum_of
 from p2pcodistill.federated.results.events import ResultSpec
@@ -61,6 +63,7 @@ def rank_main(rank: int, root: Path) -> None:
     check_statistics(rank, root)
     check_waiting(root)
     check_other_shards()
+    check_backup(rank, root)
     dist.destroy_process_group()
 
 
@@ -103,6 +106,22 @@ def check_other_shards() -> None:
     dist.all_reduce(old := torch.tensor(checksum_of(model[0].weight)))
     changes.start = {"0.weight": int(old), "0.bias": 1}
     assert changes.unchanged(model) == {"0.weight"}
+
+
+def check_backup(rank: int, folder: Path) -> None:
+    """Only rank 0 keeps what all ranks have alike, in a file. Each gets back its own, whichever rank has changed what."""
+    for wrapper in ("ddp", "fsdp"):
+        part = ModelPart.of(build(wrapper))
+        part.module.register_buffer("own", torch.full((2,), float(rank)))
+        before = {name: each.clone() for name, each in part.state().items()}
+        with mock.patch.multiple(restoring, _SMALL_BYTES=0, spare_bytes=lambda: 0):
+            backup = restoring.Backup(part, Ranks(dist.group.WORLD), folder)
+        kept = [name for name, each in backup._tensors.items() if each.values is not None]
+        assert backup.has_values and len(kept) == (1 if rank and wrapper == "ddp" else 5)
+        for name in ("own", "2.weight", ("0.bias", "0.weight")[rank]):
+            part.state()[name].add_(1)
+        assert backup.restore() == []
+        torch.testing.assert_close(part.state(), before, rtol=0, atol=0)
 
 
 def test_ddp_and_fsdp2_write_the_same_small_file(tmp_path):
