@@ -169,6 +169,9 @@ def test_a_site_says_why_it_could_not_publish_until_it_can():
     assert progress_of(ruined).unpublished == "step 60: weight holds NaN"
     published = FramePublished(1, 70, "delta", 10, 100)
     assert progress_of(ruined, published).unpublished is None
+    earlier = FramePublished(1, 40, "keyframe", 10, 100)  # as when the ranks leave
+    assert progress_of(ruined, earlier).unpublished is not None
+    assert progress_of(ruined, GroupStarted(1, 1, 1), earlier).unpublished is None
 
 
 def test_frames_that_are_numbered_past_the_last_step_are_no_steps():

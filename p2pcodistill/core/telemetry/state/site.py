@@ -218,6 +218,7 @@ class CoreState:
     """When it published the last one."""
     unpublished: str | None = None
     """Why the site's last checkpoint could not be published; None if it was, or was only skipped."""
+    _unpublished_step: int = 0
     last_crash: GroupExited | None = None
     """How the workers last ended before they were started again by themselves."""
     failure: str = ""
@@ -293,7 +294,10 @@ class CoreState:
                 self.num_published += 1
                 self._num_frame_bytes = max(self._num_frame_bytes or 0, event.num_bytes)
                 self.published_s = self.time_s
-                self.unpublished = None
+                if (
+                    event.step >= self._unpublished_step
+                ):  # an earlier one may be late, or be repeated as a keyframe
+                    self.unpublished = None
                 self.num_fp16_bytes = self.plain_bytes(event)
             case Evaluated():
                 if self.state == "training":  # a script may log no training loss
@@ -405,7 +409,7 @@ class CoreState:
             case GroupStarted():
                 self.state = "starting"
                 self.has_finished = self.only_evaluates = self.is_refused = False
-                self.ended_ahead = None
+                self.ended_ahead, self._unpublished_step = None, 0
                 self.warnings.clear()
             case GroupJoined():
                 self.has_joined = True
@@ -464,7 +468,8 @@ class CoreState:
                 self._refuse(event.peer, event.reason, why, event.num_times)
             case SnapshotSkipped() if event.reason != "busy":
                 self.step = max(self.step, event.step)
-                self.unpublished = printable(f"step {event.step}: {event.why}")
+                self.unpublished = whole(f"step {event.step}: {event.why}")
+                self._unpublished_step = event.step
             case TeacherRefused(teacher=teacher):
                 self._refuse(
                     teacher, event.reason, f"teacher {teacher} of step {event.teacher_step}: {event.why}"
