@@ -1,8 +1,8 @@
 """What a model started from: a few values of each tensor.
 
-They answer two questions without a copy of the weights. Have two sites started from the same weights, so that a mean of
-theirs is a model, too? And how far has a tensor moved since, so that a frame can keep most of that change? Weights that are
-fine-tuned hardly move in comparison to their size.
+They answer two questions without a copy of the weights. Have two sites started from the same weights, or from near ones,
+so that a mean of theirs is a model, too? And how far has a tensor moved since, so that a frame can keep most of that change?
+Weights that are fine-tuned hardly move in comparison to their size.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.rate import MIN_SAMPLES, sample_places
+from p2pcodistill.core.checkpoint.near_starts import Carrier, NearStarts, accepting_near, accepts_near
 from p2pcodistill.core.checkpoint.snapshot import MAX_TOLD_SAMPLES, START, Snapshot
 from p2pcodistill.core.distributed.shards import values_at
 
@@ -39,6 +40,7 @@ class Start:
 
     def __init__(self, state: Snapshot) -> None:
         self._samples = _sample(state)
+        self._near = near_starts_of(state)
         self._adopted: Tensor | None = None
         self._joined: Tensor | None = None
 
@@ -68,7 +70,7 @@ class Start:
         tell that of the loaded weights while none does."""
         if self._joined is not None and told is not None:
             self._adopted = self._joined
-            if self.is_same(told):
+            if self.is_like(told):
                 self._joined = None
             else:
                 self._adopted = None
@@ -81,7 +83,7 @@ class Start:
     def mark(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
         """`snapshot`, which also tells what it started from, and whether training has ended. Students' copies will hold
         nearly all of the change since the start, because their weights may be averaged."""
-        told = telling_last(self.describe(), is_last)
+        told = telling_last(self.tell("frame"), is_last)
         return replace(
             snapshot,
             tensors=snapshot.tensors
@@ -91,15 +93,35 @@ class Start:
         )
 
     def describe(self) -> Tensor:
-        """The tensor called `START` of this model's snapshots."""
+        """The tensor called `START`, without this site's marks."""
         if self._adopted is not None:
             return self._adopted
         told = [samples[:MAX_TOLD_SAMPLES] for samples in self._samples.values()]
         return torch.cat([*told, torch.zeros(0, device="cpu")])
 
+    def tell(self, carrier: Carrier) -> Tensor:
+        """The same for other sites, which it also tells that a near start will do."""
+        return accepting_near(self.describe(), carrier)
+
     def is_same(self, told: Tensor | None) -> bool:
         """Whether a checkpoint with this tensor called `START` comes from a site that started from the same weights."""
         return told is not None and is_same_start(self.describe(), told)
+
+    def is_like(self, told: Tensor | None) -> bool:
+        """Whether it comes from the same weights, or from near ones at a site that holds them to be near, too."""
+        if told is None or self.is_same(told):
+            return told is not None
+        return accepts_near(told.cpu(), "frame") and self._near.are_near(self.describe(), told)
+
+    def distance_from(self, told: Tensor, sizes: Mapping[str, int]) -> float:
+        """A rough estimate of the root mean square by which a start that `is_like` this one differs from it, in the
+        parameters with these `sizes`."""
+        if self.is_same(told):
+            return 0.0
+        counts = [min(len(samples), MAX_TOLD_SAMPLES) for samples in self._samples.values()]
+        parts = zip(self._samples, (told.cpu() - self.describe()).split(counts), strict=True)
+        squares = sum(float(part.square().mean()) * sizes[name] for name, part in parts if name in sizes)
+        return math.sqrt(squares / max(1, sum(sizes.values())))
 
     def distance_to(self, state: Snapshot, names: Iterable[str]) -> float:
         """On every rank: an estimate of the root mean square by which these parameters of `state` have moved."""
@@ -149,6 +171,11 @@ def is_same_start(own: Tensor, told: Tensor) -> bool:
     return torch.allclose(told.cpu(), own, rtol=_TOLERANCE, atol=_TOLERANCE * size)
 
 
+def near_starts_of(state: Snapshot) -> NearStarts:
+    """The looser test, for models like `state`."""
+    return NearStarts(tuple(tensor.shape) for tensor in _parameters_of(state).values())
+
+
 def tells_last(told: Tensor | None) -> bool:
     """Whether a checkpoint with this tensor called `START` has the weights with which its site has ended training."""
     if told is None or told.dtype != torch.float32 or told.ndim != 1 or not len(told):
@@ -193,11 +220,18 @@ class _Tolerances(Mapping[str, float]):
         return len(self._measured)
 
 
+def _parameters_of(state: Snapshot) -> dict[str, Tensor]:
+    return {
+        name: tensor
+        for name, tensor in state.tensors.items()
+        if name not in state.buffers and name != START and tensor.is_floating_point() and tensor.numel()
+    }
+
+
 def _sample(state: Snapshot) -> dict[str, Tensor]:
     chosen = {
         name: values_at(tensor, sample_places(tensor.numel(), MIN_SAMPLES))
-        for name, tensor in state.tensors.items()
-        if name not in state.buffers and name != START and tensor.is_floating_point() and tensor.numel()
+        for name, tensor in _parameters_of(state).items()
     }
     if not chosen:
         return {}

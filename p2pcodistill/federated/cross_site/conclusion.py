@@ -109,7 +109,7 @@ class WriteAndTest(Conclusion):
         digest = of_global or context.ranks.broadcast_object(weights.digest_of(weights.whole_tensors(part)))
         averaged, also, start = [], [], []
         if self.cross_site is not None and self._averaging is not None and context.link is not None:
-            start = context.link.start.describe().tolist()
+            start = context.link.start.tell("file").tolist()
             averaged = self._averaging.trained_names()
             also = sorted(_also_learnt(part, changed, averaged))
         return weights.Header(

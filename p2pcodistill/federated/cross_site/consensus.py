@@ -7,13 +7,15 @@ in one way. So all get the same bits.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from itertools import chain
+from itertools import chain, combinations
 from pathlib import Path
 
+import networkx as nx
 import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import is_same_start
+from p2pcodistill.core.checkpoint.near_starts import NearStarts, accepts_near
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.results.weights import Header, WeightsFile, digest_of, is_finite, save
 
@@ -33,14 +35,26 @@ def plain_mean(tensors: Iterable[Tensor]) -> Tensor:
     return total if first.dtype == torch.float64 else total.float().to(first.dtype)
 
 
-def with_common_start(files: Mapping[str, WeightsFile]) -> list[str]:
-    """The most members that have averaged from one start, sorted. A mean of other networks is no model."""
+def with_common_start(files: Mapping[str, WeightsFile], near: NearStarts) -> list[str]:
+    """The most members that have averaged from one start, sorted. A mean of other networks is no model.
+
+    Starts count as one if a chain of `near` ones links them, so the answer is the same at each member. For the same
+    reason, only equal starts do if a member has an earlier release."""
     starts = {
         name: torch.tensor(file.header.start, dtype=torch.float32, device="cpu")
         for name, file in sorted(files.items())
         if file.header.averaged or file.header.also_averaged
     }
-    groups = [[name for name in starts if is_same_start(start, starts[name])] for start in starts.values()]
+    if all(accepts_near(start, "file") for start in starts.values()):
+        graph = nx.empty_graph(starts)
+        graph.add_edges_from(
+            (a, b)
+            for a, b in combinations(starts, 2)
+            if is_same_start(starts[a], starts[b]) or near.are_near(starts[a], starts[b])
+        )
+        groups = sorted(map(sorted, nx.connected_components(graph)))
+    else:
+        groups = [[name for name in starts if is_same_start(own, starts[name])] for own in starts.values()]
     return max(groups, key=len, default=[])
 
 

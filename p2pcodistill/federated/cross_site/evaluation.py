@@ -15,6 +15,8 @@ from pathlib import Path
 
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.initial_weights import near_starts_of
+from p2pcodistill.core.checkpoint.near_starts import NearStarts
 from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.copying import copy_into
@@ -199,9 +201,12 @@ class CrossSite:
         ):
             self._score(events.GLOBAL, "", files.get(of_global[0]), self._part)
             return
+        near = near_starts_of(self._part.read())
         like = {name: file for name, file in files.items() if not places[name]}
         consensus = (
-            None if self._ranks.rank else self._save_consensus(like, changed, is_expected=expects_consensus)
+            None
+            if self._ranks.rank
+            else self._save_consensus(like, near, changed, is_expected=expects_consensus)
         )
         if self._ranks.broadcast_object(consensus is not None):
             if self.only_tests:
@@ -256,9 +261,9 @@ class CrossSite:
         return files, places, reasons
 
     def _save_consensus(
-        self, files: dict[str, WeightsFile], changed: Collection[str], *, is_expected: bool
+        self, files: dict[str, WeightsFile], near: NearStarts, changed: Collection[str], *, is_expected: bool
     ) -> WeightsFile | None:
-        members, path = with_common_start(files), self._folder.consensus
+        members, path = with_common_start(files, near), self._folder.consensus
         try:
             if len(members) < 2:
                 path.unlink(missing_ok=True)  # that of a shorter run

@@ -23,6 +23,7 @@ from p2pcodistill.core.teachers.batch import Batch
 from p2pcodistill.core.teachers.schedule import in_turn
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
+    FinalMeanTried,
     TeacherRefused,
     WarningWithdrawn,
     WeightsAdopted,
@@ -56,6 +57,7 @@ class Site:
         validation_steps: int = 0,
         weight: float = 0.0,
         length: int | None = 120,
+        share: Any = "auto",
         **options: Any,
     ) -> None:
         generator = torch.Generator().manual_seed(ord(name))
@@ -69,7 +71,9 @@ class Site:
         self.validated_steps: set[int] = set()
         self.codistiller = Codistiller(
             self.model,
-            CodistillationConfig(averaging_share="auto", exchange_interval_steps=10, weight=weight),
+            CodistillationConfig(
+                averaging_share=share, burn_in_steps=0, exchange_interval_steps=10, weight=weight
+            ),
             exchange=board.exchange(name, teachers, on_event=self.events.append),
             teachers=[dict.fromkeys(teachers, 1.0)],
             clock=lambda: self.num_steps + validation_steps * self.num_validations,
@@ -490,3 +494,42 @@ def test_the_refusal_of_another_architecture_says_how_it_can_teach() -> None:
     site, other = Site(board, "a", "b"), Site(board, "b", "a", model=network(width=8))
     train(25, site, other)
     assert 'teacher_models={"b": ' in site.told(TeacherRefused)[0].why
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_results_of_an_earlier_run_are_averaged_at_once_unless_the_neighbour_is_older(
+    is_older: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They are much further from each other than this run has moved them, which is no sign of divergence."""
+    board = MemoryBoard()
+    earlier = [Site(board, name, other, length=19) for name, other in ("ab", "ba")]
+    train(19, *earlier)
+    board, models = MemoryBoard(), [network(), network()]
+    for model, site in zip(models, earlier, strict=True):
+        model.load_state_dict(site.model.state_dict())
+    site, other = Site(board, "a", "b", model=models[0]), Site(board, "b", "", model=models[1])
+    if is_older:
+        start = other.codistiller.context.link.start
+        monkeypatch.setattr(start, "tell", lambda carrier: start.describe())
+    site.optimizer.param_groups[0]["lr"] = other.optimizer.param_groups[0]["lr"] = 0.001
+    train(15, site, other)
+    if is_older:
+        assert not site.told(WeightsAveraged)
+    else:
+        assert [each.chosen_by for each in site.told(WeightsAveraged)] == ["rule"]
+        assert not site.told(WeightsAdopted) and not site.told(WeightsKept)
+
+
+@pytest.mark.parametrize("share", ["auto", 0.5])
+@pytest.mark.parametrize(("their_share", "why"), [(0.0, "b does not average"), (0.5, "b started from other")])
+def test_the_reason_for_no_final_mean_is_the_one_that_is_known(
+    share: Any, their_share: float, why: str
+) -> None:
+    board = MemoryBoard()
+    site = Site(board, "a", "b", share=share, length=9)
+    other = Site(board, "b", "", model=network(bool(their_share)), share=their_share, length=9)
+    train(9, site, other)
+    other.codistiller.publish()
+    while site.codistiller.ending.combine(lambda: float(site.validate()), site.num_steps) is None:
+        pass
+    assert [each.why[: len(why)] for each in site.told(FinalMeanTried)] == [why]

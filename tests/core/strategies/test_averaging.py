@@ -160,19 +160,24 @@ def joined(model: nn.Module, exchange: ScriptedExchange) -> Codistiller:
     return Codistiller(model, EACH_STEP, exchange=exchange, teachers=[{"tokyo": 1.0}])
 
 
-def test_weights_from_another_start_are_left_alone_and_that_is_said_once(exchange: ScriptedExchange) -> None:
+@pytest.mark.parametrize(
+    ("first", "why"), [(None, "does not average"), (torch.ones(8), "started from other weights")]
+)
+def test_weights_from_another_start_are_left_alone_and_that_is_said_once(
+    exchange: ScriptedExchange, first: Tensor | None, why: str
+) -> None:
     model = classifier(0)
     codistiller = joined(model, exchange)
     run(codistiller, model)
     before = model.weight.detach().clone()
     other = ModelPart.of(classifier(9))
-    for step, start in ((5, None), (6, torch.randn(8)), (7, started(exchange.published) + 1)):
+    for step, start in ((5, first), (6, torch.randn(8)), (7, started(exchange.published) + 1)):
         exchange.ready = marked(other.module, step, start)
         exchange.offer(step)
         run(codistiller, model)
     assert torch.equal(model.weight, before)
     [kept] = events_of(exchange, WeightsKept)
-    assert isinstance(kept, WeightsKept) and "started from other weights" in kept.why
+    assert isinstance(kept, WeightsKept) and why in kept.why
     assert codistiller.teacher_versions == {"tokyo": (0, 7)}, "it still teaches by its predictions"
 
 

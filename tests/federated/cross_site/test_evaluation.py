@@ -162,6 +162,34 @@ def test_another_start_is_tested_but_left_out_as_are_ruined_and_absent_members(t
         assert [each for each in members if words in str(each.said(WorkerWarned))] == [member]
 
 
+def turned(angle):
+    """Each pair of numbers in the network's matrices is turned by this angle."""
+    model = network()
+    for weight in (model[0].weight, model[3].weight):
+        torch.view_as_complex(weight.data.view(-1, 2)).mul_(complex(math.cos(angle), math.sin(angle)))
+    return model
+
+
+@pytest.mark.parametrize("has_older", [False, True])
+def test_a_chain_of_near_starts_has_one_consensus_unless_a_member_is_older(tmp_path, monkeypatch, has_older):
+    models = {
+        "a": turned(0),
+        "b": turned(0),
+        "c": turned(0.45),
+        "d": turned(0.9),
+        "e": turned(1.35),
+        "f": network(2),
+    }
+    members = [Member(tmp_path, name, model, members="abcdef").train() for name, model in models.items()]
+    starts = [member.codistiller.context.link.start for member in members]
+    assert not starts[0].is_like(starts[4].tell("frame")), "its ends are not near"
+    if has_older:  # it has adopted the start of a newer site, with that site's mark
+        monkeypatch.setattr(starts[1], "tell", lambda carrier: starts[0].tell("frame"))
+    end(*members)
+    assert len({each.folder.consensus.read_bytes() for each in members}) == 1
+    assert members[5].said(ConsensusSaved)[0].members == [*("ab" if has_older else "abcde")]
+
+
 def test_no_consensus_is_saved_if_a_layer_that_only_others_have_trained_is_ruined(tmp_path):
     model = network()
     model[0].requires_grad_(False)

@@ -33,8 +33,6 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsKept,
 )
 
-_OTHER_START = "started from other weights"
-
 
 class FinalMean:
     """Chooses the final weights of a student that has made `num_steps` updates. Every rank has to make the same calls.
@@ -78,7 +76,7 @@ class FinalMean:
         has_choice = bool(names or self._fresh.buffers()) or self._trials.recent is not None
         has_changed = has_choice and self._choose(names, evaluate)
         if not has_mean:
-            why = "; ".join(f"{name} {why or _OTHER_START}" for name, why in reasons.items())
+            why = "; ".join(f"{name} {why or self._trials.why_unlike(name)}" for name, why in reasons.items())
             self._report(FinalMeanTried(self._num_steps, [], None, None, False, why))
         return has_changed
 
@@ -101,7 +99,7 @@ class FinalMean:
     def _why_never(self, name: str) -> str:
         """Why it is no use to wait for later weights of this loaded teacher; empty if it is."""
         if not (self._trials.is_like(name) or self._trials.may_adopt(name)):
-            return _OTHER_START
+            return self._trials.why_unlike(name)
         if name in self._limits.expired:
             return "is too old by now, or not trusted any more"
         return (

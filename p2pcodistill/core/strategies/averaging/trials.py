@@ -34,10 +34,13 @@ from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.gate import MEAN
 from p2pcodistill.core.telemetry.training_events import WeightsAdopted, WeightsAveraged, WeightsKept
 
-DIFFERENT_START = (
-    "it started from other weights, or does not tell from which: for averaging, give all sites the same pretrained model, "
-    "and the same seed for what is added to it"
-)
+_OTHER_START = "started from other weights"
+_NOT_AVERAGING = "does not average"
+_ADVICE = {
+    _OTHER_START: ": for averaging, give all sites the same pretrained model and the same seed for what is added to it, or "
+    "let all load the consensus of an earlier run",
+    _NOT_AVERAGING: ", so that its checkpoints are too coarse: give it --average, too",
+}
 NEVER_JUDGED = (
     "no batch was there to judge their mean by: call codistiller.loss in each update, also with weight = 0"
 )
@@ -151,12 +154,18 @@ class MeanTrials:
             self._trial = None
 
     def is_like(self, name: str) -> bool:
-        """Whether this teacher has the student's definition, and began with the same weights."""
+        """Whether this teacher has the student's definition, and began with the same weights, or with near ones."""
         teacher = self._bank.teachers[name]
         told = teacher.start if self._bank.is_like_student(name) else None
         self._link.start.reconsider(told)
-        teacher.is_averaged = self._link.start.is_same(told)
+        teacher.is_averaged = self._link.start.is_like(told)
         return teacher.is_averaged
+
+    def why_unlike(self, name: str) -> str:
+        """What keeps a loaded teacher from being `is_like`, in words that follow its name."""
+        if not self._bank.is_like_student(name):
+            return "has another architecture"
+        return _NOT_AVERAGING if self._bank.teachers[name].start is None else _OTHER_START
 
     def may_adopt(self, name: str) -> bool:
         """Whether the student could come to share the start of this teacher."""
@@ -237,12 +246,12 @@ class MeanTrials:
             theirs = {each: state[each] for each in names}
             action, is_suspect = None, not self.is_auto
             if self.is_auto:
-                is_suspect = is_like and self._may_have_diverged(theirs, version, step)
+                is_suspect = is_like and self._may_have_diverged(theirs, told, version, step)
                 action = decide(
                     clock.progress(step),
                     has_same_start=is_like,
                     has_first_start=float(told.double().sum())
-                    < float(self._link.start.describe().double().sum()),
+                    < float(self._link.start.tell("frame").double().sum()),
                     is_far_behind=is_far and lead > 0,
                     is_far_ahead=is_far and lead < 0,
                     may_have_diverged=is_suspect,
@@ -257,33 +266,37 @@ class MeanTrials:
             interval = max(clock.usual_interval(step), clock.interval_with(name, step))
             patience_steps = 3 * interval * clock.length(step)  # it may adopt this site's
             if step - self._unlike.setdefault(name, step) >= patience_steps:
-                why = "it started from other weights, and neither site has taken over the other's; a common seed avoids that"
+                why = f"it {_OTHER_START}, and neither site has taken over the other's{_ADVICE[_OTHER_START]}"
                 self._tell_once(name, version, step, why)
 
     def _why_never(self, name: str) -> str:
         """Why the student cannot come to share the start of this teacher; empty if it can."""
         told, own = self._bank.teachers[name].start, self._link.start.describe()
-        if not self.is_auto:
-            return DIFFERENT_START
-        if not self._bank.is_like_student(name):
-            return "it has another architecture"
-        if told is None:
-            return "it does not average, so that its checkpoints are too coarse: give it --average, too"
-        return "" if (told.shape, told.dtype) == (own.shape, own.dtype) else DIFFERENT_START
+        fits = told is not None and (told.shape, told.dtype) == (own.shape, own.dtype)
+        if self.is_auto and fits and self._bank.is_like_student(name):
+            return ""
+        why = self.why_unlike(name)
+        return f"it {why}{_ADVICE.get(why, '')}"
 
     def _tell_once(self, name: str, version: Version, step: int, why: str) -> None:
         if name not in self._told:
             self._told.add(name)
             self._report(WeightsKept(step, name, *version, why))
 
-    def _may_have_diverged(self, theirs: Mapping[str, Tensor], version: Version, step: int) -> bool:
-        """Whether these tensors are further from the student's than zero is, or than training in their steps explains."""
+    def _may_have_diverged(
+        self, theirs: Mapping[str, Tensor], start: Tensor, version: Version, step: int
+    ) -> bool:
+        """Whether these tensors are further from the student's than zero is, or than `start` and their steps explain."""
         weights = [name for name in theirs if name not in self._buffers]
         with in_training_mode(self._student.module):
             own = floats_of(self._student)
             distance, size = distance_and_size(own, theirs, self.owners.own(weights), self._ranks)
-            travelled = self._link.start.distance_to(self._student.read(), weights)
-            explained = MAX_DISTANCE_RATIO * max(1.0, version.step / step) * travelled + DRAFT_ROUNDING * size
+            state = self._student.read()
+            travelled = max(1.0, version.step / step) * self._link.start.distance_to(state, weights)
+            apart = self._link.start.distance_from(
+                start, {name: state.tensors[name].numel() for name in weights}
+            )
+            explained = MAX_DISTANCE_RATIO * (travelled + apart) + DRAFT_ROUNDING * size
             limits = [(distance, min(size, explained))]
             if buffers := [name for name in theirs if name in self._buffers]:
                 limits.append(distance_and_size(own, theirs, buffers, self._ranks))
