@@ -45,7 +45,7 @@ class Whole:
     @classmethod
     def of(cls, tensor: Tensor | Whole) -> Whole:
         """A tensor that is not sharded."""
-        return tensor if isinstance(tensor, Whole) else _Reader(Ranks(), [tensor]).whole(0)
+        return tensor if isinstance(tensor, Whole) else _Reader(Ranks(), {"": tensor}).whole("")
 
     def numel(self) -> int:
         """As of a tensor."""
@@ -132,14 +132,14 @@ def gathered(ranks: Ranks, tensors: Mapping[str, Tensor]) -> Iterator[dict[str, 
     Only then do the others enter it, with None. Of a tensor that is not sharded, that of rank 0 counts.
 
     A reader raises GatheringError if a collective fails."""
-    reader = _Reader(ranks, [*tensors.values()])
+    reader = _Reader(ranks, tensors)
     if ranks.rank:
         while (request := ranks.broadcast_object(None)) is not None:
-            _rows_of(reader.tensors[request[0]], *request[1:])
+            _rows_of(tensors[request[0]], *request[1:])
         yield None
         return
     try:
-        yield {name: reader.whole(index) for index, name in enumerate(tensors)}
+        yield {name: reader.whole(name) for name in tensors}
     finally:
         if not reader.is_gathering:
             ranks.broadcast_object(None)
@@ -148,39 +148,39 @@ def gathered(ranks: Ranks, tensors: Mapping[str, Tensor]) -> Iterator[dict[str, 
 class _Reader:
     """Reads `tensors` by rows, of which it holds the last ones on their device."""
 
-    def __init__(self, ranks: Ranks, tensors: list[Tensor]) -> None:
-        self._ranks, self.tensors = ranks, tensors
-        self._held: tuple[int, int, int, Tensor] | None = (
-            None  # the index, a start and a stop, and those numbers
+    def __init__(self, ranks: Ranks, tensors: Mapping[str, Tensor]) -> None:
+        self._ranks, self._tensors = ranks, tensors
+        self._held: tuple[str, int, int, Tensor] | None = (
+            None  # the name, a start and a stop, and those numbers
         )
         self.is_gathering = False
 
-    def whole(self, index: int) -> Whole:
-        tensor = self.tensors[index]
-        return Whole(tensor.dtype, tuple(tensor.shape), functools.partial(self._read, index))
+    def whole(self, name: str) -> Whole:
+        tensor = self._tensors[name]
+        return Whole(tensor.dtype, tuple(tensor.shape), functools.partial(self._read, name))
 
-    def _read(self, index: int, start: int, stop: int) -> Tensor:
-        tensor = self.tensors[index]
+    def _read(self, name: str, start: int, stop: int) -> Tensor:
+        tensor = self._tensors[name]
         if self._held is None or not (
-            self._held[0] == index and self._held[1] <= start < stop <= self._held[2]
+            self._held[0] == name and self._held[1] <= start < stop <= self._held[2]
         ):
             self._held, size = None, math.prod(tensor.shape[1:])
             end = min(max(stop, start + _GATHERED_ELEMENTS), tensor.numel()) if is_sharded(tensor) else stop
             first, last = (
                 (start // size, -(-end // size)) if _has_rows(tensor) else (0, tensor.numel() // size)
             )
-            flat = self._gather(index, first, last) if is_sharded(tensor) else _rows_of(tensor, first, last)
-            self._held = index, first * size, last * size, flat
+            flat = self._gather(name, first, last) if is_sharded(tensor) else _rows_of(tensor, first, last)
+            self._held = name, first * size, last * size, flat
         _, offset, end, flat = self._held
         if stop == end:
             self._held = None
         return flat[start - offset : stop - offset]
 
-    def _gather(self, index: int, first: int, last: int) -> Tensor:
+    def _gather(self, name: str, first: int, last: int) -> Tensor:
         self.is_gathering = True
         try:
-            self._ranks.broadcast_object([index, first, last])
-            flat = _rows_of(self.tensors[index], first, last)
+            self._ranks.broadcast_object([name, first, last])
+            flat = _rows_of(self._tensors[name], first, last)
         except (RuntimeError, MemoryError) as error:
             raise GatheringError(f"the ranks cannot gather their weights: {error}") from error
         self.is_gathering = False

@@ -8,6 +8,7 @@ Teachers, publishers and averages all work on a part, so each may have a model o
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import glob
 import hashlib
@@ -36,8 +37,10 @@ from p2pcodistill.core.checkpoint.snapshot import (
     read_state,
     unwrap,
 )
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import Cut, cut_like, cut_of, full_tensor, to_local
-from p2pcodistill.core.teachers.copying import copy_frozen
+from p2pcodistill.core.distributed.whole import Whole, gathered
+from p2pcodistill.core.teachers.copying import copy_frozen, in_training_mode
 from p2pcodistill.core.teachers.frozen import describe_frozen
 from p2pcodistill.core.teachers.local import (
     find_local,
@@ -249,6 +252,17 @@ class ModelPart:
     def take_snapshot(self, step: int, *, on_device: bool = False) -> Snapshot:
         """A snapshot of this part, whose copies may still be in progress (see `checkpoint.snapshot.copy_state`)."""
         return copy_state(self.read(step), on_device=on_device)
+
+    @contextlib.contextmanager
+    def gathered(self, ranks: Ranks) -> Iterator[dict[str, Whole] | None]:
+        """On every rank: the module's tensors of this part for rank 0, sorted by name; see `whole.gathered`. Tied ones come
+        once."""
+        with in_training_mode(self.module):
+            tensors = {name: each for name, each in self.tensors().items() if isinstance(each, Tensor)}
+            with contextlib.suppress(ConfigError):  # a model that cannot travel can still be tested
+                tensors = {name: each for name, each in self.read().tensors.items() if name in tensors}
+            with gathered(ranks, {name: tensors[name] for name in sorted(tensors)}) as wholes:
+                yield wholes
 
     def help_with_snapshot(self) -> None:
         """What the other ranks do while one takes a snapshot of a sharded model."""

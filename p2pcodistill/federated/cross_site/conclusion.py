@@ -105,8 +105,11 @@ class WriteAndTest(Conclusion):
 
     def _describe(self, part: ModelPart, changed: dict[str, Tensor], step: int) -> weights.Header:
         context, finished = self._context, None if self._global is None else self._global.result
-        of_global = context.ranks.broadcast_object(finished and finished.digest)
-        digest = of_global or context.ranks.broadcast_object(weights.digest_of(weights.whole_tensors(part)))
+        digest = of_global = context.ranks.broadcast_object(finished and finished.digest)
+        if not of_global:
+            with part.gathered(context.ranks) as tensors:
+                digest = weights.digest_of((tensors or {}).items())
+            digest = context.ranks.broadcast_object(digest)
         averaged, also, start = [], [], []
         if self.cross_site is not None and self._averaging is not None and context.link is not None:
             start = context.link.start.tell("file").tolist()

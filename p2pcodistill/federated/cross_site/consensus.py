@@ -6,7 +6,7 @@ in one way. So all get the same bits.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain, combinations
 from pathlib import Path
 
@@ -16,8 +16,9 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import is_same_start
 from p2pcodistill.core.checkpoint.near_starts import NearStarts, accepts_near
-from p2pcodistill.errors import MalformedError
-from p2pcodistill.federated.results.weights import Header, WeightsFile, digest_of, is_finite, save
+from p2pcodistill.core.distributed.whole import Whole
+from p2pcodistill.errors import MalformedError, NonFiniteError
+from p2pcodistill.federated.results.weights import Header, WeightsFile, save
 
 
 def plain_mean(tensors: Iterable[Tensor]) -> Tensor:
@@ -66,16 +67,21 @@ def save_consensus(files: Mapping[str, WeightsFile], path: Path) -> WeightsFile:
     trained = {
         name for file in files.values() for name in (*file.header.averaged, *file.header.also_averaged)
     }.intersection(first.names)
-    mean = {name: plain_mean(files[member].tensor(name) for member in members) for name in sorted(trained)}
-    for name, tensor in mean.items():  # a member only vouches for what it has trained itself
-        if not is_finite(tensor):
-            raise MalformedError(f"the mean of {name!r} is not finite")
+    mean = {  # a member only vouches for what it has trained itself
+        name: _mean_of([files[member].tensors[name] for member in members]).finite(name)
+        for name in sorted(trained)
+    }
     headers = {name: files[name].header for name in members}
     steps = {name: header.steps[name] for name, header in headers.items() if name in header.steps}
     run = max(header.run for header in headers.values())
-    save(
-        mean,
-        Header(digest=digest_of(mean.items()), kind="consensus", run=run, steps=steps, members=members),
-        path,
+    header = Header(digest="0", kind="consensus", run=run, steps=steps, members=members)
+    try:
+        return save(mean, header, path, with_digest=True)
+    except NonFiniteError as error:
+        raise MalformedError(f"the mean of {error}") from None
+
+
+def _mean_of(wholes: Sequence[Whole]) -> Whole:
+    return Whole(
+        wholes[0].dtype, wholes[0].shape, lambda *span: plain_mean(each.read(*span) for each in wholes)
     )
-    return WeightsFile(path)

@@ -13,10 +13,12 @@ import functools
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
-from torch import Tensor
+import torch
 
 from p2pcodistill.core.checkpoint.initial_weights import near_starts_of
 from p2pcodistill.core.checkpoint.near_starts import NearStarts
+from p2pcodistill.core.checkpoint.snapshot import Schema
+from p2pcodistill.core.distributed.whole import Whole
 from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.copying import copy_into
@@ -111,40 +113,54 @@ class CrossSite:
         if is_for_nobody or self._ranks.broadcast_object(self._offered_digest(step) == header.digest):
             return
         whole, folder = self._part.with_local(), self._folder
-        tensors = {name: tensor for name, tensor in weights.whole_tensors(whole) if not self._ranks.rank}
-        of_whole, (sent, header) = _described(whole, tensors, header), _described(self._part, tensors, header)
-        if self._ranks.rank:
-            return
-        if header.has_diverged or not all(
-            weights.is_finite(sent[name]) for name in header.averaged if name in sent
-        ):
-            self._context.warn(
-                "this site's weights are not all finite, so they are not sent, and not in the consensus model"
-            )
-            sent, header = {}, Header(digest=header.digest, has_diverged=True)
+        of_whole, of_part = whole.schema(), self._part.schema()
+        staged, staged_change = folder.path / "offered.safetensors", folder.path / "offered.change"
         try:
-            if not header.has_diverged:
-                weights.save(*of_whole, folder.kept)
-            staged, staged_change = folder.path / "offered.safetensors", folder.path / "offered.change"
-            start, change = self._context.link and self._context.link.start_frame, None
-            # The weights minus their change would give the start away.
-            if (
-                start
-                and self._context.config.shares_start
-                and save_with_change(sent, header, start, self._part.parameters(), staged, staged_change)
-            ):
-                change = self._file(staged_change, step)
-            else:
-                weights.save(sent, header, staged)
-            file = self._file(staged, step)
-            write_note(folder.offer, Offer(**file.model_dump(), change=change))
-            self._offered_step = step
-            folder.remove_others(self._site, file, change)
-        except OSError as error:
+            with whole.gathered(self._ranks) as tensors:
+                if tensors is not None:
+                    sent, header = self._keep(tensors, of_whole, of_part, header)
+                    self._send(sent, header, step, staged, staged_change)
+        except (OSError, MalformedError) as error:
             self._context.warn(
                 f"this site takes no part in cross_site, as it cannot save its weights: {error}"
             )
             self._withdraw()
+            for path in (folder.kept, staged, staged_change):  # the result may need their room
+                with contextlib.suppress(OSError):
+                    path.unlink()
+
+    def _keep(
+        self, tensors: dict[str, Whole], of_whole: Schema, of_part: Schema, header: Header
+    ) -> tuple[dict[str, Whole], Header]:
+        """Save the `tensors`. Returns those of that file which may travel, and their header."""
+        if not header.has_diverged:
+            checked = {*header.averaged} & of_part.tensors.keys()
+            tensors = {name: each.finite(name) if name in checked else each for name, each in tensors.items()}
+            with contextlib.suppress(NonFiniteError):
+                kept = weights.save(*_described(of_whole, tensors, header), self._folder.kept)
+                return _described(of_part, kept.tensors, header)
+        self._context.warn(
+            "this site's weights are not all finite, so they are not sent, and not in the consensus model"
+        )
+        return {}, Header(digest=header.digest, has_diverged=True)
+
+    def _send(
+        self, sent: dict[str, Whole], header: Header, step: int, staged: Path, staged_change: Path
+    ) -> None:
+        start, change = self._context.link and self._context.link.start_frame, None
+        # The weights minus their change would give the start away.
+        if (
+            start
+            and self._context.config.shares_start
+            and save_with_change(sent, header, start, self._part.parameters(), staged, staged_change)
+        ):
+            change = self._file(staged_change, step)
+        else:
+            weights.save(sent, header, staged)
+        file = self._file(staged, step)
+        write_note(self._folder.offer, Offer(**file.model_dump(), change=change))
+        self._offered_step = step
+        self._folder.remove_others(self._site, file, change)
 
     def _file(self, staged: Path, step: int) -> KeptFile:
         """Put a file of this site among the members'."""
@@ -243,8 +259,10 @@ class CrossSite:
                 # A kernel that asserts on NaN would end all work on this GPU. Constants may be infinite by design.
                 learnt = {*file.header.averaged}.union(*(part.parameters() for part in self._architectures))
                 if file.header.has_diverged or not all(
-                    weights.is_finite(tensor) if key in learnt else not tensor.isnan().any()
-                    for key, tensor in zip(file.names, map(file.tensor, file.names), strict=True)
+                    each.is_finite()
+                    if key in learnt
+                    else not any(piece.isnan().any() for piece in each.pieces())
+                    for key, each in file.tensors.items()
                 ):
                     raise NonFiniteError(DIVERGED)
             except RefusedError as error:
@@ -291,16 +309,16 @@ class CrossSite:
     def _check_constants(self, consensus: WeightsFile | None, files: dict[str, WeightsFile]) -> None:
         """A site that only tests has shared no start, so its frozen layers may be others than the consensus needs."""
         parameters = self._part.parameters()
-        other = [
-            name
-            for name, own in weights.whole_tensors(self._part)
-            if consensus is not None
-            and name in parameters
-            and name not in consensus.names
-            and not any(
-                own.allclose(files[member].tensor(name), 1e-3, 1e-6) for member in consensus.header.members
-            )
-        ]
+        members = [files[member] for member in consensus.header.members] if consensus else []
+        with self._part.gathered(self._ranks) as tensors:
+            other = [
+                name
+                for name, own in (tensors or {}).items()
+                if consensus is not None
+                and name in parameters
+                and name not in consensus.tensors
+                and not any(_are_close(own, file.tensors[name]) for file in members)
+            ]
         if other:
             self._context.warn(
                 f"the consensus is tested with this site's {other[0]!r}, which no member has trained, and which differs "
@@ -325,11 +343,12 @@ class CrossSite:
         part.module.to(device)
 
 
-def _described(
-    part: ModelPart, tensors: dict[str, Tensor], header: Header
-) -> tuple[dict[str, Tensor], Header]:
-    """Those of the `tensors` that belong to `part`, and `header` with the rest of its schema."""
-    schema = part.schema()
+def _are_close(one: Whole, other: Whole) -> bool:
+    return all(torch.allclose(a, b, 1e-3, 1e-6) for a, b in zip(one.pieces(), other.pieces(), strict=True))
+
+
+def _described(schema: Schema, tensors: dict[str, Whole], header: Header) -> tuple[dict[str, Whole], Header]:
+    """Those of the `tensors` that belong to `schema`, and `header` with the rest of that."""
     update = {
         "marks": tuple(name for name in schema.tensors if name not in tensors),
         "aliases": dict(schema.aliases),

@@ -20,6 +20,7 @@ from torch import nn
 
 import p2pcodistill
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.distributed.whole import Whole
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, RefusedError
@@ -402,18 +403,23 @@ def test_an_interrupted_ending_keeps_its_weights_unless_the_run_is_longer_now(
     assert_same(load_file(sent)["0.weight"], expected["0.weight"])
 
 
-def test_sixteen_models_are_read_a_tensor_at_a_time(tmp_path, monkeypatch):
-    names, alive, counts, read = "abcdefghijklmnop", weakref.WeakSet(), [], weights.WeightsFile.tensor
+def test_sixteen_models_are_read_a_piece_at_a_time(tmp_path, monkeypatch):
+    names, alive, counts, read = "abcdefghijklmnop", weakref.WeakSet(), [], weights.stored
 
-    def counting(file, name):
-        alive.add(tensor := read(file, name))
-        counts.append(len(alive))
-        return tensor
+    def counting(*arguments):
+        whole = read(*arguments)
+
+        def read_piece(*span):
+            alive.add(piece := whole.read(*span))
+            counts.append(len(alive))
+            return piece
+
+        return Whole(whole.dtype, whole.shape, read_piece)
 
     members = [
         Member(tmp_path, name, members=names, test=score if name == "a" else None).train(2) for name in names
     ]
-    monkeypatch.setattr(weights.WeightsFile, "tensor", counting)
+    monkeypatch.setattr(weights, "stored", counting)
     end(*members)
     assert len(members[0].cells) == 17 and max(counts) <= 3
 
