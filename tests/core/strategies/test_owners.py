@@ -174,6 +174,11 @@ def weights_that_rank_zero_alone_has_loaded_survive_the_last_mean() -> None:
     assert dist.get_rank() or (torch.equal(site.numbers(), loaded) and site.told(FinalMeanTried)[0].teachers)
 
 
+def ranks_whose_models_differ_keep_their_own_weights() -> None:
+    part = ModelPart.of(Model().double() if dist.get_rank() == 0 else Model())
+    assert not owners.Owners.of(part, Ranks(dist.group.WORLD)).rank_of
+
+
 def those_who_publish_a_fragment_own_its_weights() -> None:
     part = ModelPart.of(Model())
     with mock.patch.object(fragments, "MAX_FRAGMENT_WEIGHTS", 1100):
@@ -200,7 +205,11 @@ def rank_main(rank: int, folder: Path) -> None:
     all_ranks_resume_from_the_state_of(torch.load(folder / "saved.pt", weights_only=True))
     weights_that_rank_zero_alone_has_loaded_survive_the_last_mean()
     those_who_publish_a_fragment_own_its_weights()
+    ranks_whose_models_differ_keep_their_own_weights()
+    before = site.train(6).numbers()
+    dist.barrier()
     dist.destroy_process_group()
+    assert not torch.equal(site.finish().numbers(), before), "the last mean can do without the job's group"
 
 
 def test_ranks_share_the_snapshots_and_stay_identical(tmp_path: Path) -> None:

@@ -50,6 +50,7 @@ class FinalMean:
         self._deadline_s = context.clock() + context.config.final_average_wait_s
         self._has_reported = False
         self._names = trials.trained.last_names()
+        self._owners = Owners.of(self._student, self._ranks)  # anew: a script may have moved its model by now
         self._statistics = running_statistics(self._student).intersection(self._names)
         self._has_diverged = has_diverged(context)
         self._fresh = trials.validation.statistics
@@ -172,7 +173,7 @@ class FinalMean:
         with torch.no_grad(), in_training_mode(self._student.module):
             state = floats_of(self._student)
             now = {name: state[name] for name in self._names}
-            self._trials.tell_of(Move(now, Origin(first), 1.0, owners=self._trials.owners), state)
+            self._trials.tell_of(Move(now, Origin(first), 1.0, owners=self._owners), state)
         return True
 
     def _try_fresh(self, evaluate: Evaluate, loss: float) -> tuple[float, list[Tensor]]:
@@ -206,31 +207,31 @@ class FinalMean:
             states = [opened.enter_context(self._bank.opened(teacher)) for teacher in teachers]
             states += [] if own is None else [{**own}]
             student = floats_of(self._student)
-            for name in self._trials.owners.own(self._names):
+            for name in self._owners.own(self._names):
                 total = torch.zeros_like(
                     student[name], dtype=torch.promote_types(student[name].dtype, torch.float32)
                 )
                 for state in states:
                     total += state[name].to(total.device)
                 student[name].copy_(total.div_(len(states)))
-            self._trials.owners.broadcast(student, self._names)
+            self._owners.broadcast(student, self._names)
 
     @torch.no_grad()
     def _take_those_of_rank_zero(self) -> None:
         """A script may have loaded its best weights there alone. They must not be mixed with those of other owners."""
         with in_training_mode(self._student.module):
-            from_zero = Owners(dict.fromkeys(self._trials.owners.rank_of, 0), self._ranks)
+            from_zero = Owners(dict.fromkeys(self._owners.rank_of, 0), self._ranks)
             from_zero.broadcast(floats_of(self._student), self._names)
 
     def _copy_to_host(self) -> dict[str, Tensor]:
         with in_training_mode(self._student.module):
             state = floats_of(self._student)
-            return on_host({name: state[name] for name in self._trials.owners.own(self._names)})
+            return on_host({name: state[name] for name in self._owners.own(self._names)})
 
     @torch.no_grad()
     def _set(self, tensors: Mapping[str, Tensor], names: Collection[str]) -> None:
         with in_training_mode(self._student.module):
             own = floats_of(self._student)
-            for name in self._trials.owners.own(names):
+            for name in self._owners.own(names):
                 own[name].copy_(tensors[name])
-            self._trials.owners.broadcast(own, names)
+            self._owners.broadcast(own, names)
