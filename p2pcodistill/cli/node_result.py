@@ -11,9 +11,10 @@ from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.cli.output import drop_output
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE
+from p2pcodistill.core.telemetry.state.site import whole
 from p2pcodistill.report.federation import read_overview
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.report.model_files import model_lines, task_model_lines
+from p2pcodistill.report.model_files import model_lines, task_model_lines, unsaved_lines
 from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.site_baseline import baseline_lines, compare_with_baseline
 from p2pcodistill.report.site_result import figure_lines, gain_lines, site_warnings
@@ -37,8 +38,14 @@ def show_result(config: NodeConfig, folder: Path, file: Path | None, *, has_mode
             result += overview.table_notes
         result += _verdict_and_files(config, folder, state)
     warnings = site_warnings(state) if state.has_finished else []
+    headline = []
+    if state.unsaved_model is not None and not config.uses_task:  # which has a file of its own
+        headline = [*unsaved_lines(folder, state, config.run if config.consortium is None else None)]
+        warnings = [each for each in warnings if not each.endswith(whole(state.unsaved_model.why))]
     try:
-        LastScreen(tables, result, warnings, [_folder_line(config, folder)]).show(sys.stdout, sys.stderr)
+        LastScreen(tables, result, warnings, [_folder_line(config, folder)], headline).show(
+            sys.stdout, sys.stderr
+        )
     except OSError:  # nobody reads the output any more, which must not change the exit status
         drop_output()
 

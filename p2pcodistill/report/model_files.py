@@ -8,6 +8,9 @@ from pathlib import Path
 
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, RunPaths
+from p2pcodistill.core.telemetry.state.site import whole
+from p2pcodistill.core.words import next_run_name
+from p2pcodistill.federated.results.events import EARLIER_MODEL_FILE
 
 
 def model_lines(folder: Path, state: SiteState, verdict: str | None) -> Iterator[str]:
@@ -24,12 +27,29 @@ def model_lines(folder: Path, state: SiteState, verdict: str | None) -> Iterator
         yield from file_lines(words, Path(kept.path), Path(kept.path).parent)
         if kept.has_changed:
             yield "finish() changed the weights, so any file that the script saved before differs."
-    elif has_gained:
+    elif has_gained and state.unsaved_model is None:
         yield "Use the run's model."
     if lone is not None and not (has_lost or has_gained):
         yield from file_lines("The lone model is in", Path(lone.path), folder, "alone")
     if state.consensus is not None:
         yield from file_lines("The consensus model is in", Path(state.consensus.path), folder, "consensus")
+
+
+def unsaved_lines(folder: Path, state: SiteState, run: str | None) -> Iterator[str]:
+    """If the kept model is not in the run `folder`: that, and what can be done. The `run` is None if a lead names it."""
+    if (unsaved := state.unsaved_model) is None:
+        return
+    yield f"The run folder has no file of the trained model: {whole(unsaved.why)}."
+    anew = (
+        f"start all sites with --run {next_run_name(run)}" if run else "have the lead give the run a new name"
+    )
+    if unsaved.has_diverged:
+        yield f"To train anew, such as with a lower learning rate, {anew}."
+    else:
+        resumes = "start this command again, if the script resumes from its checkpoint, or else "
+        yield f"Unless the script has saved the model itself, correct that, and {resumes * state.has_checkpoints}{anew}."
+    if (earlier := folder / EARLIER_MODEL_FILE).is_file():
+        yield f"The model of an earlier ending is in {_short(earlier)}"
 
 
 def prefers_lone(verdict: str | None) -> bool:

@@ -18,7 +18,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.cross_site.events import MEMBER, OWN, ConsensusSaved, ModelTested
-from p2pcodistill.federated.results.events import ModelSaved
+from p2pcodistill.federated.results.events import ModelNotSaved, ModelSaved
 from p2pcodistill.report.terminal.last_screen import LastScreen
 
 SCRIPT = {"group": {"script": "train.py"}}
@@ -89,6 +89,19 @@ def test_the_table_of_all_models_shows_the_first_figure() -> None:
     assert shown == Naming("model of tokyo", "0.9000") and shown == Naming("unmeasured", "--baseline")
     assert "  p2pcodistill.load_weights(model, 'codistilled', 'consensus')" in shown.splitlines()
     assert "auc" not in shown and "Warning" not in shown
+
+
+def test_a_model_that_is_in_no_file_comes_first_unless_the_exit_has_written_it() -> None:
+    path, why = Path("codistilled/kept-model.safetensors"), "the disk lacks room"
+    tested = [ModelTested(kind, name, name, 9, {"auc": 0.8}) for kind, name in ((OWN, ""), (MEMBER, "tokyo"))]
+    log("codistilled", WorkerWarned(why), ModelNotSaved(60, str(path), why, may_follow=True), *tested)
+    path.with_name("earlier-model.safetensors").touch()
+    shown = " ".join(screen_of("codistilled", SCRIPT).split())
+    assert shown.startswith("The run folder has no file of the trained model") and shown.count(why) == 1
+    assert shown == Naming("--run run-2", "earlier-model.safetensors") and "load_weights" not in shown
+    path.touch()
+    shown = screen_of("codistilled", SCRIPT)
+    assert "load_weights(model, 'codistilled')" in shown and why not in shown
 
 
 def test_a_built_in_task_names_its_model_and_the_line_that_loads_it() -> None:

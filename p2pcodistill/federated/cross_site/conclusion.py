@@ -63,7 +63,7 @@ class WriteAndTest(Conclusion):
         if self._kept.step != step and not self.only_tests:
             self._kept.save(step, has_changed=has_changed, is_global=self._global is not None)
             await_rank_zero(self._context.ranks)
-        return self._kept.path is not None
+        return self._kept.is_fixed
 
     def test(self, step: int) -> Iterator[None]:
         """See `Conclusion`."""

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, NodeStarted, NodeStopped
-from p2pcodistill.core.telemetry.state.site import CoreState, printable
+from p2pcodistill.core.telemetry.state.site import CoreState, printable, whole
 from p2pcodistill.core.telemetry.training_events import TrainingRefused
 from p2pcodistill.core.words import counted
 from p2pcodistill.federated.cross_site.events import (
@@ -21,7 +21,7 @@ from p2pcodistill.federated.cross_site.events import (
     ModelNotTested,
     ModelTested,
 )
-from p2pcodistill.federated.results.events import ModelSaved
+from p2pcodistill.federated.results.events import ModelNotSaved, ModelSaved
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,20 +42,24 @@ class CrossSiteStatus(CoreState):
     tested: dict[str, Cell] = field(default_factory=dict)
     untested: dict[str, ModelNotTested] = field(default_factory=dict)
     kept_model: ModelSaved | None = None
+    unsaved_model: ModelNotSaved | None = None
     consensus: ConsensusSaved | None = None
     kept_awaited: KeptWeightsAwaited | None = None
     testing_members: tuple[str, ...] = ()
-    _of_last_launch: tuple[dict[str, Cell], ConsensusSaved | None, ModelSaved | None] | None = None
+    _of_last_launch: (
+        tuple[dict[str, Cell], ConsensusSaved | None, ModelSaved | None, ModelNotSaved | None] | None
+    ) = None
 
     def take(self, event: Event) -> None:
         """See `CoreState`."""
         super().take(event)
         match event:
             case GroupJoined():  # it will end with other models, or test them again
-                self._of_last_launch = self.tested, self.consensus, self.kept_model
-                self.tested, self.untested, self.consensus, self.kept_model = {}, {}, None, None
+                self._of_last_launch = self.tested, self.consensus, self.kept_model, self.unsaved_model
+                self.tested, self.untested, self.consensus = {}, {}, None
+                self.kept_model = self.unsaved_model = None
             case TrainingRefused() if self._of_last_launch is not None:
-                self.tested, self.consensus, self.kept_model = self._of_last_launch
+                self.tested, self.consensus, self.kept_model, self.unsaved_model = self._of_last_launch
             case ModelTested(kind, owner):
                 self.untested.pop(model := model_in_words(kind, owner), None)
                 self.tested[model] = Cell(kind, owner, event.digest, event.num_rows, {**event.figures})
@@ -63,7 +67,9 @@ class CrossSiteStatus(CoreState):
                 self.tested.pop(model := model_in_words(kind, owner), None)
                 self.untested[model] = event
             case ModelSaved():
-                self.kept_model = event
+                self.kept_model, self.unsaved_model = event, None
+            case ModelNotSaved():
+                self.kept_model, self.unsaved_model = None, event
             case ConsensusSaved():
                 self.consensus = event
             case KeptWeightsAwaited():
@@ -76,7 +82,10 @@ class CrossSiteStatus(CoreState):
     def locate_in(self, run_folder: Path) -> None:
         """Name the files in the folder whose log was read. Events say where they were written, but the folder may have
         been moved or copied since, and another run may have its place."""
-        folder = run_folder.resolve()
+        folder, late = run_folder.resolve(), self.unsaved_model
+        if late and late.may_follow and (folder / Path(late.path).name).is_file():
+            self.kept_model, self.unsaved_model = ModelSaved(late.step, late.path, late.has_changed), None
+            self.warnings = [each for each in self.warnings if each != whole(late.why)]
         if kept := self.kept_model:
             self.kept_model = replace(kept, path=str(folder / Path(kept.path).name))
         if consensus := self.consensus:

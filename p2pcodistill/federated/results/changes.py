@@ -9,9 +9,9 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.codec.scan import checksum_tensor
-from p2pcodistill.core.checkpoint.snapshot import own_tensors
+from p2pcodistill.core.checkpoint.snapshot import own_names, own_tensors
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.distributed.shards import is_sharded, to_local
 from p2pcodistill.core.distributed.whole import Whole, bytes_of, gathered
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.sharding import has_shards, reshard
@@ -27,6 +27,25 @@ def is_plain(tensor: Tensor) -> bool:
     if nn.parameter.is_lazy(local) or type(local).__torch_dispatch__ is not Tensor.__torch_dispatch__:
         return False
     return local.layout == torch.strided and not (local.is_meta or local.is_quantized)
+
+
+def is_writable(tensor: Tensor) -> bool:
+    """Whether it is plain, and each of its numbers has a place of its own. Those of an expanded view do not."""
+    if not is_plain(tensor):
+        return False
+    local = to_local(tensor)
+    return all(stride or size <= 1 for size, stride in zip(local.shape, local.stride(), strict=True))
+
+
+def transient_buffers(model: nn.Module) -> dict[str, Tensor]:
+    """Those that are not persistent, and not sharded."""
+    own_name = own_names(model)
+    return {
+        own_name(f"{path}.{name}".lstrip(".")): buffer
+        for path, part in model.named_modules()
+        for name, buffer in part._buffers.items()
+        if buffer is not None and name in part._non_persistent_buffers_set and not is_sharded(buffer)
+    }
 
 
 def checksum_of(tensor: Tensor) -> int:
@@ -54,6 +73,17 @@ class Changes:
         self._ranks = ranks if has_shards(model) else Ranks()
         self.start = self._checksums(model, lambda _, tensor: not tensor.requires_grad)
         """Training checkpoints keep this, since a resumed script may load its weights before it joins."""
+        buffers = {} if ranks.rank else transient_buffers(model)
+        self._transient = {name: (each.dtype, checksum_of(each)) for name, each in buffers.items()}
+
+    def changed_transients(self, model: nn.Module) -> list[str]:
+        """On rank 0: the non-persistent buffers that have changed in this launch, other than by a cast."""
+        start = self._transient
+        return [
+            name
+            for name, each in transient_buffers(model).items()
+            if name not in start or (start[name][0] == each.dtype and start[name][1] != checksum_of(each))
+        ]
 
     def unchanged(self, model: nn.Module) -> set[str]:
         """The names of the tensors that are as at the start, in the model or a copy of it."""

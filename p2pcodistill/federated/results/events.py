@@ -10,6 +10,8 @@ from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.telemetry.event import Event
 
 DIGEST_CHARS = 16
+EARLIER_MODEL_FILE = "earlier-model.safetensors"
+"""In a run folder: the kept model of an earlier ending, until a later one has been written."""
 
 
 class ResultSpec(StrictModel):
@@ -30,3 +32,17 @@ class ModelSaved(Event):
     path: str
     has_changed: bool = False
     """Whether `finish` has changed the weights of a script that saves them by itself."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelNotSaved(Event):
+    """The model that the site has kept after `step` updates is not at `path`. The ranks have also warned of `why`."""
+
+    name: ClassVar[str] = "model-not-saved"
+    step: int
+    path: str
+    why: str
+    has_changed: bool = False
+    has_diverged: bool = False
+    may_follow: bool = False
+    """Whether rank 0 tries again as it exits, when it may no longer reach the node. Any file at `path` is then that one."""

@@ -1,41 +1,56 @@
 """Writes the model that a site has kept into its run folder.
 
-The file holds all that has changed since `join`, and the small buffers. Of the rest, such as the base of adapters, it has a
-few numbers each, by which `loading` notices a model that was built otherwise.
+The file holds all that has changed since `join`, and the buffers. Of the rest, such as the base of adapters, it has
+`fingerprints`, by which `loading` notices a model that was built otherwise.
+
+The script may have yet to save its own file, which must not fail for ours. So if the disk is short, ours waits for the exit.
 """
 
 from __future__ import annotations
 
+import atexit
+import contextlib
+import os
+import shutil
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.shards import values_at
-from p2pcodistill.core.distributed.whole import gathered, require_room
+from p2pcodistill.core.distributed.whole import Whole, gathered, require_room
+from p2pcodistill.core.group.host_memory import spare_bytes
 from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.local import SMALL_BUFFER_BYTES
 from p2pcodistill.core.teachers.sharding import has_shards
-from p2pcodistill.errors import NonFiniteError
+from p2pcodistill.core.words import some_of
+from p2pcodistill.errors import MalformedError, NonFiniteError
 from p2pcodistill.federated.results import weights
-from p2pcodistill.federated.results.changes import Changes, is_plain
-from p2pcodistill.federated.results.events import ModelSaved, ResultSpec
+from p2pcodistill.federated.results.changes import Changes, is_plain, is_writable, transient_buffers
+from p2pcodistill.federated.results.events import EARLIER_MODEL_FILE, ModelNotSaved, ModelSaved, ResultSpec
+from p2pcodistill.federated.results.fingerprints import fingerprint_of
 
-_NUM_SAMPLED = 8
+_BASE_BYTES = 1 << 25
+"""Unchanged buffers count as a base if together they have more than this, and more than the rest of the file."""
+_COPY_SHARE = 0.25
+"""Of the host's spare memory, for weights that wait for the exit. The script's own save may need copies, too."""
+_TOPIC = "kept model"
 
 
-def sample_of(tensor: Tensor) -> tuple[float, ...]:
-    """A few numbers of a tensor; none if it is packed. If it is sharded, all ranks have to call this."""
-    # As by bitsandbytes, whose packing may differ between processors.
-    is_packed = hasattr(tensor, "quant_state") or (isinstance(tensor, nn.Parameter) and tensor.itemsize == 1)
-    if is_packed or not is_plain(tensor) or tensor.is_complex() or not tensor.numel():
-        return ()
-    places = torch.arange(_NUM_SAMPLED, device="cpu") * (tensor.numel() - 1) // (_NUM_SAMPLED - 1)
-    return tuple(values_at(tensor.detach(), places).nan_to_num().tolist())
+@dataclass(frozen=True, slots=True)
+class _Deferred:
+    """What the process `pid` has yet to write: the `copies`, or else the tensors of `model` with these `names`."""
+
+    header: weights.Header
+    model: nn.Module
+    names: list[str]
+    copies: dict[str, Tensor] | None
+    saved: ModelSaved
+    pid: int
 
 
 class KeptModel:
@@ -48,6 +63,12 @@ class KeptModel:
         """That of the last `save`."""
         self.path: Path | None = None
         """On rank 0: what it has written."""
+        self._deferred: _Deferred | None = None
+
+    @property
+    def is_fixed(self) -> bool:
+        """On rank 0: whether the last `save` has written its weights, or will write no others."""
+        return self.path is not None or self._deferred is not None
 
     def save(
         self,
@@ -58,56 +79,158 @@ class KeptModel:
         model: nn.Module | None = None,
         spec: ResultSpec | None = None,
     ) -> None:
-        """Write the student, or another `model` like it. If that fails, the node warns, and an earlier file stays."""
+        """Write the student, or another `model` like it. If that fails, the node says so, and an earlier file stays under
+        another name."""
         context, spec = self._context, spec or self._spec
         model = context.model if model is None else model
-        self.step, self.path = step, None
+        self.step, self.path, self._deferred = step, None, None
+        atexit.unregister(self.save_deferred)
         if spec is None or (context.ranks.rank and not has_shards(model)):
             return
         path = spec.run_folder / KEPT_MODEL_FILE
-        kind = "alone" if spec.is_alone else "kept"
+        if not context.ranks.rank:
+            with contextlib.suppress(OSError):
+                path.replace(path.with_name(EARLIER_MODEL_FILE))
+            if changed := self.changes.changed_transients(model):
+                context.warn(
+                    f"training has changed the non-persistent {some_of(changed)}, which {KEPT_MODEL_FILE} lacks: if "
+                    "predictions depend on them, save them yourself"
+                )
         header = weights.Header(
-            digest="0", kind=kind, run=spec.run, steps={spec.site: step}, is_global=is_global
+            digest="0",
+            kind="alone" if spec.is_alone else "kept",
+            run=spec.run,
+            steps={spec.site: step},
+            is_global=is_global,
+            local=tuple(sorted(context.teachers.student.local)),
         )
+        saved = ModelSaved(step, str(path), has_changed)
         try:
             with in_training_mode(model):
-                self._write(model, header, path)
-        except NonFiniteError as error:
-            context.warn(f"training has diverged, so {path} was not written: {error}")
-        except (OSError, RuntimeError, MemoryError) as error:
-            if has_shards(model) and not isinstance(error, OSError):
+                self._write(model, header, saved)
+        except (OSError, RuntimeError, MemoryError, NonFiniteError) as error:
+            if has_shards(model) and isinstance(error, RuntimeError | MemoryError):
                 raise  # the other ranks may be in a collective
-            why = f"{path} was not written ({error}): correct that, or set group.saves_model = false"
-            context.warn(why)
+            self._tell_failure(saved, error)
         else:
-            self.path = path
-            context.report(ModelSaved(step, str(path), has_changed))
+            self._tell_success(saved)
 
-    def _write(self, model: nn.Module, header: weights.Header, path: Path) -> None:
-        ranks = self._context.ranks if has_shards(model) else Ranks()
-        unchanged = self.changes.unchanged(model)
-        held, aliases, samples, first_names = {}, {}, {}, dict[int, str]()
-        for name, tensor in own_tensors(model):
-            is_weight = isinstance(tensor, nn.Parameter)
-            if name in unchanged and (
-                is_weight or not is_plain(tensor) or tensor.nbytes >= SMALL_BUFFER_BYTES
-            ):
-                samples[name] = sample_of(tensor)
-            elif not is_plain(tensor):
-                raise OSError(f"{name!r} is no plain tensor")
-            elif first_names.setdefault(id(tensor), name) != name:
-                aliases[name] = first_names[id(tensor)]
-            else:
-                held[name] = tensor
-        with gathered(ranks, held) as tensors:
-            if tensors is None:
+    def _write(self, model: nn.Module, header: weights.Header, saved: ModelSaved) -> None:
+        tensors, path = dict(own_tensors(model)), Path(saved.path)
+        left_out, first_names = _to_leave_out(tensors, self.changes.unchanged(model)), dict[int, str]()
+        firsts = {name: first_names.setdefault(id(each), name) for name, each in tensors.items()}
+        held = {firsts[name] for name in tensors.keys() - left_out}
+        left_out = {name for name in left_out if firsts[name] not in held}  # it may have been tied since
+        if odd := [name for name in held if not is_plain(tensors[name])]:
+            raise OSError(f"{min(odd)!r} is no plain tensor")
+        plain = {name: tensors[name] for name in first_names.values() if is_plain(tensors[name])}
+        with gathered(self._context.ranks if has_shards(model) else Ranks(), plain) as wholes:
+            if wholes is None:
                 return
             if not path.parent.is_dir():
                 raise OSError("rank 0 does not see the node's run folder")
-            # The script has yet to save its own.
-            require_room(path.parent, 2 * sum(each.nbytes for each in tensors.values()))
-            for name, tensor in held.items():  # a buffer may be infinite by design, as a mask is
-                if isinstance(tensor, nn.Parameter) or name.endswith(("running_mean", "running_var")):
-                    tensors[name] = tensors[name].finite(name)
-            header = header.model_copy(update={"aliases": aliases, "unchanged": samples})
-            weights.save(dict(sorted(tensors.items())), header, path, with_digest=True)
+            described = {firsts[name] for name in left_out}
+            prints = {name: fingerprint_of(tensors[name], wholes.get(name)) for name in sorted(described)}
+            found = {
+                "aliases": {name: to for name, to in firsts.items() if name != to and name not in left_out},
+                "left_out": {name: prints[firsts[name]] for name in sorted(left_out)},
+                "transient": {name: fingerprint_of(each) for name, each in transient_buffers(model).items()},
+            }
+            header = header.model_copy(update=found)
+            stored = {name: _checked(name, tensors[name], wholes[name]) for name in sorted(held)}
+            try:
+                _store(stored, header, path, num_files=2)
+            except OSError:
+                header = header.model_copy(update={"digest": weights.digest_of(stored.items())})
+                if not _take_back(header, path):
+                    self._defer(model, stored, header, saved)
+                    raise
+
+    def _defer(
+        self, model: nn.Module, stored: Mapping[str, Whole], header: weights.Header, saved: ModelSaved
+    ) -> None:
+        """A copy outlasts whatever the script does to its model, and the ranks that have the shards."""
+        has_memory = sum(each.nbytes for each in stored.values()) <= _COPY_SHARE * spare_bytes()
+        if has_memory or not has_shards(model):
+            copies = {name: each.tensor() for name, each in stored.items()} if has_memory else None
+            self._deferred = _Deferred(header, model, [*stored], copies, saved, os.getpid())
+            atexit.register(self.save_deferred)
+
+    def save_deferred(self) -> None:
+        """At the exit: write what `save` could not, if it fits by now, and the weights are still the same."""
+        deferred, self._deferred = self._deferred, None
+        atexit.unregister(self.save_deferred)
+        if deferred is None or deferred.pid != os.getpid():
+            return
+        try:
+            with in_training_mode(deferred.model) if deferred.copies is None else contextlib.nullcontext():
+                tensors = deferred.copies or dict(own_tensors(deferred.model))
+                names = [name for name in deferred.names if name in tensors and is_plain(tensors[name])]
+                stored = {name: Whole.of(tensors[name]) for name in names}
+                if weights.digest_of(stored.items()) != deferred.header.digest:
+                    raise OSError(
+                        "the disk was short at finish(), and the script has changed the weights since"
+                    )
+                _store(stored, deferred.header, Path(deferred.saved.path), num_files=1)
+        except (OSError, RuntimeError, MemoryError) as error:
+            self._tell_failure(deferred.saved, error)
+        else:
+            self._tell_success(deferred.saved)
+
+    def _tell_success(self, saved: ModelSaved) -> None:
+        self.path = path = Path(saved.path)
+        self._context.warn.withdraw(_TOPIC)
+        self._context.report(saved)
+        if not self._context.ranks.rank:
+            with contextlib.suppress(OSError):
+                path.with_name(EARLIER_MODEL_FILE).unlink()
+
+    def _tell_failure(self, saved: ModelSaved, error: Exception) -> None:
+        failure = ModelNotSaved(
+            saved.step, saved.path, f"{saved.path} was not written: {error}", saved.has_changed
+        )
+        if isinstance(error, NonFiniteError):
+            failure = replace(failure, why=f"training has diverged, so {failure.why}", has_diverged=True)
+        elif self._deferred is not None:
+            why = f"{saved.path} was not written by finish(), and is tried once more as the script exits: {error}"
+            failure = replace(failure, why=why, may_follow=True)
+        self._context.warn.withdraw(_TOPIC)
+        self._context.warn(failure.why, topic=_TOPIC)
+        self._context.report(failure)
+
+
+def _to_leave_out(tensors: Mapping[str, Tensor], unchanged: Collection[str]) -> set[str]:
+    """The `unchanged` weights, what could not be loaded, and large buffers that amount to a base."""
+    left_out = {
+        name
+        for name in unchanged
+        if isinstance(tensors[name], nn.Parameter) or not is_writable(tensors[name])
+    }
+    sizes = {name: each.numel() * each.itemsize for name, each in tensors.items() if name not in left_out}
+    large = {name for name in sizes if name in unchanged and sizes[name] >= SMALL_BUFFER_BYTES}
+    num_bytes = sum(sizes[name] for name in large)
+    return left_out | large if num_bytes > max(_BASE_BYTES, sum(sizes.values()) - num_bytes) else left_out
+
+
+def _checked(name: str, tensor: Tensor, whole: Whole) -> Whole:
+    """A buffer may be infinite by design, as a mask is."""
+    is_learnt = isinstance(tensor, nn.Parameter) or name.endswith(("running_mean", "running_var"))
+    return whole.finite(name) if is_learnt else whole
+
+
+def _store(tensors: Mapping[str, Whole], header: weights.Header, path: Path, *, num_files: int) -> None:
+    """If the disk has room for so many such files. Raises OSError."""
+    for left in (*path.parent.glob(".*.part"), *path.parent.glob("cross-site/.*.part")):  # by a kill
+        shutil.rmtree(left, ignore_errors=True)
+    require_room(path.parent, num_files * sum(each.nbytes for each in tensors.values()))
+    weights.save(tensors, header, path, with_digest=True)
+
+
+def _take_back(header: weights.Header, path: Path) -> bool:
+    """After a restart at the last step, the earlier file may be this very one, and needs no room."""
+    with contextlib.suppress(OSError, MalformedError):
+        earlier = weights.WeightsFile(path.with_name(EARLIER_MODEL_FILE))
+        if earlier.header == header and weights.digest_of(earlier.tensors.items()) == header.digest:
+            earlier.path.replace(path)
+            return True
+    return False

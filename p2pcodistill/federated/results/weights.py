@@ -47,6 +47,21 @@ _PAIRS = {torch.complex128: torch.float64, torch.complex32: torch.float16}
 _LENGTH_BYTES = 8
 
 
+NUM_SUMS = 4
+_Sums = Annotated[tuple[float, ...], Field(min_length=NUM_SUMS, max_length=NUM_SUMS)]
+
+
+class Fingerprint(StrictModel):
+    """What `fingerprints` tells of a tensor: a digest of its whole numbers and indices, and sums of its floats."""
+
+    dtype: str
+    shape: tuple[Annotated[int, Field(ge=0)], ...]
+    integers: str
+    norm: float
+    bfloat16: _Sums
+    float16: _Sums
+
+
 class Header(StrictModel, extra="ignore"):
     """What a file says of its tensors."""
 
@@ -57,7 +72,13 @@ class Header(StrictModel, extra="ignore"):
     steps: dict[str, int] = Field(default_factory=dict)
     """The updates of each site whose weights it holds."""
     unchanged: dict[str, tuple[float, ...]] = Field(default_factory=dict)
-    """Of a kept model: the tensors that it leaves out, each with a few of its numbers if these can be read."""
+    """What 0.9.0 has in place of `left_out`: a few numbers of each."""
+    left_out: dict[str, Fingerprint | None] = Field(default_factory=dict)
+    """Of a kept model: its other tensors; None for a packed one. Like the next two, this is in no file that travels."""
+    transient: dict[str, Fingerprint | None] = Field(default_factory=dict)
+    """Its non-persistent buffers."""
+    local: tuple[str, ...] | None = None
+    """The names of its local tensors."""
     pairs: tuple[str, ...] = ()
     """Complex tensors of a type that safetensors lacks. They are stored with a last axis for the two parts."""
     has_diverged: bool = False

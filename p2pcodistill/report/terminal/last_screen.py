@@ -29,13 +29,15 @@ class LastScreen:
     result: Sequence[str] = ()
     warnings: Sequence[str] = ()
     paths: Sequence[str] = ()
+    headline: Sequence[str] = ()
+    """What is so bad that it comes before all else."""
 
     def show(self, stream: TextIO, warning_stream: TextIO | None = None) -> None:
         """In pipes and files, each sentence has one line. On a terminal, the warnings that lack room come first."""
         console = Console(file=stream)
         width = console.width if console.is_terminal else None
         console.width = width or max(console.width, _MIN_PIPED_WIDTH)
-        body = [*_drawn(self.tables, console), *_wrapped(self.result, width)]
+        body = [*_wrapped(self.headline, width), *_drawn(self.tables, console), *_wrapped(self.result, width)]
         above, below, paths = list[str](), [*self.warnings], [*map(escaped, self.paths)]
         if width is not None:
             room = console.height - 1 - _num_rows([*body, *paths], width)  # the prompt takes a row

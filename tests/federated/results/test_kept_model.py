@@ -12,12 +12,13 @@ from torch import nn
 
 from p2pcodistill import load_weights
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.core.telemetry.training_events import Evaluated, WorkerWarned
+from p2pcodistill.core.telemetry.training_events import Evaluated, WarningWithdrawn, WorkerWarned
 from p2pcodistill.errors import ConfigError, RunFolderError
-from p2pcodistill.federated.results import weights
-from p2pcodistill.federated.results.events import ResultSpec
+from p2pcodistill.federated.results import kept, weights
+from p2pcodistill.federated.results.events import ModelNotSaved, ModelSaved, ResultSpec
 
 FILE = "kept-model.safetensors"
+MODEL_BYTES = 104
 
 
 def build(base=1.0):
@@ -30,9 +31,9 @@ def build(base=1.0):
 
 
 class Site:
-    def __init__(self, folder, model=None, **options):
+    def __init__(self, folder, model=None, *, is_alone=False, **options):
         self.model, self.exchange = model or build(), ScriptedExchange()
-        result = ResultSpec(run_folder=folder, run="trial", site="a")
+        result = ResultSpec(run_folder=folder, run="trial", site="a", is_alone=is_alone)
         self.codistiller = make_codistiller(
             self.model, EACH_STEP, exchange=self.exchange, teachers=[], result=result, **options
         )
@@ -134,6 +135,61 @@ def test_a_mishap_leaves_the_earlier_file_and_lets_the_script_go_on(tmp_path, mo
     site.train(3.0 if mishap in patches else math.nan).finish()
     assert [each.read_bytes() for each in tmp_path.iterdir()] == [earlier]
     assert mishap in site.said(WorkerWarned)[-1].why
+    assert site.said(ModelNotSaved)[-1].has_diverged == (mishap == "diverged")
+    monkeypatch.undo()
+    with pytest.raises(RunFolderError, match=r"earlier-model\.safetensors"):
+        load_weights(build(), tmp_path)
+    assert (load_weights(build(), tmp_path / "earlier-model.safetensors").head.weight == 2).all()
+    site.train(4.0).finish()
+    assert [*tmp_path.iterdir()] == [tmp_path / FILE]
+
+
+def limit_disk(monkeypatch, folder, num_bytes):
+    def usage(_):
+        used = sum(weight_bytes(each) for each in folder.rglob("*") if each.is_file())
+        return SimpleNamespace(free=num_bytes - used)
+
+    def weight_bytes(path):
+        data = path.read_bytes()
+        return len(data) - (8 + int.from_bytes(data[:8], "little") if path.suffix else 0)
+
+    monkeypatch.setattr(shutil, "disk_usage", usage)
+
+
+@pytest.mark.parametrize("has_memory", [True, False])
+@pytest.mark.parametrize("script", ["ends", "closes", "saves", "loads other weights", "was killed before"])
+def test_a_file_that_only_fits_once_is_written_at_the_exit(tmp_path, monkeypatch, script, has_memory):
+    at_exit = []
+    monkeypatch.setattr(kept, "atexit", SimpleNamespace(register=at_exit.append, unregister=lambda _: None))
+    monkeypatch.setattr(kept, "spare_bytes", lambda: 1e9 * has_memory)
+    limit_disk(monkeypatch, tmp_path, 1.7 * MODEL_BYTES)
+    if script == "was killed before":
+        (tmp_path / ".kept-model.part").mkdir()
+        (tmp_path / ".kept-model.part/unfinished").write_bytes(bytes(MODEL_BYTES))
+    site = Site(tmp_path).train().finish()
+    if script == "closes":
+        site.codistiller.close()
+    assert not [*tmp_path.iterdir()] and site.said(ModelNotSaved)[-1].may_follow
+    if script == "saves":
+        (tmp_path / "own").write_bytes(bytes(MODEL_BYTES))
+    if script == "loads other weights":
+        site.model.head.weight.data[0, 0] = 7
+    (save,) = at_exit
+    save()
+    if why := {"saves": "room", "loads other weights": "" if has_memory else "changed the weights"}.get(
+        script
+    ):
+        assert why in site.said(ModelNotSaved)[-1].why and not (tmp_path / FILE).exists()
+    else:
+        assert (load_weights(build(), tmp_path).head.weight == 2).all()
+        assert site.said(ModelSaved) and site.said(WarningWithdrawn)
+
+
+def test_a_restart_that_ends_with_the_same_model_needs_no_room(tmp_path, monkeypatch):
+    Site(tmp_path).train().finish()
+    limit_disk(monkeypatch, tmp_path, MODEL_BYTES)
+    assert Site(tmp_path).train().finish().said(ModelSaved)
+    assert [*tmp_path.iterdir()] == [tmp_path / FILE]
 
 
 def test_the_last_figure_is_that_of_the_file_whatever_the_script_loads_later(tmp_path):
