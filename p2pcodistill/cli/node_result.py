@@ -35,7 +35,8 @@ def show_result(config: NodeConfig, folder: Path, file: Path | None, *, has_mode
         if state.tested or state.consensus:
             overview = read_overview(folder, state)
             tables += ["\n".join(models.brief_lines())] if (models := overview.model_table) else []
-            result += overview.table_notes
+            if state.consensus or config.has_cross_site or (config.cards and "test" in config.cards.fields):
+                result += overview.table_notes  # other sites do not expect their members' figures
         result += _verdict_and_files(config, folder, state)
     warnings = site_warnings(state) if state.has_finished else []
     headline = []

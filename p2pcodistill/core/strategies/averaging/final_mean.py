@@ -114,7 +114,9 @@ class FinalMean:
         version, clock = self._bank.versions.get(name), self._link.run_clock
         if version is None:
             return (
-                "sent weights that were refused" if name in self._link.refused else "sent no weights in time"
+                "sent weights that were refused"
+                if name in self._link.refused
+                else "had no weights that arrived in time"
             )
         is_early = clock.lead(name, version.step, self._num_steps) > clock.progress(self._num_steps) / 2
         is_early &= not self._has_ended(name)
