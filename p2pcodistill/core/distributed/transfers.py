@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 _MIN_LENT_BYTES, _MAX_KEPT_BYTES = 1 << 16, 1 << 26
 _MAX_IDLE_BUFFERS = 2
+_PIECE_NUMBERS = 1 << 21
 
 
 def split_like(batch: Tensor, shapes: Mapping[str, tuple[int, ...]]) -> Iterator[tuple[str, Tensor]]:
@@ -131,14 +132,30 @@ class Transfers:
         self, tensors: Mapping[str, Tensor], owners: Mapping[str, int]
     ) -> Iterator[tuple[str, Tensor]]:
         """On every rank, its shard of each of the `tensors`, whose values only their `owners` have, one at a time. It ends
-        when all ranks have theirs: only then may the owners change them."""
+        when all ranks have theirs: only then may the owners change them.
+
+        They are meant for the part. Unless that is sharded, a large weight goes there piece by piece, and is left out here.
+        """
         own = self._part.read().tensors if self._part.is_sharded else {}
+        # Not buffers: the forward pass of some ranks may have resized one, and all have to take the same way.
+        weights = {} if self._part.is_sharded else self._part.parameters()
+        targets = {name: each for name, each in self._part.state().items() if name in weights}
         for name, owner in owners.items():
-            tensor = tensors[name]
+            tensor, target = tensors[name], targets.get(name)
+            is_large = tensor.numel() > _PIECE_NUMBERS
+            if is_large and target is not None and target.is_contiguous():
+                self._fill(target.view(-1), tensor.reshape(-1), owner)
+                continue
             batch = tensor.reshape(-1) if owner == self._rank else None
             [(_, values)] = self.scatter(batch, {name: tuple(tensor.shape)}, owner, tensor.dtype)
             yield name, cut_like(values, own.get(name)) if self._shards[name] is None else values
         self._ranks.barrier()
+
+    def _fill(self, target: Tensor, values: Tensor, owner: int) -> None:
+        for start in range(0, len(values), _PIECE_NUMBERS):
+            piece = slice(start, start + _PIECE_NUMBERS)
+            sent = values[piece] if owner == self._rank else None
+            target[piece].copy_(self.broadcast(sent, len(target[piece]), owner, values.dtype))
 
     def gather(self, name: str, tensor: Tensor, dst: int, out: Tensor | None = None) -> Tensor | None:
         """At rank `dst`, all of the weight `name`, or of a `tensor` that is sharded like it. Other ranks may get None.

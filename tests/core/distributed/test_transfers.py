@@ -28,6 +28,20 @@ def test_memory_is_used_again_only_when_no_view_of_it_is_left() -> None:
     assert len(buffers.empty(200_000, torch.float32).zero_()) == 200_000
 
 
+def replicas_get_a_large_tensor_piece_by_piece(rank: int) -> None:
+    model = nn.Linear(5, 6)
+    sent = {"weight": torch.arange(30.0).view(6, 5).half(), "bias": torch.arange(6.0)}
+    known = {name: each if rank == 1 else each.to("meta") for name, each in sent.items()}
+    transfers = Transfers(ModelPart.of(model), sent, Ranks(dist.group.WORLD))
+    with (
+        mock.patch("p2pcodistill.core.distributed.transfers._PIECE_NUMBERS", 8),
+        mock.patch.object(transfers, "_empty", wraps=transfers._empty) as allocate,
+    ):
+        model.load_state_dict(dict(transfers.distribute(known, dict.fromkeys(sent, 1))), strict=False)
+    assert all(torch.equal(each, sent[name].float()) for name, each in model.state_dict().items())
+    assert [call.args[0] for call in allocate.mock_calls] == ([] if rank == 1 else [8, 8, 8, 6, 6])
+
+
 def rank_main(rank: int, folder: Path) -> None:
     dist.init_process_group("gloo", f"file://{folder / 'store'}", rank=rank, world_size=4)
     line = init_device_mesh("cpu", (4,))
@@ -59,6 +73,7 @@ def rank_main(rank: int, folder: Path) -> None:
                     got if line in (data_mesh, tensor_mesh) else cut_like(got, own[name]), to_local(own[name])
                 )
         assert all(call.args[0] <= len(batch) for call in allocate.mock_calls)
+    replicas_get_a_large_tensor_piece_by_piece(rank)
     dist.barrier()
     os._exit(0)
 

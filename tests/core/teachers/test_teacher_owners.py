@@ -20,6 +20,7 @@ from benchmarks.large_models.teacher_fragments import EchoExchange, take_echo
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.core.codistill import kept_start
+from p2pcodistill.core.distributed import transfers
 from p2pcodistill.core.distributed.shards import cut_like, full_tensor, to_local
 from p2pcodistill.core.series.teachers import SeriesReader, SpreadTeacher
 from p2pcodistill.core.teachers.part import ModelPart
@@ -120,6 +121,7 @@ def run_case(case: str, folder: Path, rank: int = 0, *, is_sharded: bool = False
 
 def rank_main(rank: int, folder: Path) -> None:
     dist.init_process_group("gloo", f"file://{folder}/ranks", rank=rank, world_size=NUM_RANKS)
+    transfers._PIECE_NUMBERS = 700
     for case in (*BELOW_THE_CUT, *CASES):
         with in_fragments(MAX_WEIGHTS if case in CASES else 11_000):
             seen = run_case(case, folder / case, rank, is_sharded=case.startswith("shards"))
