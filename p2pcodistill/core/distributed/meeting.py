@@ -56,9 +56,9 @@ def await_rank_zero(ranks: Ranks) -> None:
     timeout of its own. Rank 0 waits for nobody, since some scripts only make the call there."""
     if ranks.group is None:
         return
-    store = ranks.group.get_group_store()
     deadline_s = time.monotonic() + COLLECTIVE_TIMEOUT.total_seconds()
     with contextlib.suppress(RuntimeError):  # the store may have ended with rank 0
+        store = ranks.group.get_group_store()
         number = store.add(f"{_PASSES}/{ranks.rank}", 1)
         while store.add(f"{_PASSES}/0", 0) < number and time.monotonic() < deadline_s:
             time.sleep(0.01)

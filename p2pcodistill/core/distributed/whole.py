@@ -150,9 +150,8 @@ class _Reader:
 
     def __init__(self, ranks: Ranks, tensors: Mapping[str, Tensor]) -> None:
         self._ranks, self._tensors = ranks, tensors
-        self._held: tuple[str, int, int, Tensor] | None = (
-            None  # the name, a start and a stop, and those numbers
-        )
+        self._held: tuple[str, int, int, Tensor] | None = None
+        """A name, a start and a stop, and those numbers."""
         self.is_gathering = False
 
     def whole(self, name: str) -> Whole:
@@ -161,9 +160,7 @@ class _Reader:
 
     def _read(self, name: str, start: int, stop: int) -> Tensor:
         tensor = self._tensors[name]
-        if self._held is None or not (
-            self._held[0] == name and self._held[1] <= start < stop <= self._held[2]
-        ):
+        if self._held is None or self._held[0] != name or start < self._held[1] or stop > self._held[2]:
             self._held, size = None, math.prod(tensor.shape[1:])
             end = min(max(stop, start + _GATHERED_ELEMENTS), tensor.numel()) if is_sharded(tensor) else stop
             first, last = (

@@ -24,12 +24,11 @@ from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.snapshot import Schema, dtype_name
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.distributed.whole import Whole, bytes_of, spread, stored
 from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.errors import ConfigError, MalformedError
+from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.results.events import DIGEST_CHARS
 
 _KEY = "p2pcodistill"
@@ -224,27 +223,6 @@ def _hashing(name: str, whole: Whole, hashed: blake3 | None) -> Iterator[memoryv
         yield data
 
 
-def whole_tensors(part: ModelPart) -> Iterator[tuple[str, Tensor]]:
-    """On every rank: a copy on the host of each tensor in turn, sorted by name. Tied ones come once."""
-    with in_training_mode(part.module):
-        tensors = {name: each for name, each in part.tensors().items() if isinstance(each, Tensor)}
-        with contextlib.suppress(ConfigError):  # a model that cannot travel can still be tested
-            tensors = {name: each for name, each in part.read().tensors.items() if name in tensors}
-        for name in sorted(tensors):
-            yield name, whole_on_host(tensors[name])
-
-
-def whole_on_host(tensor: Tensor) -> Tensor:
-    """A plain copy. If the tensor is sharded, all ranks have to call this."""
-    whole = full_tensor(tensor.detach()).to_dense()
-    return whole.to("cpu", copy=True, memory_format=torch.contiguous_format).as_subclass(Tensor)
-
-
-def is_finite(tensor: Tensor) -> bool:
-    """Whether all numbers are. Floats of one byte have no such test of their own."""
-    return bool((tensor.float() if tensor.itemsize == 1 else tensor).isfinite().all())
-
-
 def load(part: ModelPart, file: WeightsFile | None, ranks: Ranks) -> None:
     """On every rank: give `part` the tensors of a `file` that fits it. Only rank 0 has the file, so the others need no
     common disk. Raises MalformedError on all ranks if it could only be read in part."""
@@ -255,7 +233,7 @@ def load(part: ModelPart, file: WeightsFile | None, ranks: Ranks) -> None:
             if name not in own:
                 continue
             try:
-                spread(own[name], file and file.tensors[name], ranks)
+                spread(own[name], None if file is None else file.tensors[name], ranks)
             except MalformedError as error:
                 failure = str(error)
     if failure := ranks.broadcast_object(failure):
