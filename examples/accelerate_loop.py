@@ -3,7 +3,7 @@
     python examples/accelerate_loop.py        trains alone
     python examples/accelerate_loop.py 1      with the texts of the other site
 
-Under a node, set `script = "examples/accelerate_loop.py"` and `script_arguments = ["1"]` in the table `[group]`.
+Start a node with `--script examples/accelerate_loop.py -- 1`.
 """
 
 import os
@@ -55,7 +55,9 @@ loader = DataLoader(texts, batch_size=8, shuffle=True, drop_last=True, collate_f
 model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), lr=3e-4), loader)
 model.train()
 
-codistiller = p2pcodistill.join(model, forward=forward, validate=validate, published="trained")  # 1
+codistiller = p2pcodistill.join(  # 1
+    model, forward=forward, validate=validate, published="trained", num_steps=NUM_STEPS
+)
 accelerator.register_for_checkpointing(codistiller)
 if saved := sorted(folder.glob("step-*")):
     accelerator.load_state(str(saved[-1]))

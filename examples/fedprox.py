@@ -2,7 +2,7 @@
 
     loss += mu / 2 * |w - mean of the neighbours' weights|^2
 
-Under a node, set `script = "examples/fedprox.py"` in `[group]`, and `averaging_share = 0.5` in `[codistillation]`.
+Start a node with `--script examples/fedprox.py --set codistillation.averaging_share=0.5`.
 """
 
 import torch
@@ -44,7 +44,7 @@ if __name__ == "__main__":
     def validate(model):
         return F.cross_entropy(model(held_out), held_out[:, :4].argmax(dim=1))
 
-    codistiller = p2pcodistill.join(model, validate=validate, strategies=[FedProx(mu=0.01)])
+    codistiller = p2pcodistill.join(model, validate=validate, num_steps=1000, strategies=[FedProx(mu=0.01)])
     while codistiller.num_steps < 1000 and not codistiller.stop_requested:
         inputs = torch.randn(32, 20)
         targets = inputs[:, :4].argmax(dim=1)

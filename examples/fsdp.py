@@ -1,7 +1,7 @@
 """A model sharded with FSDP2 that resumes after a crash: `torchrun --nproc-per-node 2 examples/fsdp.py` trains alone.
 
-Under a node, set `script = "examples/fsdp.py"` and `num_ranks = 2` in the table `[group]`, or attach it
-(docs/how-to/jobs.md). On several machines, all ranks need to see the same `folder`.
+Start a node with `--script examples/fsdp.py --ranks 2`, or attach the script to one (docs/how-to/jobs.md). On several
+machines, all ranks need to see the same `folder`.
 """
 
 import os
@@ -35,7 +35,8 @@ model = torch.nn.Sequential(torch.nn.Linear(20, 64), torch.nn.ReLU(), torch.nn.L
 fully_shard(model[0])
 fully_shard(model)
 optimizer = torch.optim.Adam(model.parameters())
-codistiller = p2pcodistill.join(model, validate=validate)  # after fully_shard: teachers are sharded alike
+# After fully_shard, so that teachers are sharded alike.
+codistiller = p2pcodistill.join(model, validate=validate, num_steps=1000)
 
 run_folder = Path(os.environ.get("P2PCODISTILL_RUN_FOLDER", "."))
 folder = run_folder / "sharded"
@@ -75,8 +76,6 @@ while codistiller.num_steps < 1000 and not codistiller.stop_requested:
     optimizer.step()
     codistiller.step()
     if codistiller.num_steps % 250 == 0 or codistiller.stop_requested:
-        with torch.no_grad():
-            codistiller.log(val_loss=validate(model))
         save(folder / str(codistiller.num_steps))
 
 codistiller.finish()  # on every rank, because each holds a part

@@ -3,7 +3,7 @@
     python examples/lightning_module.py        trains alone
     python examples/lightning_module.py 1      with the texts of the other site
 
-Under a node, set `script = "examples/lightning_module.py"` and `script_arguments = ["1"]` in the table `[group]`.
+Start a node with `--script examples/lightning_module.py -- 1`.
 """
 
 import os

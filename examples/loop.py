@@ -3,7 +3,7 @@
     python examples/loop.py        trains alone
     python examples/loop.py 1      with the texts of the other site
 
-Under a node, set `script = "examples/loop.py"` and `script_arguments = ["1"]` in the table `[group]`.
+Start a node with `--script examples/loop.py -- 1`.
 """
 
 import os
@@ -48,7 +48,9 @@ torch.manual_seed(0)  # all sites begin with the same new layer
 model = AutoModelForSequenceClassification.from_pretrained(BASE, num_labels=len(docstrings.PACKAGES))
 model.train()
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-4)
-codistiller = p2pcodistill.join(model, forward=forward, validate=validate, published="trained")  # 1
+codistiller = p2pcodistill.join(  # 1
+    model, forward=forward, validate=validate, published="trained", num_steps=NUM_STEPS
+)
 
 while codistiller.num_steps < NUM_STEPS and not codistiller.stop_requested:
     batch, labels = collate(random.sample(texts, 16))

@@ -3,8 +3,7 @@
     python examples/minimal.py                               trains alone
     p2pcodistill simulate examples/minimal.py --sites 3      shows what three sites gain
 
-Under a node, set `script = "examples/minimal.py"` in the table `[group]`.
-With `--average --wait 600`, it averages weights, too.
+Start a node with `--script examples/minimal.py`. With `--average --wait 600`, it averages weights, too.
 """
 
 import torch

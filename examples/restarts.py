@@ -1,6 +1,6 @@
 """A loop that continues after a crash: every rank saves its state, and all resume from the newest step that all have.
 
-Under a node, set `script = "examples/restarts.py"` in the table `[group]`. For several ranks, wrap the model as in `ddp.py`.
+Start a node with `--script examples/restarts.py`. For several ranks, wrap the model as in `ddp.py`.
 """
 
 import os
@@ -31,7 +31,7 @@ def validate(model):
 held_out = torch.randn(256, 20, generator=torch.Generator().manual_seed(rank))  # the same after a restart
 model = torch.nn.Linear(20, 4)
 optimizer = torch.optim.Adam(model.parameters())
-codistiller = p2pcodistill.join(model, validate=validate)
+codistiller = p2pcodistill.join(model, validate=validate, num_steps=1000)
 parts = {"model": model, "optimizer": optimizer, "codistiller": codistiller}
 common_steps = set.intersection(*(set(checkpoints(other)) for other in range(num_ranks)))
 if common_steps:

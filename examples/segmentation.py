@@ -3,8 +3,8 @@
     python examples/segmentation.py        trains alone
     python examples/segmentation.py 1      with the pictures of the other site, whose scanner has less contrast
 
-Under a node, set `script = "examples/segmentation.py"` and `script_arguments = ["1"]` in the table `[group]`. The logits are
-(batch, classes, height, width), which line 1 says. For masks that may overlap, or a single one, say `outputs="multi-label"`.
+Start a node with `--script examples/segmentation.py -- 1`. The logits are (batch, classes, height, width), which line 1 says.
+For masks that may overlap, or a single one, say `outputs="multi-label"`.
 """
 
 import os
@@ -19,6 +19,7 @@ from torch import nn
 import p2pcodistill
 
 SITE = int(sys.argv[1]) if len(sys.argv) > 1 else 0
+NUM_STEPS = 900
 NUM_CLASSES = 11  # the background, and ten digits
 NUM_LABELLED = 80  # digits that a site trains on: masks are costly
 digits = load_digits()
@@ -73,9 +74,11 @@ torch.manual_seed(SITE)
 validation = scan(torch.arange(600, 896))
 model = UNet()
 optimizer = torch.optim.AdamW(model.parameters(), lr=5e-3)
-codistiller = p2pcodistill.join(model, outputs="classes", class_axis=1, validate=validate)  # 1
+codistiller = p2pcodistill.join(  # 1
+    model, outputs="classes", class_axis=1, validate=validate, num_steps=NUM_STEPS
+)
 
-while codistiller.num_steps < 900 and not codistiller.stop_requested:
+while codistiller.num_steps < NUM_STEPS and not codistiller.stop_requested:
     pictures, labels = scan(torch.randint(NUM_LABELLED, (16,)))
     logits = model(pictures)
     loss = F.cross_entropy(logits, labels)
@@ -83,10 +86,11 @@ while codistiller.num_steps < 900 and not codistiller.stop_requested:
     (loss + codistiller.loss(logits, pictures, labels)).backward()  # 2
     optimizer.step()
     codistiller.step()  # 3
-    if codistiller.num_steps % 50 == 0:
+    if codistiller.num_steps % 50 == 0 and codistiller.num_steps < NUM_STEPS:
         codistiller.log(loss=loss.detach(), **evaluate(model))
 
 codistiller.finish()
+codistiller.log(**evaluate(model))  # the last figures come after finish(), which may change the weights
 codistiller.close()
 torch.save(model.state_dict(), Path(os.environ.get("P2PCODISTILL_RUN_FOLDER", "."), "model.pt"))
 print(f"Dice of the ten digits on this site's validation data: {evaluate(model)['dice']:.3f}")

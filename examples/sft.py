@@ -3,7 +3,7 @@
     python examples/sft.py        trains alone
     python examples/sft.py 1      with the texts of the other site
 
-Under a node, set `script = "examples/sft.py"` and `script_arguments = ["1"]` in the table `[group]`.
+Start a node with `--script examples/sft.py -- 1`.
 """
 
 import os

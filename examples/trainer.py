@@ -3,7 +3,7 @@
     python examples/trainer.py        trains alone
     python examples/trainer.py 1      with the texts of the other site
 
-Under a node, set `script = "examples/trainer.py"` and `script_arguments = ["1"]` in the table `[group]`.
+Start a node with `--script examples/trainer.py -- 1`.
 """
 
 import os

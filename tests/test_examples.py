@@ -45,7 +45,8 @@ LOADED: dict[str, tuple[str, Callable[[str], object]]] = {
 read_docstrings = functools.cache(runpy.run_path(str(EXAMPLES / "docstrings.py"))["read"])
 WAYS: dict[str, dict[str, Any]] = {
     "codistilled": {},
-    "averaged": {"codistillation": CodistillationConfig(averaging_share="auto")},
+    "averaged": {"codistillation": CodistillationConfig(averaging_share="auto", wait_s=600.0)},
+    "waiting": {"codistillation": CodistillationConfig(wait_s=600.0)},
     "global": {"global_model": GlobalModelConfig()},
 }
 pytestmark = pytest.mark.usefixtures("warns_of_nothing")
@@ -100,6 +101,7 @@ def test_examples_learn_from_a_teacher_and_end_with_a_model(
         folder, load = LOADED[name]
         assert load(str(tmp_path / folder)) is not None
     assert losses[0] > 0
+    assert not joined[0].context.link.run_clock.is_assumed(1), "with --average or --wait, it would be warned"
     fits = [event.batches for event in events if event.name == "teachers-weighed"]
     assert fits[0].endswith("validation")
 
@@ -110,6 +112,7 @@ class Script:
     def __init__(self, name: str, folder: Path, site: str, join: Callable[..., Codistiller]) -> None:
         code = (EXAMPLES / f"{name}.py").read_text().replace("import p2pcodistill\n", "")
         code = re.sub(r"(?<![\[:])\b1[05]00\b", "300", code)  # its steps, but no slice of its data
+        code = code.replace("900", "100").replace("sys.argv", repr([name, site]))  # of segmentation
         code = code.replace("codistiller.finish()", "return codistiller.finish()")
         code = re.sub(r"(?m)^( +)codistiller\.step\(\)", r"\g<0>; yield True", code)
         code = code.replace('os.environ.get("P2PCODISTILL_RUN_FOLDER", ".")', repr(str(folder / site)))
@@ -136,8 +139,12 @@ class Script:
         ("architectures", "averaged"),
         ("own_heads", "averaged"),
         ("fedprox", "codistilled"),
+        ("fedprox", "averaged"),
         ("restarts", "codistilled"),
+        ("restarts", "averaged"),
+        ("segmentation", "averaged"),
         ("shared_examples", "codistilled"),
+        ("shared_examples", "waiting"),
         ("global_model", "global"),
     ],
 )
@@ -172,7 +179,7 @@ def test_segmentation_is_distilled_over_the_classes(tmp_path: Path, monkeypatch:
         config = EACH_STEP.model_copy(
             update={"loss": "soft-cross-entropy", "gate_margin": 0.0, "weight": 1.0}
         )
-        return Codistiller(
+        return make_codistiller(
             model, config, exchange=board.exchange("berlin", ["tokyo"]), teachers=[{"tokyo": 1.0}], **options
         )
 
@@ -181,7 +188,7 @@ def test_segmentation_is_distilled_over_the_classes(tmp_path: Path, monkeypatch:
     monkeypatch.setattr("p2pcodistill.join", join)
     names: dict[str, Any] = {}
     exec(
-        compile((EXAMPLES / "segmentation.py").read_text().replace("< 900", "< 4"), "segmentation", "exec"),
+        compile((EXAMPLES / "segmentation.py").read_text().replace("= 900", "= 4"), "segmentation", "exec"),
         names,
     )
     theirs = names["codistiller"].teacher_models["tokyo"](names["pictures"])
@@ -217,7 +224,8 @@ RUN_BY = {
         *("architectures", "branches", "docstrings", "fedprox", "global_model", "minimal", "nanogpt"),
         *("own_heads", "restarts", "segmentation", "shared_examples"),
     ],
-    "test_docs.py": ["ddp", "evaluator", "fsdp", "next_token"],
+    "test_docs.py": ["evaluator", "next_token"],
+    "integration/test_main_job.py": ["ddp", "fsdp"],
     "benchmarks/test_natural_sites.py": ["speakers"],
     "benchmarks/test_photos.py": ["cifar10"],
     "integration/test_results.py": ["monai_segmentation"],
