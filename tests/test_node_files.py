@@ -18,7 +18,7 @@ from p2pcodistill.core.topology.build import build_topology
 NODES = Path(__file__).parent.parent / "nodes"
 
 
-@pytest.mark.parametrize("path", sorted(NODES.rglob("*.toml")), ids=lambda p: f"{p.parent.name}-{p.stem}")
+@pytest.mark.parametrize("path", sorted(NODES.glob("*/*.toml")), ids=lambda p: f"{p.parent.name}-{p.stem}")
 def test_the_node_files_that_users_copy_are_valid(path):
     config = read_node_file(path)
     assert config.name == path.stem

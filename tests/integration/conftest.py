@@ -75,9 +75,13 @@ class Site:
     def __init__(self, folder: Path, name: str, port: int, identity: Identity) -> None:
         self.folder, self.name, self.port, self.identity = folder, name, port, identity
         self.file = folder / f"{name}.toml"
-        self.run_folder = folder / "runs" / f"test-{name}"
         self.process: asyncio.subprocess.Process | None = None
         self.records: list[Record] = []
+        self.follow_run("test")
+
+    def follow_run(self, run: str) -> None:
+        """Read the events of the run with this name."""
+        self.run_folder = self.folder / "runs" / f"{run}-{self.name}"
         self._tail = EventTail(self.run_folder / "events.jsonl")
 
     def write(self, table: dict[str, Any]) -> None:

@@ -1,0 +1,163 @@
+"""The README's command, the examples for several ranks and the paper's settings, at real nodes."""
+
+from __future__ import annotations
+
+import re
+import runpy
+import shlex
+import shutil
+import signal
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+import p2pcodistill
+from p2pcodistill.assembly.state import read_state
+from p2pcodistill.report.site_result import site_warnings
+
+ROOT = Path(__file__).parents[2]
+NODE = (sys.executable, "-m", "p2pcodistill")
+DDP = runpy.run_path(str(ROOT / "examples/ddp.py"))
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The folder of the sites, in which the commands find their files."""
+    shutil.copytree(ROOT / "examples", tmp_path / "examples")
+    shutil.copy(ROOT / "nodes/paper.toml", tmp_path)
+    monkeypatch.chdir(tmp_path)
+
+
+def command_in(page: Path, beginning: str) -> str:
+    blocks = re.findall(r"(?ms)^```sh\n(.*?)^```$", page.read_text())
+    return next(block for block in blocks if block.startswith(beginning)).replace("\\\n", " ")
+
+
+def typed_at(site, made, command: str, *, num_ranks: int = 2) -> tuple[str, ...]:
+    """Berlin's `command` with real addresses and identities, and so many ranks. Another site swaps names with Berlin."""
+    by_name = {each.name: each for each in made}
+    swapped = {"berlin": site.name, site.name: "berlin"}
+    command = re.sub(rf"\b(berlin|{site.name})\b", lambda name: swapped[name[0]], command)
+    command = re.sub(
+        r"tcp://(\w+)\.example:5600#IDENTITY",
+        lambda peer: f"tcp://127.0.0.1:{by_name[peer[1]].port}#{by_name[peer[1]].identity.public}",
+        command,
+    )
+    command = command.replace("tcp://0.0.0.0:5600", f"tcp://127.0.0.1:{site.port}")
+    assert ".example" not in command and "0.0.0.0" not in command
+    return (*NODE, *shlex.split(re.sub(r"--ranks \w+", f"--ranks {num_ranks}", command))[1:])
+
+
+def make(sites, run: str, *names: str):
+    """Sites that only use their keys and ports."""
+    made = sites.make(*names)
+    for site in made:
+        site.follow_run(run)
+    return made
+
+
+async def end_without_a_warning(made) -> None:
+    for site in made:
+        assert await site.wait() == 0, site.log()
+        state = read_state(site.run_folder / "events.jsonl")
+        assert state.has_finished and site_warnings(state) == [] and not site.all("worker-warned"), site.log()
+        for log in (site.folder / f"{site.name}.log", site.run_folder / "group.log"):
+            assert "warning" not in log.read_text().replace(str(site.folder), "").lower(), site.log()
+
+
+def result_of(site) -> torch.nn.Module:
+    model = DDP["make_model"]()
+    p2pcodistill.load_weights(model, site.run_folder)
+    return model
+
+
+async def test_the_command_of_the_readme_at_three_sites_with_two_ranks_each(sites) -> None:
+    made = make(sites, "run", "berlin", "lagos", "lima")
+    for site in made:
+        await site.start(command=typed_at(site, made, command_in(ROOT / "README.md", "p2pcodistill node")))
+    await end_without_a_warning(made)
+
+    for number, site in enumerate(made):
+        first_line = (site.folder / f"{site.name}.log").read_text().partition("\n")[0]
+        assert first_line.endswith(f"{site.name} trains with 2 ranks on the CPU")
+        state = read_state(site.run_folder / "events.jsonl")
+        averaged = {name for name, teacher in state.learning.teachers.items() if teacher.has_given_weights}
+        assert averaged == {other.name for other in made} - {site.name}
+        images, labels = DDP["load_data"](SimpleNamespace(number=number, num_sites=3))[2].tensors
+        accuracy = (result_of(site)(images).argmax(dim=1) == labels).float().mean().item()
+        assert (
+            accuracy > 0.9 and f"test accuracy: {accuracy:.3f}" in (site.run_folder / "group.log").read_text()
+        )
+
+
+async def test_a_site_that_was_stopped_ends_as_if_it_had_not_been(sites) -> None:
+    """Without peers, whose timing would show in the weights."""
+    stopped, steady = make(sites, "run", "berlin", "lagos")
+
+    async def start(site) -> None:
+        own = ("--name", site.name, "--listen", f"tcp://127.0.0.1:{site.port}")
+        script = ("--script", "examples/ddp.py", "--ranks", "2", "--", "--steps", "310")
+        await site.start(command=(*NODE, "node", *own, *script))
+
+    await start(stopped)
+    ranks = await stopped.pause()
+    stopped.kill(signal.SIGINT)
+    await stopped.until("node-stopping")
+    for rank in ranks:
+        rank.resume()
+    assert await stopped.wait() == 130, stopped.log()
+    assert not (stopped.run_folder / "kept-model.safetensors").exists()
+    for site in (stopped, steady):
+        await start(site)
+    await end_without_a_warning([stopped, steady])
+    first, second = (event["start_step"] for event in stopped.all("training-started"))
+    assert first == 0 < second < 310
+    torch.testing.assert_close(result_of(stopped).state_dict(), result_of(steady).state_dict())
+
+
+async def test_sharded_sites_that_average_end_without_a_warning(sites) -> None:
+    script = sites.folder / "examples/fsdp.py"
+    script.write_text(script.read_text().replace("1000", "100").replace("250", "50"))
+    made = make(sites, "run", "berlin", "lagos")
+    command = (
+        "p2pcodistill node --name berlin --listen tcp://0.0.0.0:5600 --script examples/fsdp.py --ranks 2 "
+    )
+    command += "--average --wait 600 --peers lagos=tcp://lagos.example:5600#IDENTITY"
+    for site in made:
+        await site.start(command=typed_at(site, made, command))
+    await end_without_a_warning(made)
+
+
+@pytest.mark.parametrize(
+    ("flags", "teachers"),
+    [
+        ("", {"berlin": "lagos", "lagos": "berlin"}),
+        ("", {"berlin": "lagos lima", "lagos": "berlin lima", "lima": "berlin lagos"}),
+        (
+            "--topology ring",
+            {"berlin": "lagos tokyo", "lagos": "berlin lima", "lima": "lagos tokyo", "tokyo": "berlin lima"},
+        ),
+    ],
+    ids=["pair", "full", "ring"],
+)
+async def test_the_settings_of_the_paper(sites, flags: str, teachers: dict[str, str]) -> None:
+    """By the manual's command, with a peer more for each further site, and one rank."""
+    made = make(sites, "paper", *teachers)
+    command = command_in(ROOT / "docs/explanations/codistillation.md", "p2pcodistill node paper.toml")
+    command += "".join(f" {site.name}=tcp://{site.name}.example:5600#IDENTITY" for site in made[2:])
+    for site in made:
+        await site.start(command=typed_at(site, made, f"{command} {flags}", num_ranks=1))
+    await end_without_a_warning(made)
+
+    for site in made:
+        published = {event["step"] for event in site.all("frame-published")}
+        assert (min(published), max(published)) == (200, 400)
+        assert 3 <= len(published) <= 5, "every 50 steps, unless a busy machine puts an exchange off"
+        learning = read_state(site.run_folder / "events.jsonl").learning
+        assert sorted(learning.teachers) == teachers[site.name].split()
+        for teacher in learning.teachers.values():
+            assert 0 < learning.num_taught_steps(teacher) <= 200
+            assert not (teacher.weights or teacher.gated or teacher.has_given_weights)
