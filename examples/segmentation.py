@@ -3,8 +3,8 @@
     python examples/segmentation.py        trains alone
     python examples/segmentation.py 1      with the pictures of the other site, whose scanner has less contrast
 
-Start a node with `--script examples/segmentation.py -- 1`. The logits are (batch, classes, height, width), which line 1 says.
-For masks that may overlap, or a single one, say `outputs="multi-label"`.
+Start a node with `--script examples/segmentation.py -- 1`. The logits are (batch, classes, height, width), which
+line 1 says. For masks that may overlap, or a single one, say `outputs="multi-label"`.
 """
 
 import os
