@@ -263,6 +263,7 @@ class FrameReceiver:
             raise OtherArchitectureError(
                 "its model is larger, and comes in fragments: all sites must train the same architecture"
             )
+        self._arrived.pop(offer.teacher, None)  # a series of an earlier launch that has broken off
         cuts = {} if offer.teacher in self._schemas else self._cuts
         if offer.teacher not in self._followers or isinstance(
             self._followers[offer.teacher], TeacherFollower

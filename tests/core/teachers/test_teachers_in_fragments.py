@@ -464,6 +464,22 @@ def test_the_last_version_can_be_had_again_after_a_series_has_broken_off(student
     assert student.has_version(student.prepare(11), 11) and not student.sent
 
 
+def test_a_series_that_has_broken_off_leaves_the_whole_frames_of_a_later_launch_alone(
+    student: Student,
+) -> None:
+    student.prepare(11)
+    student.receiver.release("b")
+    student.arrive(17)
+    with (student.folder / "whole.frame").open("wb") as file:
+        FrameEncoder(EXACT).encode(Snapshot(1, {"weight": torch.ones(4)}, {}), file)
+    offer = Offer("b", 2, 1, str(student.folder), (ChainFile(2, 1, "whole.frame"),))
+    student.receiver.prepare(offer).result(GENEROUS_S)
+    student.receiver.release("b")
+    student.receiver.read(offer, (), print).result(GENEROUS_S)
+    follower = student.receiver.follower_of("b")
+    assert follower is not None and follower.version == offer.version, "the next delta frame builds on it"
+
+
 def test_a_damaged_fragment_is_only_reported_with_the_offer_that_has_it(student: Student) -> None:
     student.prepare(11)
     student.receiver.release("b")
