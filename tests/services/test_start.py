@@ -214,6 +214,14 @@ async def test_what_does_not_fit_is_not_fetched_until_it_does(labs, monkeypatch,
     assert tokyo.holds(digest) == (advice == "make room"), "a higher cap takes a restart"
 
 
+async def test_a_checkpoint_with_an_empty_file_is_refused(labs, monkeypatch):
+    monkeypatch.setitem(SIZES, LARGE, 0)
+    berlin, tokyo, *_ = labs
+    digest = await begin([berlin], tokyo)
+    await run(berlin, tokyo, seconds=5)
+    assert f"{LARGE} is empty" in tokyo.said and not tokyo.checkpoints.has(digest)
+
+
 @pytest.mark.parametrize(
     "asking", ["member", "relay", "revoked", "retired", "for another", "without a start", "unagreed"]
 )

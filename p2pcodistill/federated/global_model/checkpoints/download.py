@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES, piece_bytes
-from p2pcodistill.errors import ChecksumError, NoRoomError, OversizedError
+from p2pcodistill.errors import ChecksumError, MalformedError, NoRoomError, OversizedError
 from p2pcodistill.federated.global_model.checkpoints.store import (
     MANIFEST_FILE,
     CheckpointStore,
@@ -182,6 +182,8 @@ class CheckpointDownload:
                 f"it has {manifest.num_bytes:,} bytes, over the cap of this site's store: set max_frame_bytes = "
                 f"{manifest.num_bytes // 4} in this site's file, which raises that cap"
             )
+        if empty := [name for name, file in manifest.files.items() if not file.num_bytes]:
+            raise MalformedError(f"its manifest says that {empty[0]} is empty")
         missing = [
             FileDownload(name, file, self._folder / name)
             for name, file in manifest.files.items()
