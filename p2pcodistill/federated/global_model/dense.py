@@ -27,7 +27,7 @@ from p2pcodistill.federated.global_model.resuming import Saved
 from p2pcodistill.federated.global_model.series import Publication, SeriesEncoder
 from p2pcodistill.federated.global_model.shares import Shares
 from p2pcodistill.federated.global_model.steps import OuterSteps, StepPlan
-from p2pcodistill.federated.global_model.vectors import Amounts, StochasticRounding, empty_halves, is_large
+from p2pcodistill.federated.global_model.vectors import Amounts, StochasticRounding, empty_halves
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
@@ -106,8 +106,7 @@ class DenseSteps(OuterSteps):
     def continue_chain(self, published: Metadata, aliases: Collection[str]) -> None:
         """A member that has joined since may run a release that lacks the faster `_frames_version`."""
         are_known = all(alias in (published.history.heard or {}) for alias in aliases)
-        if are_known or self._series is not None or not is_large(self._layout.num_weights):
-            self._exchange.continue_chain(self._site)
+        self._exchange.continue_chain(self._site, allows_raw_codes=are_known or self._series is not None)
 
     def publish(
         self,

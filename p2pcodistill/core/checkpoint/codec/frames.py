@@ -150,6 +150,11 @@ def read_header(frame: memoryview, *, max_bytes: int) -> FrameHeader:
     return replace(header, version=version)
 
 
+def version_of(frame: bytes | memoryview) -> int:
+    """The format's version in a frame that has been accepted."""
+    return int(_HEAD.unpack_from(frame)[1])
+
+
 def read_footer(end: memoryview, *, max_bytes: int) -> FrameHeader:
     """Like `read_header`, from the `end` of a frame alone."""
     num_footer_bytes, magic = _TAIL.unpack(end[-_TAIL.size :]) if len(end) >= _TAIL.size else (0, b"")
