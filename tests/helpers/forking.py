@@ -35,6 +35,7 @@ FORKING = {
         "tests/integration/test_jobs.py::test_a_job_teaches_and_learns",
         "tests/integration/test_lifecycle.py::test_what_only_the_user_can_mend",
         "tests/integration/test_main_job.py",
+        "tests/integration/test_next_month.py",
         "tests/integration/test_other_ranks.py",
         "tests/integration/test_pretraining_drill.py",
         "tests/integration/test_reload.py",
