@@ -16,15 +16,14 @@ labels = torch.arange(1200) % 4
 rows = torch.randn(4, 16)[labels] + torch.randn(1200, 16)
 own = torch.arange(1200)[(labels // 2 == site.number) | (torch.arange(1200) % 28 < 4)]
 held_out, own = own[-200:], own[: 120 if is_february else 60]
-def make_model():
-    return torch.nn.Sequential(torch.nn.Linear(16, 32), torch.nn.ReLU(), torch.nn.Linear(32, 4))
+model = torch.nn.Sequential(torch.nn.Linear(16, 32), torch.nn.ReLU(), torch.nn.Linear(32, 4))
 def validate(model):
     return cross_entropy(model(rows[held_out]), labels[held_out])
 num_steps = 20
 if is_february:
     exec(sys.argv[-1])
-else:
-    codistiller = p2pcodistill.join(model := make_model(), validate=validate, num_steps=num_steps)
+    load_january(model)
+codistiller = p2pcodistill.join(model, validate=validate, num_steps=num_steps)
 losses = [validate(model).item()]
 optimizer = torch.optim.SGD(model.parameters(), 0.01 if is_february else 0.2)
 for _ in range(num_steps):
