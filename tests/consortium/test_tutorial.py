@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from helpers.patience import GENEROUS_S
-from helpers.tutorials import Reader
+from helpers.tutorials import Reader, script_warnings
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "tutorials/consortium.md").read_text()
@@ -38,6 +38,7 @@ def test_from_an_empty_folder_to_a_prediction(
     assert reader.follow(*SETTING_UP) == 7
     assert reader.common_model("berlin", "tokyo", "lima").keys() == {"berlin", "tokyo", "lima"}
     for site in reader.nodes:
+        assert script_warnings(reader.run_folder(site)) == []
         for file in ("model/forest.png", "model/coefficients.csv", "own-model/model.safetensors"):
             assert (reader.run_folder(site) / file).is_file()
     for row in (reader.run_folder("tokyo") / "table1.csv").read_text().splitlines():

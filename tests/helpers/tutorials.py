@@ -15,8 +15,18 @@ from pathlib import Path
 from helpers.patience import Patience, exit_status
 from helpers.ports import free_ports
 
+from p2pcodistill.assembly.state import read_state
 from p2pcodistill.cli.commands import main
 from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.state.ending import cautions_of
+
+
+def script_warnings(run_folder: Path) -> list[str]:
+    """What a finished site was told to change in its training. What a busy machine causes is left out."""
+    state = read_state(run_folder / "events.jsonl")
+    assert state.has_finished
+    of_timing = re.compile("far ahead of its neighbours|is too slow for|only had time for")
+    return [told for told in (*state.warnings, *cautions_of(state)) if not of_timing.search(told)]
 
 
 class Reader:

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from helpers.patience import GENEROUS_S
 from helpers.ports import free_ports
+from helpers.tutorials import script_warnings
 
 from p2pcodistill.core.telemetry.log import EventTail
 
@@ -59,5 +60,6 @@ def test_the_site_in_the_middle_learns_from_both_neighbours_and_beats_itself_alo
     runs = tmp_path / "runs"
     for site, teachers in (("berlin", {"lima"}), ("lima", {"berlin", "tokyo"}), ("tokyo", {"lima"})):
         assert {swap["teacher"] for swap in events(runs / f"trial-{site}", "teacher-swapped")} == teachers
+        assert script_warnings(runs / f"trial-{site}") == []
     together, alone = (events(runs / name, "evaluated")[-1]["val_loss"] for name in ("trial-lima", "alone"))
     assert together < alone - 0.02

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from helpers.tutorials import script_warnings
 
 import p2pcodistill
 from p2pcodistill.assembly.state import read_state
@@ -128,7 +129,9 @@ async def test_sharded_sites_that_average_end_without_a_warning(sites) -> None:
     command += "--average --wait 600 --peers lagos=tcp://lagos.example:5600#IDENTITY"
     for site in made:
         await site.start(command=typed_at(site, made, command))
-    await end_without_a_warning(made)
+    for site in made:
+        assert await site.wait() == 0, site.log()
+        assert script_warnings(site.run_folder) == []
 
 
 @pytest.mark.parametrize(

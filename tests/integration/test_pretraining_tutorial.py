@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 
 import pytest
-from helpers.tutorials import Reader
+from helpers.tutorials import Reader, script_warnings
 
 PAGE = (Path(__file__).parents[2] / "docs/tutorials/pretraining.md").read_text()
 NUM_TOKENS, NUM_IDS = 150_000, 1024
@@ -28,6 +28,7 @@ def test_from_shards_to_a_model_that_writes(
         reader.type(*invite)
         assert reader.follow("South accepts", "Train") == 4
         steps = reader.common_model("north", "south")
+        assert [script_warnings(reader.run_folder(site)) for site in reader.nodes] == [[], []]
 
     # The budget has ended the run, and both labs have a part in it.
     num_tokens = 64 * (2 * 8 * steps["north"] + 4 * steps["south"])

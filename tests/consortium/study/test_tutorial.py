@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from consortium.study.sites import until
 from helpers.patience import LIMIT_S
-from helpers.tutorials import Reader
+from helpers.tutorials import Reader, script_warnings
 
 from p2pcodistill.consortium.study.decisions import OVER
 from p2pcodistill.consortium.study.runs import read_study
@@ -71,6 +71,7 @@ def test_five_folds_after_one_command(tmp_path, capsys):
     for run in complete:
         folders = [reader.run_folder(site) / run.name for site in SITES]
         assert len({(folder / "consensus.safetensors").read_bytes() for folder in folders}) == 1
+        assert [*map(script_warnings, folders)] == [[]] * len(SITES)
     for site in SITES:
         models = {
             (reader.run_folder(site) / f"{run.name}/work/{site}/model.pt").read_bytes() for run in complete
