@@ -193,7 +193,7 @@ class KeptModel:
             failure = replace(failure, why=f"training has diverged, so {failure.why}", has_diverged=True)
         elif self._deferred is not None:
             why = f"{saved.path} was not written by finish(), and is tried once more as the script exits: {error}"
-            failure = replace(failure, why=why, may_follow=True)
+            failure = replace(failure, why=why, may_follow=not Path(saved.path).exists())
         self._context.warn.withdraw(_TOPIC)
         self._context.warn(failure.why, topic=_TOPIC)
         self._context.report(failure)
@@ -206,7 +206,11 @@ def _to_leave_out(tensors: Mapping[str, Tensor], unchanged: Collection[str]) -> 
         for name in unchanged
         if isinstance(tensors[name], nn.Parameter) or not is_writable(tensors[name])
     }
-    sizes = {name: each.numel() * each.itemsize for name, each in tensors.items() if name not in left_out}
+    sizes = {
+        name: each.numel() * each.itemsize
+        for name, each in tensors.items()
+        if name not in left_out and is_plain(each)
+    }
     large = {name for name in sizes if name in unchanged and sizes[name] >= SMALL_BUFFER_BYTES}
     num_bytes = sum(sizes[name] for name in large)
     return left_out | large if num_bytes > max(_BASE_BYTES, sum(sizes.values()) - num_bytes) else left_out

@@ -62,9 +62,27 @@ def rank_main(rank: int, root: Path) -> None:
         site.close()
     check_statistics(rank, root)
     check_waiting(root)
+    check_short_disk(rank, root / "short")
     check_other_shards()
     check_backup(rank, root)
     dist.destroy_process_group()
+
+
+def check_short_disk(rank: int, folder: Path) -> None:
+    """At its exit, rank 0 needs no other rank for the weights of a sharded model."""
+    folder.mkdir(exist_ok=True)
+    model, result = build("fsdp"), ResultSpec(run_folder=folder, run="trial", site="a")
+    site = make_codistiller(model, EACH_STEP, exchange=ScriptedExchange(), teachers=[], result=result)
+    site.step()
+    with mock.patch("shutil.disk_usage", lambda _: mock.Mock(free=40)):
+        site.finish()
+        site.close()
+        if rank == 0:
+            assert not [*folder.iterdir()]
+            site.kept.save_deferred()
+            other = build()
+            other[2].reset_parameters()
+            torch.testing.assert_close(load_weights(other, folder).state_dict(), build().state_dict())
 
 
 def check_statistics(rank: int, folder: Path) -> None:
