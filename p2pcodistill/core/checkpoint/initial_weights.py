@@ -119,7 +119,7 @@ class Start:
         if self.is_same(told):
             return 0.0
         counts = [min(len(samples), MAX_TOLD_SAMPLES) for samples in self._samples.values()]
-        parts = zip(self._samples, (told.cpu() - self.describe()).split(counts), strict=True)
+        parts = zip(self._samples, torch.split(told.cpu() - self.describe(), counts), strict=True)
         squares = sum(float(part.square().mean()) * sizes[name] for name, part in parts if name in sizes)
         return math.sqrt(squares / max(1, sum(sizes.values())))
 
