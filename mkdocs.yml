@@ -45,11 +45,11 @@ nav:
   - Home: index.md
   - Before you begin:
       - explanations/choosing.md
+      - how-to/simulating.md
       - how-to/from-flower.md
       - how-to/sizing.md
   - Your own script:
       - how-to/training-loop.md
-      - how-to/simulate-a-script.md
       - tutorials/study.md
       - how-to/trainers.md
       - how-to/callbacks.md
@@ -68,7 +68,6 @@ nav:
       - explanations/frames.md
   - Tables and texts:
       - tutorials/consortium.md
-      - how-to/compare.md
       - how-to/tasks.md
       - how-to/tables.md
       - how-to/fine-tuning.md
@@ -81,7 +80,6 @@ nav:
       - how-to/manage-members.md
       - how-to/firewalls.md
       - how-to/watch-the-federation.md
-      - how-to/on-call.md
       - how-to/troubleshooting.md
       - how-to/updating.md
   - Data protection:
@@ -90,7 +88,6 @@ nav:
       - how-to/differential-privacy.md
   - Experiment and extend:
       - explanations/architecture.md
-      - how-to/simulating.md
       - how-to/add-a-strategy.md
       - how-to/add-a-task.md
   - Reference:
