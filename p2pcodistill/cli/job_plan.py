@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pcodistill.core.checkpoint.fragments import cut_teacher, fragment_sizes, is_always_cut, owners_of
-from p2pcodistill.core.group.host_memory import averaging_bytes, member_bytes, teacher_bytes
+from p2pcodistill.core.group.host_memory import member_bytes, teacher_bytes
 from p2pcodistill.core.transport.rate_limit import MAX_FRAMES_PER_S
 from p2pcodistill.errors import ConfigError
 
@@ -24,6 +24,8 @@ _TRAINED_BYTES = 16
 _FROZEN_BYTES = _KEYFRAME_BYTES = 2
 _TEACHER_BYTES = 4
 _FRAGMENT_FRAME_BYTES = 3
+_AVERAGING_BYTES = 8
+"""Two snapshots, which the final mean holds beside the published one."""
 _BUSY_SHARE, _BUSY_SHARE_IN_ONE_PIECE = 4 / 5, 1 / 3
 """Of an interval, on the link. A global model that is one fragment waits for frames that take longer."""
 _NUM_ASSUMED_TENSORS = 256
@@ -35,7 +37,7 @@ _HOST_S_PER_WEIGHT = 40e-9
 _HOST_S_PER_FURTHER_MEMBER = 7e-9
 _SPARSE_HOST_S_PER_WEIGHT = 17e-9
 _SPARSE_HOST_S_PER_FURTHER_MEMBER = 1.5e-9
-_CODING_S_PER_WEIGHT = {False: (16e-9, 7e-9), True: (21e-9, 9e-9)}
+_CODING_S_PER_WEIGHT = {False: (16e-9, 7e-9), True: (19e-9, 9e-9)}
 """What it takes to encode the site's own frames, and to decode those of one teacher, by whether sites average."""
 _NODE_S_PER_BYTE = 4e-9
 """On the node's main thread, for what it sends and for what it receives."""
@@ -212,10 +214,7 @@ def _host_bytes(
     job: Job, num_ranks: int, num_others: int, *, is_sharded: bool, is_sparse: bool = False
 ) -> list[float]:
     """What the exchange takes at each rank."""
-    fragments, averaging = job.fragments, 0.0
-    if job.averages and num_others:
-        is_published = not is_sharded and (num_ranks == 1 or len(fragments) > 1)
-        averaging = averaging_bytes(num_snapshots=2, is_published=is_published)
+    fragments, averaging = job.fragments, _AVERAGING_BYTES if job.averages and num_others else 0
 
     def per_weight(*, has_rank_zero: bool) -> float:
         if job.has_global_model:

@@ -112,9 +112,9 @@ def test_averaging_takes_larger_frames_and_the_slowest_stage_sets_the_interval(s
     assert averaged["checkpoint_bytes"] == pytest.approx(7e9 / 8 * (13.8 + 39 * 3.4) / 40)
     (without,), (memory,) = plain["job"]["memory"], averaged["job"]["memory"]
     assert memory["ddp"]["device_teachers_bytes"] == 2 * without["ddp"]["device_teachers_bytes"]
-    for way, num_snapshots in (("ddp", 1), ("fsdp2", 2)):  # under DDP, the other is the published one
+    for way in ("ddp", "fsdp2"):
         more_bytes = memory[way]["host_all_ranks_bytes"] - without[way]["host_all_ranks_bytes"]
-        assert more_bytes == num_snapshots * 4 * 7e9
+        assert more_bytes == 2 * 4 * 7e9
     for flags, limit in (
         (("--average", "--ranks", 8, "--link-mbit", 100), "link"),
         (("--average", "--ranks", 1, "--link-mbit", 1000), "ranks"),

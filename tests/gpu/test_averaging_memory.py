@@ -93,7 +93,7 @@ def test_an_exchange_copies_less_than_a_tenth_of_the_model_while_the_training_th
     assert gpu.num_blocking_bytes / 8 < 0.1 * sum(weight.nbytes for weight in model.parameters())
 
 
-def test_join_counts_a_copy_on_the_device_and_three_on_the_host_for_each_rank(
+def test_join_counts_a_copy_on_the_device_and_a_snapshot_for_each_rank_that_shares_none(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     part, asked = ModelPart.of(nn.Linear(1000, 1000, bias=False)), list[float]()
@@ -109,4 +109,4 @@ def test_join_counts_a_copy_on_the_device_and_three_on_the_host_for_each_rank(
     check(0.0)
     with pytest.raises(ConfigError, match=r"0\.012 GB.*fewer neighbours"):
         check("auto")
-    assert asked[1] - asked[0] == 8 * 3 * 4_000_000
+    assert asked[1] - asked[0] == 7 * 4_000_000  # that of rank 0 is the published one

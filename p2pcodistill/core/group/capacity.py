@@ -7,23 +7,31 @@ import math
 import os
 from collections.abc import Mapping
 
-from torch import nn
-
+from p2pcodistill.core.checkpoint.codec.threads import choose_num_threads
 from p2pcodistill.core.checkpoint.fragments import MAX_FRAGMENTS, max_whole_bytes
 from p2pcodistill.core.checkpoint.manifest import MAX_FRAME_BYTES
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.checkpoint.store import room
 from p2pcodistill.core.config.site import CoreSpec
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
-from p2pcodistill.core.group.host_memory import require_memory, teacher_bytes
+from p2pcodistill.core.group.host_memory import require_memory, teacher_bytes, why_memory_may_run_out
 from p2pcodistill.core.series.teachers import TeacherLayout
-from p2pcodistill.core.teachers.device_memory import require_device_memory
+from p2pcodistill.core.strategies.averaging.owners import Owners
+from p2pcodistill.core.teachers import device_memory
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError
 
 _OVERHEAD = 1.01
 _GIB = 1 << 30
+_HEAP_FACTOR = 1.15
+"""For temporary tensors, and the holes that they leave in the heap."""
+_RANK_BYTES, _THREAD_BYTES = 30e6, 60e6
+"""What a rank grows by with any model, and the buffers of a thread that encodes and of one that decodes."""
+_MOVE_BYTES = 4
+_FRAME_BYTES = 2
+"""For each weight of the largest frame, while that is on its way."""
 
 
 class Capacity:
@@ -64,24 +72,33 @@ class Capacity:
             f"{self._spec.max_frame_bytes:,}: {advice}"
         )
 
-    def require_memory(self, part: ModelPart, ranks: Ranks) -> None:
-        """On all ranks: raise the same ConfigError if the exchange of `part` cannot fit on any host or device."""
-        first_rank = ranks.rank - int(os.environ.get("LOCAL_RANK", "0"))
-        local_ranks = range(first_rank, first_rank + int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
-        num_bytes = self._host_bytes(part, ranks, local_ranks) + len(local_ranks) * _bytes_on_host(
-            part.module
-        )
+    def require_memory(self, part: ModelPart, ranks: Ranks, *, validates: bool = True) -> None:
+        """On all ranks: raise the same ConfigError if the exchange of `part` cannot fit on any host or device. Warn if its
+        `peak_host_bytes` are not free on any host."""
+        local_ranks, weights = _local_ranks(ranks), [each for each in part.module.parameters() if each.is_cpu]
+        trained = [each for each in weights if each.requires_grad]
+        least_bytes = self._host_bytes(part, ranks, local_ranks)
+        least_bytes += len(local_ranks) * sum(to_local(each).nbytes for each in (*weights, *trained))
         refusal = ""
         try:
-            require_memory(num_bytes, sum(self._sizes.values()))
+            require_memory(least_bytes, sum(self._sizes.values()))
             self._require_device_memory(part)
         except ConfigError as error:
             refusal = str(error)
-        first, _ = ranks.min_max(ranks.rank if refusal else ranks.world_size)
-        if first < ranks.world_size:
-            raise ConfigError(
-                (f"at rank {first}, " if first else "") + ranks.broadcast_object(refusal, first)
-            )
+        if refusal := _first_of(ranks, refusal):
+            raise ConfigError(refusal)
+        num_bytes = self.peak_host_bytes(part, ranks, validates=validates)
+        num_bytes += len(local_ranks) * sum(to_local(each).nbytes for each in trained if each.grad is None)
+        if (shortage := _first_of(ranks, why_memory_may_run_out(num_bytes))) and not ranks.rank:
+            warn(shortage, topic="host memory")
+
+    def peak_host_bytes(self, part: ModelPart, ranks: Ranks, *, validates: bool = True) -> float:
+        """On all ranks: an estimate of the most that the site takes on this host, beyond the weights and their gradients.
+        Unless the script `validates`, the gate tries each mean. The benchmark `rehearsal` checks it."""
+        local_ranks = _local_ranks(ranks)
+        num_bytes = self._host_bytes(part, ranks, local_ranks)
+        num_bytes += self._passing_bytes(part, ranks, local_ranks, validates=validates)
+        return _HEAP_FACTOR * (num_bytes + _RANK_BYTES * len(local_ranks))
 
     def require_store_room(self, unlike: Mapping[str, Snapshot]) -> None:
         """Raise ConfigError if the node's store cannot hold the other sites' chains. Some have `unlike` models."""
@@ -115,40 +132,86 @@ class Capacity:
         )
 
     def _host_bytes(self, part: ModelPart, ranks: Ranks, local_ranks: range) -> float:
-        """What the exchange takes on the machine of the `local_ranks`."""
+        """On all ranks: the least that the exchange takes on the machine of the `local_ranks`."""
         tensors = self._state.tensors
         layout = TeacherLayout(self._state.schema, ranks.world_size)
         num_weights = sum(self._sizes.values())
         num_spared = sum(tensors[name].numel() - to_local(tensors[name]).numel() for name in part.cuts())
-        return self._averaging_bytes() * len(local_ranks) + (
-            layout.num_owned(local_ranks) if layout.is_cut else num_weights
-        ) * teacher_bytes(
+        num_bytes = (layout.num_owned(local_ranks) if layout.is_cut else num_weights) * teacher_bytes(
             num_others=len(self._others),
             num_ranks=len(local_ranks),
-            has_rank_zero=ranks.rank == 0,
+            has_rank_zero=0 in local_ranks,
             encodes_on_host=self._spec.frames.device != "model",
             shard_share=1 - num_spared / max(1, num_weights),
             is_cut=layout.is_cut,
+            itemsize=self._itemsize,
         )
+        kept = self._kept_weights(part, ranks, local_ranks)
+        return num_bytes + self._itemsize * sum(size for size, is_published in kept if not is_published)
+
+    def _passing_bytes(self, part: ModelPart, ranks: Ranks, local_ranks: range, *, validates: bool) -> float:
+        """On all ranks: what usually comes on top of that. Averaging has a second snapshot. At the end, it has both beside
+        the published one."""
+        if not self._others:
+            return 0.0
+        config, layout = self._spec.codistillation, TeacherLayout(self._state.schema, ranks.world_size)
+        move_bytes = 0 if validates and config.averaging_share == "auto" else _MOVE_BYTES
+        num_bytes: float = sum(
+            size * (self._itemsize + max(move_bytes, self._itemsize * is_published))
+            for size, is_published in self._kept_weights(part, ranks, local_ranks)
+        )
+        if all(weight.is_cpu for weight in part.module.parameters()):
+            num_copies = len(local_ranks) * (len(self._others) + self._averages)
+            num_bytes += num_copies * device_memory.teacher_bytes(part, config.teacher_precision)
+        for rank in local_ranks:
+            num_coded = layout.num_owned(range(rank, rank + 1)) if layout.is_cut else sum(layout.sizes)
+            num_bytes += choose_num_threads(num_coded) * _THREAD_BYTES
+        return num_bytes + _FRAME_BYTES * max(layout.sizes)
 
     @property
     def _averages(self) -> bool:
         return bool(self._spec.codistillation.averaging_share and self._others)
 
-    def _averaging_bytes(self) -> int:
-        """Each rank keeps two snapshots of its weights on the host, and a move while the gate tries it."""
-        own = (to_local(self._state.tensors[name]) for name in self._sizes)
-        return sum(each.numel() * (2 * each.itemsize + 4) for each in own) if self._averages else 0
+    @property
+    def _itemsize(self) -> float:
+        """The mean of the weights."""
+        num_bytes = sum(size * self._state.tensors[name].itemsize for name, size in self._sizes.items())
+        return num_bytes / max(1, sum(self._sizes.values()))
+
+    def _kept_weights(self, part: ModelPart, ranks: Ranks, local_ranks: range) -> list[tuple[int, bool]]:
+        """On all ranks: of how many weights each of the `local_ranks` keeps snapshots for averaging, and whether it
+        publishes from the newest."""
+        if not self._averages:
+            return []
+        owners, is_cut = Owners.of(part, ranks).rank_of, TeacherLayout(self._state.schema).is_cut
+        sizes = {name: to_local(self._state.tensors[name]).numel() for name in self._sizes}
+        may_share = not (
+            part.is_sharded
+            or self._spec.frames.device == "model"
+            or self._spec.codistillation.published_average_decay
+        )
+        return [
+            (
+                sum(size for name, size in sizes.items() if owners.get(name, rank) == rank),
+                may_share and (is_cut or not rank),
+            )
+            for rank in local_ranks
+        ]
 
     def _require_device_memory(self, part: ModelPart) -> None:
         precision = self._spec.codistillation.teacher_precision
-        require_device_memory(part, precision, len(self._others), averages=self._averages)
+        device_memory.require_device_memory(part, precision, len(self._others), averages=self._averages)
 
 
-def _bytes_on_host(model: nn.Module) -> int:
-    """This rank's weights and their gradients, as far as they are on no other device."""
-    return sum(
-        to_local(weight).nbytes * (2 if weight.requires_grad else 1)
-        for weight in model.parameters()
-        if weight.is_cpu
-    )
+def _local_ranks(ranks: Ranks) -> range:
+    """Those on this machine."""
+    first = ranks.rank - int(os.environ.get("LOCAL_RANK", "0"))
+    return range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+
+
+def _first_of(ranks: Ranks, words: str) -> str:
+    """On all ranks: the `words` of the first that has any."""
+    first, _ = ranks.min_max(ranks.rank if words else ranks.world_size)
+    if first == ranks.world_size:
+        return ""
+    return (f"at rank {first}, " if first else "") + str(ranks.broadcast_object(words, first))

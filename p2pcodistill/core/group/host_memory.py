@@ -17,7 +17,7 @@ _HELD_LINE = re.compile(r"^(?:anon|shmem|total_rss|total_shmem) (\d+)$", re.MULT
 # For each trained parameter.
 _SHARED_MODEL_BYTES, _MEMBER_BYTES, _MOMENTUM_BYTES = 15, 4, 4
 _SPARSE_BYTES = 15
-_PUBLISHING_BYTES, _REFERENCE_BYTES = 6, 2
+_REFERENCE_BYTES = 2
 
 
 def member_bytes(num_others: int, *, has_momentum: bool, is_sparse: bool = False) -> float:
@@ -35,6 +35,7 @@ def teacher_bytes(
     has_rank_zero: bool = True,
     shard_share: float = 1.0,
     is_cut: bool = False,
+    itemsize: float = 4,
 ) -> float:
     """What teachers take for each trained parameter, on a machine with `num_ranks`, which may include rank 0. Of a model
     that `is_cut` into fragments, only the parameters count that these ranks own. Otherwise, a rank holds its `shard_share`,
@@ -43,13 +44,7 @@ def teacher_bytes(
         has_rank_zero, num_ranks = True, 1
     publishes = has_rank_zero and encodes_on_host and num_others > 0
     num_copies = 1 + shard_share * (num_ranks - 1) if has_rank_zero else shard_share * num_ranks
-    return (_PUBLISHING_BYTES if publishes else 0) + _REFERENCE_BYTES * num_others * num_copies
-
-
-def averaging_bytes(*, num_snapshots: int, is_published: bool, itemsize: float = 4) -> float:
-    """What averaging adds for each trained parameter, at the one rank that keeps it. If its newest snapshot `is_published`,
-    `teacher_bytes` has counted that."""
-    return (num_snapshots - is_published) * itemsize
+    return (itemsize + _REFERENCE_BYTES if publishes else 0) + _REFERENCE_BYTES * num_others * num_copies
 
 
 def require_memory(num_bytes: float, num_parameters: int) -> None:
@@ -68,6 +63,16 @@ def require_memory(num_bytes: float, num_parameters: int) -> None:
             f"{limit / 1e9:.3g} GB here: give the site more (with Slurm, --mem), or train adapters (task.adapter_rank) or a "
             "smaller model"
         )
+
+
+def why_memory_may_run_out(num_bytes: float) -> str:
+    """The warning for a site that expects to take this much more; empty if so much is spare."""
+    if num_bytes <= (spare := spare_bytes()):
+        return ""
+    return (
+        f"the site will take about {num_bytes / 1e9:.3g} GB more host memory, and {max(0, spare) / 1e9:.3g} GB are free "
+        "here, so it may be killed: give it more (with Slurm, --mem), or train adapters or a smaller model"
+    )
 
 
 def spare_bytes() -> int:

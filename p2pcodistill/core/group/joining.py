@@ -155,7 +155,7 @@ def join(
         capacity = extension.capacity(part.read(), spec)
         capacity.require_store_room({name: other.read() for name, other in others.items()})
         capacity.require_frames_fit()
-        capacity.require_memory(part, ranks)
+        capacity.require_memory(part, ranks, validates=options["validate"] is not None)
     except ConfigError:
         exchange.close()
         raise

@@ -11,7 +11,7 @@ NUM_EXCHANGES = 40
 FINE_TUNED_DELTA_BITS = 4.0
 """Bits per trained weight of a delta frame in fine-tuning, which has to keep changes that are small beside the weights."""
 AVERAGED_DELTA_BITS = 3.4
-"""The same between sites that average all weights, early in a run (`python -m benchmarks rehearsal`)."""
+"""The same between sites that average all weights, about so many early in a run, and fewer later."""
 
 
 def adaptive_bits(num_exchanges: int, *, is_fine_tuned: bool, is_averaged: bool = False) -> float:

@@ -6,10 +6,12 @@ import io
 import re
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
+from helpers.wording import Naming
 from torch import nn
 
 from p2pcodistill.assembly import joining
@@ -17,7 +19,9 @@ from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig, Gro
 from p2pcodistill.assembly.joining import capacity_of, join
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.group import host_memory
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.group import capacity, host_memory
+from p2pcodistill.core.strategies.averaging import owners
 from p2pcodistill.core.teachers import device_memory
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError
@@ -108,6 +112,39 @@ def test_a_global_model_that_the_host_cannot_hold_is_refused(
     paired(global_model=GlobalModelConfig())
     with pytest.raises(ConfigError, match="host memory"):
         join(nn.Linear(100, 100), weight=1)
+
+
+@pytest.mark.parametrize(("spare_share", "is_warned"), [(0.99, True), (1.01, False)])
+def test_what_may_not_fit_is_only_warned_of(
+    spec: GroupSpec, paired: Launch, monkeypatch: pytest.MonkeyPatch, spare_share: float, is_warned: bool
+) -> None:
+    changes = {"codistillation": CodistillationConfig(averaging_share="auto"), "teachers": ({"tokyo": 1.0},)}
+    part, told = ModelPart.of(model := nn.Linear(1000, 1000)), list[str]()
+    planned = capacity_of(part.read(), spec.model_copy(update=changes))
+    num_bytes = planned.peak_host_bytes(part, Ranks(), validates=False) + model.weight.nbytes
+    monkeypatch.setattr(host_memory, "_cgroup_limits", lambda: [17_000_000])
+    monkeypatch.setattr(host_memory, "spare_bytes", lambda: spare_share * num_bytes)
+    monkeypatch.setattr(capacity, "warn", lambda why, topic: told.append(why))
+    paired(**changes)
+    join(model).close()
+    assert told == [Naming("host memory", "--mem")] * is_warned
+
+
+@pytest.mark.parametrize(("dtype", "least"), [(torch.float32, 16), (torch.bfloat16, 10)])
+def test_eight_replicas_of_a_billion_weights_need_their_snapshots_once(
+    spec: GroupSpec, monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype, least: int
+) -> None:
+    """That is three snapshots at the end, and the references of the site and its teacher."""
+    layers = (nn.Linear(5000, 5000, bias=False, device="meta", dtype=dtype) for _ in range(40))
+    model, ranks = nn.Sequential(*layers), Ranks()
+    state = Snapshot(0, dict(model.state_dict()), {})
+    part = SimpleNamespace(module=model, read=lambda: state, cuts=dict, is_sharded=False)
+    changes = {"codistillation": CodistillationConfig(averaging_share="auto"), "teachers": ({"tokyo": 1.0},)}
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
+    monkeypatch.setattr(ranks, "world_size", 8)
+    monkeypatch.setattr(owners, "_can_broadcast", lambda *_: True)
+    num_bytes = capacity_of(part.read(), spec.model_copy(update=changes)).peak_host_bytes(part, ranks)
+    assert least < num_bytes / 1e9 < 4 / 3 * least
 
 
 def test_the_momentum_counts(paired: Launch, monkeypatch: pytest.MonkeyPatch) -> None:

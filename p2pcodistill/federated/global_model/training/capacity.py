@@ -61,5 +61,9 @@ class MemberCapacity(Capacity):
             is_sparse=self._config.density is not None,
         )
 
+    def _passing_bytes(self, part: ModelPart, ranks: Ranks, local_ranks: range, *, validates: bool) -> float:
+        """The least has been measured as a peak."""
+        return 0.0
+
     def _require_device_memory(self, part: ModelPart) -> None:
         """The other members' contributions stay on the host."""
