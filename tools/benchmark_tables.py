@@ -30,7 +30,6 @@ NOT_MEASURED = "not measured yet"
 _PLACEHOLDER = re.compile(r"\{(?P<figure>[^.:}]+)(?:\.(?P<field>[\w.]+))?:(?P<format>[^}]+)\}")
 _UNTIMED = {
     "architectures",
-    "averaging_memory",
     "codec_quality",
     "departures",
     "disjoint_labels",

@@ -55,6 +55,7 @@ SPEED_CHECKS: dict[str, Callable[[Scale], Iterator[Finding]]] = {
     "teacher_stream": speed.teacher_stream,
     "exchange_stall": speed.exchange_stall,
     "member_exchange": speed.member_exchange,
+    "rehearsal": speed.rehearse,
     "codec": speed.codec,
     "profile": speed.profile,
 }

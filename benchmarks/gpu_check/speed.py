@@ -21,7 +21,7 @@ from torch.autograd import DeviceType  # type: ignore[attr-defined]
 from torch.profiler import ProfilerActivity
 
 from benchmarks.gpu_check.student import Finding, Loopback, Scale, Size, Student, find_waits
-from benchmarks.large_models import large_exchange
+from benchmarks.large_models import large_exchange, rehearsal
 from benchmarks.large_models.codec_gpu import time_codec
 from benchmarks.large_models.large_model import change_weights
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
@@ -170,6 +170,20 @@ def member_exchange(scale: Scale) -> Iterator[Finding]:
     )
     yield Finding("seconds for which it does", cost.training_s, "", None)
     yield Finding("processor seconds of the other threads", cost.all_s - cost.training_s, "", None)
+
+
+def rehearse(scale: Scale) -> Iterator[Finding]:
+    """The benchmark `rehearsal` with 100 million weights: for how long an exchange of real nodes stalls the GPU."""
+    costs = rehearsal.measure(12 * scale.num_elements, torch.cuda.device_count() if scale.is_gpu else 0)
+    for site, cost in costs.items():
+        name = "two DDP ranks" if rehearsal.NUM_RANKS[site] > 1 else "one rank"
+        yield Finding(
+            f"{name}: ms for which an exchange stalls the device", 1e3 * cost.stall_wall_s, "", None
+        )
+        yield Finding(f"{name}: processor seconds of an exchange", cost.processor_s, "", None)
+        yield Finding(f"{name}: seconds of each phase", cost.phases_s, "", None)
+        memory = cost.peaks | {"estimate": cost.estimate}
+        yield Finding(f"{name}: bytes a weight on the host, without pinned memory", memory, "", None)
 
 
 def codec(scale: Scale) -> Iterator[Finding]:

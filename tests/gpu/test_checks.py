@@ -14,8 +14,8 @@ from p2pcodistill.core.checks import erased_writes
 from p2pcodistill.core.teachers import losses
 from p2pcodistill.federated.global_model import vectors
 
-NEED_CUDA = ("process_groups", "cuda_graph", "room", "profile")
-"""They ask NCCL, the driver or the profiler. tests/benchmarks runs their other branches."""
+NEED_CUDA = ("process_groups", "cuda_graph", "room", "profile", "rehearsal")
+"""They ask NCCL, the driver or the profiler, or start processes. tests/benchmarks runs their other branches."""
 
 
 @pytest.mark.parametrize("name", [name for name in CHECKS if name not in NEED_CUDA])

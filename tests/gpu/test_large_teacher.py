@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 import torch
+from helpers.echo import EchoExchange, take_echo
 from torch import nn
 
-from benchmarks.large_models.teacher_fragments import EchoExchange, take_echo
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.federated.codistiller import Codistiller

@@ -13,10 +13,10 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+from helpers.echo import EchoExchange, take_echo
 from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 
-from benchmarks.large_models.teacher_fragments import EchoExchange, take_echo
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.core.codistill import kept_start

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 import torch
+from helpers.echo import EchoExchange
 from helpers.patience import GENEROUS_S
 from helpers.wording import Naming
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
-from benchmarks.large_models.teacher_fragments import EchoExchange
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.core.checkpoint.codec import threads
