@@ -25,9 +25,9 @@ from p2pcodistill.errors import ConfigError
 
 _OVERHEAD = 1.01
 _GIB = 1 << 30
-_HEAP_FACTOR = 1.15
+_HEAP_FACTOR = 1.1
 """For temporary tensors, and the holes that they leave in the heap."""
-_RANK_BYTES, _THREAD_BYTES = 30e6, 60e6
+_RANK_BYTES, _THREAD_BYTES = 10e6, 55e6
 """What a rank grows by with any model, and the buffers of a thread that encodes and of one that decodes."""
 _MOVE_BYTES = 4
 _FRAME_BYTES = 2
@@ -98,7 +98,7 @@ class Capacity:
         local_ranks = _local_ranks(ranks)
         num_bytes = self._host_bytes(part, ranks, local_ranks)
         num_bytes += self._passing_bytes(part, ranks, local_ranks, validates=validates)
-        return _HEAP_FACTOR * (num_bytes + _RANK_BYTES * len(local_ranks))
+        return _HEAP_FACTOR * num_bytes + _RANK_BYTES * len(local_ranks)
 
     def require_store_room(self, unlike: Mapping[str, Snapshot]) -> None:
         """Raise ConfigError if the node's store cannot hold the other sites' chains. Some have `unlike` models."""
