@@ -106,3 +106,25 @@ for attempt in {attempts!r}:
         said = subprocess.check_output([sys.executable, "-c", code], cwd=own, env=variables, text=True)
     assert said.split() == ["refused"] * len(attempts)
     assert {path: Path.read_text(path) for path in earlier.iterdir()} == before
+
+
+def test_a_script_and_its_data_beside_the_run_folder_stay(tmp_path):
+    """As for `node sites/berlin/berlin.toml` with `run_folder = "out"`."""
+    root, files = tmp_path / "sites/berlin", ("train.py", "rows.csv", "base/config.json")
+    run = make_run(root / "out", FINISHED, ago_s=50)
+    (root / "base").mkdir()
+    for name in files:
+        (root / name).write_text(name)
+    (root / "latest.safetensors").symlink_to(run / RESULT)
+    with own_folder(run / "baseline", tmp_path, root, [], StartFiles(run)) as own:
+        assert [(own / "sites/berlin" / name).read_text() for name in files] == [*files]
+        assert {path.name for path in (own / "sites/berlin").iterdir()} == {"base", "rows.csv", "train.py"}
+
+
+def test_other_folds_stay_hidden_if_the_study_lies_on_another_disk(tmp_path):
+    root, study = tmp_path / "project/runs", tmp_path / "disk/study"
+    for folder in (root / "january", study / "first"):
+        make_run(folder, FINISHED)
+    (study / "study.json").touch()
+    (root / "own").symlink_to(study)
+    assert seen(root.parent, root, root / "own/second") == {"january"}

@@ -23,8 +23,8 @@ def earlier_runs(run_root: Path, site_folder: Path, begun_s: float) -> Iterator[
 
     None is of the run, study or simulation that `site_folder` belongs to. A simulation sees no other simulation, whose
     arms may be its own once more."""
-    site_folder, root = real(site_folder), real(run_root)
-    own = [folder for folder in (site_folder, *site_folder.parents) if folder.is_relative_to(root)]
+    root = real(run_root)
+    own = [*_down_from(run_root, site_folder), *_down_from(root, real(site_folder))]  # either may be a link
     if any((root / name).exists() for name in (CONFIG_FILE, SCENARIO_FILE, STUDY_FILE)):
         return
     is_simulated = any((folder / SCENARIO_FILE).exists() for folder in own)
@@ -33,7 +33,7 @@ def earlier_runs(run_root: Path, site_folder: Path, begun_s: float) -> Iterator[
         if not waiting:
             return
         folder = waiting.popleft()
-        if any(map(real(folder).is_relative_to, own[:-1])) or root.is_relative_to(real(folder)):
+        if any(map(real(folder).is_relative_to, own)) or root.is_relative_to(real(folder)):
             continue
         below = {entry.name: entry for entry in sorted(entries(folder))}
         if below.keys() >= {CONFIG_FILE, EVENTS_FILE}:
@@ -41,6 +41,21 @@ def earlier_runs(run_root: Path, site_folder: Path, begun_s: float) -> Iterator[
                 yield folder
         elif not (is_simulated and SCENARIO_FILE in below):
             waiting.extend(entry for entry in below.values() if os.path.isdir(entry))  # noqa: PTH112
+
+
+def leads_to_runs(run_root: Path, entry: Path) -> bool:
+    """Whether this `entry` of `run_root` is, or links to, that folder or a part of a run, a study or a simulation."""
+    root, target = real(run_root), real(entry)
+    return root.is_relative_to(target) or any(
+        all(os.path.lexists(folder / name) for name in names)
+        for folder in (root, target, *_down_from(root, target))
+        for names in ((CONFIG_FILE, EVENTS_FILE), (SCENARIO_FILE,), (STUDY_FILE,))
+    )
+
+
+def _down_from(root: Path, path: Path) -> list[Path]:
+    """The real places of `path` and its parents, as far as they lie below `root`."""
+    return [real(each) for each in (path, *path.parents) if root in each.parents]
 
 
 def _had_finished(events: Path, time_s: float) -> bool:

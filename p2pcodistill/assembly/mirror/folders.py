@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from p2pcodistill.assembly.mirror.earlier_runs import earlier_runs
+from p2pcodistill.assembly.mirror.earlier_runs import earlier_runs, leads_to_runs
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MAX_COPIED_BYTES
 from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles, Way
@@ -38,7 +38,7 @@ def own_folder(
 
     Neighbours of `started_in` belong to the project if they hold a path that the script has `named`. With `start`, the
     project is as an earlier run found it. A run that enters its mirror again finds what it has written. The
-    `shared` folders are links, and so are the `earlier_runs`, which are all that is seen of `run_root`."""
+    `shared` folders are links, and so are the `earlier_runs`, which are the only runs that are seen in `run_root`."""
     mirror = _Mirror(site_folder)
     own = mirrored(site_folder, started_in)
     own.mkdir(parents=True, exist_ok=True)
@@ -79,12 +79,12 @@ def project_paths(started_in: Path, run_root: Path, named: Collection[Path]) -> 
 
 
 def _beside(run_root: Path, folder: Path) -> Iterator[Path]:
-    """All that `folder` holds but `run_root`, which lies deeper in it."""
+    """All that `folder` holds but the runs in `run_root`, which lies deeper in it, and may also hold a script or data."""
     for entry in entries(folder):
-        if not run_root.is_relative_to(entry):
-            yield entry
-        elif entry != run_root:
+        if run_root.is_relative_to(entry):
             yield from _beside(run_root, entry)
+        elif folder != run_root or not leads_to_runs(run_root, entry):
+            yield entry
 
 
 def _paths_of(entry: Path) -> list[tuple[Path, Way]]:
