@@ -14,7 +14,7 @@ from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
 from p2pcodistill.core.codistill.exchange import Exchange, StartExchange
 from p2pcodistill.core.diagnostics import warn
-from p2pcodistill.core.distributed.meeting import await_rank_zero
+from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.whole import Whole, gathered, require_room
 from p2pcodistill.core.teachers.part import ModelPart
@@ -75,6 +75,10 @@ class KeptStart:
 
     def settle(self, *, is_resumed: bool = False) -> None:
         """The script has loaded what it begins with, so the node need not wait any longer with the teachers' starts."""
+        with awaiting_rank_zero(self._ranks if is_resumed and self._is_used else Ranks()):
+            self._settle(is_resumed=is_resumed)
+
+    def _settle(self, *, is_resumed: bool) -> None:
         if self._path is not None:
             with contextlib.suppress(OSError, ValueError, RefusedError):
                 if not is_resumed or self._is_start():
@@ -86,8 +90,6 @@ class KeptStart:
         self.close(has_finished=False)
         if self._exchange is not None:
             self._exchange.hold_start(self.frame)
-        if is_resumed and self._is_used:
-            await_rank_zero(self._ranks)
 
     def _is_start(self) -> bool:
         """The `frame` is not if the site has resumed without its file, or has adopted a neighbour's start."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Iterator
 from datetime import timedelta
 
 import torch
@@ -17,6 +18,8 @@ MAX_WAIT_S = 600.0
 """NCCL waits as long."""
 FAILED_WAIT_S = 120.0
 """How long a rank that has failed waits for the others to finish their part."""
+LATE_WAIT_S = 120.0
+"""How long the other ranks wait for rank 0 to begin its work on the host."""
 _TAG = 0x676C
 _FINISHERS = "p2pcodistill/finishers"
 _PASSES = "p2pcodistill/passes"
@@ -51,17 +54,30 @@ def have_all_met(ranks: Ranks, device: torch.device) -> bool:
     return int(state.rstrip(".")) > number
 
 
-def await_rank_zero(ranks: Ranks) -> None:
-    """After work of rank 0 on the host: hold the other ranks here, and not in the script's next collective, which has a
-    timeout of its own. Rank 0 waits for nobody, since some scripts only make the call there."""
-    if ranks.group is None:
-        return
-    deadline_s = time.monotonic() + COLLECTIVE_TIMEOUT.total_seconds()
-    with contextlib.suppress(RuntimeError):  # the store may have ended with rank 0
-        store = ranks.group.get_group_store()
-        number = store.add(f"{_PASSES}/{ranks.rank}", 1)
-        while store.add(f"{_PASSES}/0", 0) < number and time.monotonic() < deadline_s:
-            time.sleep(0.01)
+@contextlib.contextmanager
+def awaiting_rank_zero(ranks: Ranks) -> Iterator[None]:
+    """Around work of rank 0 on the host: hold the other ranks at its end, and not in the script's next collective, which has
+    a timeout of its own. Some scripts only make the call on some ranks. So rank 0 waits for nobody, and the others go on if
+    it does not begin."""
+    _count_pass(ranks, ranks.rank, 1)
+    try:
+        yield
+    finally:
+        number = _count_pass(ranks, ranks.rank, 1)
+    began_s = time.monotonic()
+    while (passed := _count_pass(ranks, 0, 0)) is not None and number is not None and passed < number:
+        is_at_work = passed == number - 1
+        if time.monotonic() - began_s > (COLLECTIVE_TIMEOUT.total_seconds() if is_at_work else LATE_WAIT_S):
+            return
+        time.sleep(0.01)
+
+
+def _count_pass(ranks: Ranks, rank: int, added: int) -> int | None:
+    """How often `rank` has begun or ended such work. None without a store, which may have ended with rank 0."""
+    if ranks.group is not None:
+        with contextlib.suppress(RuntimeError):
+            return ranks.group.get_group_store().add(f"{_PASSES}/{rank}", added)
+    return None
 
 
 def has_any_failed(ranks: Ranks, error: Exception | None) -> bool:

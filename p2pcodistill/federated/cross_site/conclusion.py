@@ -12,7 +12,7 @@ from torch.nn.modules.loss import _Loss
 
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
 from p2pcodistill.core.codistill.ending import Conclusion
-from p2pcodistill.core.distributed.meeting import await_rank_zero
+from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
 from p2pcodistill.core.strategies.averaging.batch_norm import share_statistics
 from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.core.strategies.base import Context
@@ -61,8 +61,8 @@ class WriteAndTest(Conclusion):
     def write(self, step: int, *, has_changed: bool) -> bool:
         """See `Conclusion`. A built-in task has written its model already."""
         if self._kept.step != step and not self.only_tests:
-            self._kept.save(step, has_changed=has_changed, is_global=self._global is not None)
-            await_rank_zero(self._context.ranks)
+            with awaiting_rank_zero(self._context.ranks):
+                self._kept.save(step, has_changed=has_changed, is_global=self._global is not None)
         return self._kept.is_fixed
 
     def test(self, step: int) -> Iterator[None]:

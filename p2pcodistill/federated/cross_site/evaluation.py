@@ -256,9 +256,12 @@ class CrossSite:
         for name, file_hash in sorted(hashes.items()):
             try:
                 file = self._open(name, file_hash)
+                if file.header.has_diverged:
+                    raise NonFiniteError(DIVERGED)
+                place = _place_among(schemas, file.schema)  # first: PyTorch cannot compute in every type
                 # A kernel that asserts on NaN would end all work on this GPU. Constants may be infinite by design.
                 learnt = {*file.header.averaged}.union(*(part.parameters() for part in self._architectures))
-                if file.header.has_diverged or not all(
+                if not all(
                     each.is_finite()
                     if key in learnt
                     else not any(piece.isnan().any() for piece in each.pieces())
@@ -267,15 +270,8 @@ class CrossSite:
                     raise NonFiniteError(DIVERGED)
             except RefusedError as error:
                 reasons[name] = str(error)
-                continue
-            for place, schema in enumerate(schemas):
-                try:
-                    schema.check(file.schema)
-                except SchemaMismatchError as error:
-                    reasons.setdefault(name, str(error))
-                else:
-                    files[name], places[name] = file, place
-                    break
+            else:
+                files[name], places[name] = file, place
         return files, places, reasons
 
     def _save_consensus(
@@ -341,6 +337,19 @@ class CrossSite:
 
         self._tester.score(kind, owner, digest, part, load_unlike)
         part.module.to(device)
+
+
+def _place_among(schemas: Sequence[Schema], found: Schema) -> int:
+    """The first that fits. Raises the SchemaMismatchError of the first one if none does."""
+    errors = []
+    for place, schema in enumerate(schemas):
+        try:
+            schema.check(found)
+        except SchemaMismatchError as error:
+            errors.append(error)
+        else:
+            return place
+    raise errors[0]
 
 
 def _are_close(one: Whole, other: Whole) -> bool:

@@ -26,7 +26,7 @@ def is_plain(tensor: Tensor) -> bool:
     local = to_local(tensor)
     if nn.parameter.is_lazy(local) or type(local).__torch_dispatch__ is not Tensor.__torch_dispatch__:
         return False
-    return local.layout == torch.strided and not (local.is_meta or local.is_quantized)
+    return local.layout == torch.strided and not (local.is_meta or local.is_quantized or local.is_nested)
 
 
 def is_writable(tensor: Tensor) -> bool:

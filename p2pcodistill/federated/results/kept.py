@@ -39,6 +39,8 @@ _BASE_BYTES = 1 << 25
 _COPY_SHARE = 0.25
 """Of the host's spare memory, for weights that wait for the exit. The script's own save may need copies, too."""
 _TOPIC = "kept model"
+_WAITING: dict[KeptModel, None] = {}
+"""Those whose files wait for the exit, in that order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +86,7 @@ class KeptModel:
         context, spec = self._context, spec or self._spec
         model = context.model if model is None else model
         self.step, self.path, self._deferred = step, None, None
-        atexit.unregister(self.save_deferred)
+        self._stop_waiting()
         if spec is None or (context.ranks.rank and not has_shards(model)):
             return
         path = spec.run_folder / KEPT_MODEL_FILE
@@ -155,11 +157,16 @@ class KeptModel:
             copies = {name: each.tensor() for name, each in stored.items()} if has_memory else None
             self._deferred = _Deferred(header, model, [*stored], copies, saved, os.getpid())
             atexit.register(self.save_deferred)
+            _WAITING[self] = None
+
+    def _stop_waiting(self) -> None:
+        atexit.unregister(self.save_deferred)
+        _WAITING.pop(self, None)
 
     def save_deferred(self) -> None:
         """At the exit: write what `save` could not, if it fits by now, and the weights are still the same."""
         deferred, self._deferred = self._deferred, None
-        atexit.unregister(self.save_deferred)
+        self._stop_waiting()
         if deferred is None or deferred.pid != os.getpid():
             return
         try:
@@ -197,6 +204,12 @@ class KeptModel:
         self._context.warn.withdraw(_TOPIC)
         self._context.warn(failure.why, topic=_TOPIC)
         self._context.report(failure)
+
+
+def save_all_deferred() -> None:
+    """For a process that ends by `os._exit`, which runs no `atexit` functions."""
+    for each in [*_WAITING]:
+        each.save_deferred()
 
 
 def _to_leave_out(tensors: Mapping[str, Tensor], unchanged: Collection[str]) -> set[str]:

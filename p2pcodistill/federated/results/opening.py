@@ -48,7 +48,11 @@ def open_result(path: Path, which: str) -> tuple[WeightsFile, WeightsFile | None
     if which != "kept" and file.header.kind not in ("", which):
         raise RunFolderError(f"{found} is not the {which!r} model: give the run folder")
     _verify(file)
-    if not (file.header.members and found.with_name(KEPT_MODEL_FILE).is_file()):
+    if not file.header.members:
+        return file, None
+    if not found.with_name(KEPT_MODEL_FILE).is_file():
+        if found != path and _is_of_earlier_ending(file):
+            raise RunFolderError(f"{found} is of an earlier ending: to load it anyway, give that file")
         return file, None
     kept, told = WeightsFile(found.with_name(KEPT_MODEL_FILE)), file.header
     if kept.header.run == told.run and all(
@@ -63,6 +67,17 @@ def open_result(path: Path, which: str) -> tuple[WeightsFile, WeightsFile | None
     return file, None
 
 
+def _is_of_earlier_ending(consensus: WeightsFile) -> bool:
+    """As after a full disk, which has taken neither the last kept model nor the last consensus."""
+    told = consensus.header
+    with contextlib.suppress(MalformedError):
+        earlier = WeightsFile(consensus.path.with_name(EARLIER_MODEL_FILE)).header
+        return earlier.run == told.run and any(
+            told.steps[site] <= at for site, at in earlier.steps.items() if site in told.steps
+        )
+    return False
+
+
 def _verify(file: WeightsFile) -> None:
     """Raise MalformedError unless the tensors are those that were written. The files of `cross_site` have the digest of the
     model that they stand for, which may be unrounded, global, or without local tensors."""
@@ -71,13 +86,13 @@ def _verify(file: WeightsFile) -> None:
         with path.open("rb") as data:
             if hashlib.file_digest(data, blake3).hexdigest().startswith(named[1]):  # type: ignore[arg-type]
                 return
-    elif digest_of(file.tensors.items()) == header.digest:
+    if digest_of(file.tensors.items()) == header.digest:
         return
-    elif path.name == _OFFERED and not header.is_global:
+    if path.name == _OFFERED and not header.is_global:
         parts = ([(name, file.tensors[name]) for name in names] for names in _sent_names(file))
         if any(digest_of(part) == header.digest for part in parts):
             return
-    elif header.start or path.name == _OFFERED:
+    elif not named and (header.start or path.name == _OFFERED):
         warn(f"{path} has no digest of its own tensors, so damage to it would go unnoticed")
         return
     raise MalformedError(f"{path} is damaged: its tensors are not those that were written")

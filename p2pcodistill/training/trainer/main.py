@@ -24,6 +24,7 @@ from p2pcodistill.core.group.joining import tell_node
 from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.core.runfolder import blame_machine_if_trained
 from p2pcodistill.errors import GroupError, UserError
+from p2pcodistill.federated.results.kept import save_all_deferred
 from p2pcodistill.federated.sums.config import EVALUATE_VARIABLE
 from p2pcodistill.training.tasks.device import choose_device
 from p2pcodistill.training.trainer.home.after_run import finish_at_home
@@ -111,6 +112,7 @@ def run_and_exit(run: Callable[[], int]) -> NoReturn:
     gc.set_threshold(*gc.get_threshold()[:2], _FULL_COLLECTION_THRESHOLD)
     try:
         status = run()
+        save_all_deferred()
     except BaseException:
         traceback.print_exc()
         status = 1

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from p2pcodistill.core.distributed.meeting import await_rank_zero
+from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
 from p2pcodistill.core.telemetry.training_events import FinalMeanTried
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ class FinalMean(Phase):
         if codistiller.may_take_final_mean and not (self.is_possible or codistiller.has_global_model):
             why = "with training.average_decay, it keeps its moving average"
             training.report(FinalMeanTried(training.num_steps, [], None, None, False, why, is_skipped=True))
-        training.write_kept_model()
-        await_rank_zero(codistiller.context.ranks)
+        with awaiting_rank_zero(codistiller.context.ranks):
+            training.write_kept_model()
         codistiller.ending.conclude(training.num_steps)
         codistiller.ending.poll()

@@ -211,6 +211,16 @@ def test_another_architecture_needs_an_instance_and_other_classes_are_refused(tm
     )
 
 
+def test_a_file_in_a_type_that_pytorch_only_stores_is_left_out(tmp_path, monkeypatch):
+    members = [Member(tmp_path, name).train() for name in "abc"]
+    packed = Whole.of(torch.zeros(4, dtype=torch.uint8).view(torch.float4_e2m1fn_x2))
+    send = (odd := members[2].codistiller._cross_site)._send
+    monkeypatch.setattr(odd, "_send", lambda sent, *rest: send(sent | {"0.bias": packed}, *rest))
+    end(*members)
+    assert members[0].said(ConsensusSaved)[0].missing == ["c"]
+    assert "0.bias" in members[0].said(ModelNotTested)[0].reason
+
+
 def test_a_file_that_the_disk_has_changed_is_left_out(tmp_path):
     members = [Member(tmp_path, name).train() for name in "abc"]
 

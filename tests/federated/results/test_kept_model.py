@@ -16,6 +16,7 @@ from p2pcodistill.core.telemetry.training_events import Evaluated, WarningWithdr
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.federated.results import kept, weights
 from p2pcodistill.federated.results.events import ModelNotSaved, ModelSaved, ResultSpec
+from p2pcodistill.training.trainer import main
 
 FILE = "kept-model.safetensors"
 MODEL_BYTES = 104
@@ -183,6 +184,17 @@ def test_a_file_that_only_fits_once_is_written_at_the_exit(tmp_path, monkeypatch
     else:
         assert (load_weights(build(), tmp_path).head.weight == 2).all()
         assert site.said(ModelSaved) and site.said(WarningWithdrawn)
+
+
+def test_the_built_in_trainer_writes_it_too_although_it_runs_no_exit_functions(tmp_path, monkeypatch):
+    found = []
+    monkeypatch.setattr(kept, "_WAITING", {})
+    monkeypatch.setattr(main, "gc", SimpleNamespace(get_threshold=tuple, set_threshold=lambda _: None))
+    monkeypatch.setattr(main, "os", SimpleNamespace(_exit=lambda _: found.extend(tmp_path.iterdir())))
+    limit_disk(monkeypatch, tmp_path, 1.7 * MODEL_BYTES)
+    assert Site(tmp_path).train().finish().said(ModelNotSaved)
+    main.run_and_exit(lambda: 0)
+    assert found == [tmp_path / FILE]
 
 
 def test_a_restart_that_ends_with_the_same_model_needs_no_room(tmp_path, monkeypatch):

@@ -228,6 +228,29 @@ def test_the_consensus_of_an_earlier_ending_is_not_handed_out_in_silence(tmp_pat
     load_weights(network(), tmp_path / "a/consensus.safetensors")
 
 
+def test_nor_is_it_if_the_last_ending_has_left_no_file_at_all(tmp_path):
+    end(a := Member(tmp_path, "a", members="ab").train(), Member(tmp_path, "b", members="ab").train())
+    a.train().model[0].bias.data.fill_(math.nan)
+    a.codistiller.finish()
+    with pytest.raises(RunFolderError, match="earlier ending"):
+        load_weights(network(), tmp_path / "a", "consensus")
+    load_weights(network(), tmp_path / "a/consensus.safetensors")
+
+
+def test_a_copy_of_the_result_may_be_named_like_the_file_of_a_member(tmp_path):
+    Site(tmp_path).train().finish()
+    path = shutil.copy(tmp_path / FILE, tmp_path / f"model.{'0a' * 16}.safetensors")
+    assert (load_weights(build(), path).head.weight == 2).all()
+
+
+@pytest.mark.filterwarnings("ignore:.*nested tensors")
+def test_a_nested_tensor_that_is_no_part_of_the_state_does_not_matter(tmp_path):
+    model, cache = build(), torch.nested.nested_tensor([torch.ones(2), torch.ones(3)])
+    model.register_buffer("cache", cache, persistent=False)
+    Site(tmp_path, model).train().finish()
+    assert (load_weights(build(), tmp_path).head.weight == 2).all()
+
+
 @pytest.mark.parametrize(
     ("make", "path"),
     [

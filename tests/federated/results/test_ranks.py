@@ -16,6 +16,7 @@ from torch.distributed.fsdp import fully_shard
 
 from p2pcodistill import load_weights
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.distributed import meeting
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.cross_site import restoring
@@ -62,6 +63,7 @@ def rank_main(rank: int, root: Path) -> None:
         site.close()
     check_statistics(rank, root)
     check_waiting(root)
+    check_finishing_alone(rank, root)
     check_short_disk(rank, root / "short")
     check_other_shards()
     check_backup(rank, root)
@@ -114,6 +116,36 @@ def check_waiting(root: Path) -> None:
         site.finish()
     assert (folder / "kept-model.safetensors").exists()
     site.close()
+
+
+def check_finishing_alone(rank: int, root: Path) -> None:
+    """Whichever rank alone calls `finish`, it comes back to the script. For rank 0 at work, the others wait longer."""
+    for finishing in ({0}, {1}, {0, 1}):
+        (folder := root / f"finished by {finishing}").mkdir(exist_ok=True)
+        result = ResultSpec(run_folder=folder, run="trial", site="a")
+        group = dist.new_group(backend="gloo")
+        site = make_codistiller(
+            build("ddp"),
+            EACH_STEP,
+            exchange=ScriptedExchange(),
+            teachers=[],
+            result=result,
+            process_group=group,
+        )
+        site.step()
+        if rank and 0 in finishing:
+            group.get_group_store().wait(["writing"])
+
+        def sync(_, group=group):
+            group.get_group_store().set("writing", "")
+            time.sleep(0.1)
+
+        if rank in finishing:
+            with mock.patch.object(meeting, "LATE_WAIT_S", 0.0), mock.patch.object(weights, "sync", sync):
+                site.finish()
+            assert (folder / "kept-model.safetensors").exists() == (0 in finishing)
+        dist.barrier()
+        site.close()
 
 
 def check_other_shards() -> None:
