@@ -40,7 +40,8 @@ class Start:
 
     def __init__(self, state: Snapshot) -> None:
         self._samples = _sample(state)
-        self._near = near_starts_of(state)
+        self.near = near_starts_of(state)
+        """Knows the parameters in the order in which their start is told, which the model may lose later."""
         self._adopted: Tensor | None = None
         self._joined: Tensor | None = None
 
@@ -111,7 +112,7 @@ class Start:
         """Whether it comes from the same weights, or from near ones at a site that holds them to be near, too."""
         if told is None or self.is_same(told):
             return told is not None
-        return accepts_near(told.cpu(), "frame") and self._near.are_near(self.describe(), told)
+        return accepts_near(told.cpu(), "frame") and self.near.are_near(self.describe(), told)
 
     def distance_from(self, told: Tensor, sizes: Mapping[str, int]) -> float:
         """A rough estimate of the root mean square by which a start that `is_like` this one differs from it, in the

@@ -217,7 +217,8 @@ class CrossSite:
         ):
             self._score(events.GLOBAL, "", files.get(of_global[0]), self._part)
             return
-        near = near_starts_of(self._part.read())
+        link = self._context.link
+        near = near_starts_of(self._part.read()) if link is None else link.start.near
         like = {name: file for name, file in files.items() if not places[name]}
         consensus = (
             None

@@ -17,6 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensors.torch import load_file
 from torch import nn
+from torch.nn.utils import prune
 
 import p2pcodistill
 from p2pcodistill.assembly.joining import make_codistiller
@@ -189,6 +190,17 @@ def test_a_chain_of_near_starts_has_one_consensus_unless_a_member_is_older(tmp_p
     end(*members)
     assert len({each.folder.consensus.read_bytes() for each in members}) == 1
     assert members[5].said(ConsensusSaved)[0].members == [*("ab" if has_older else "abcde")]
+
+
+def test_a_member_whose_weights_have_changed_their_order_finds_the_same_near_starts(tmp_path):
+    """As after `prune.remove`, which puts a weight behind its bias."""
+    models = {"a": turned(0), "b": turned(0.3)}
+    for model, sign in zip(models.values(), (1, -1), strict=True):
+        model[0].bias.data.fill_(sign)
+    members = [Member(tmp_path, name, model, members="ab").train() for name, model in models.items()]
+    prune.remove(prune.identity(models["a"][0], "weight"), "weight")
+    end(*members)
+    assert [[saved.members for saved in each.said(ConsensusSaved)] for each in members] == [[["a", "b"]]] * 2
 
 
 def test_no_consensus_is_saved_if_a_layer_that_only_others_have_trained_is_ruined(tmp_path):
