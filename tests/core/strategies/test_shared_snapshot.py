@@ -58,7 +58,7 @@ def test_fragments_are_encoded_from_the_origin(
     kept: list[dict[str, Tensor]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class InFragments(ScriptedExchange):
-        cut_oversized = follow_teachers = after_close = lambda *_: None
+        cut_oversized = release = follow_teachers = after_close = lambda *_: None
 
     handed = []
     monkeypatch.setattr(fragments, "MAX_FRAGMENT_WEIGHTS", 50_000)
