@@ -314,7 +314,7 @@ class Overview:
         tests = {of.name: of.card.test for of in self.members if of.card and of.card.test}
         if tests and (silent := [of.name for of in self.members if of.name not in (*tests, *self.relays)]):
             notes.append(
-                f"No test figures have come from {', '.join(silent)} so far. A site tells them at its end, if it has "
+                f"No test figures on the rows of {', '.join(silent)} have come. A site tells its own at its end, if it has "
                 '"test" in cards.fields and at least cards.min_rows test rows.'
             )
         if cut := [name for name, test in tests.items() if test.is_cut]:
