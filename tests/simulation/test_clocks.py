@@ -113,6 +113,7 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
             "simulation/processes/run.py": 1,
             "assembly/mirror/originals.py": 1,  # it is compared with the times of files on the same machine
             "assembly/mirror/start_files.py": 1,  # likewise
+            "assembly/mirror/folders.py": 1,  # likewise, with the times at which earlier runs ended
             "cli/consortium/follow.py": 1,  # stamps a card
             "simulation/reporting.py": 1,
             "core/node/workers/attached.py": 1,  # stamps a job's events
