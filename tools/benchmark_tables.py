@@ -128,7 +128,7 @@ def _value(line: Mapping[str, Any], field: str) -> float:
 
 
 def _origin(benchmark: str, runs: Sequence[summary.Run]) -> str:
-    versions = sorted({run.version or run.commit for run in runs})
+    versions = sorted({run.version or run.commit for run in runs}, key=lambda each: (len(each), each))
     origin = f"`{benchmark}`, {' and '.join(versions)}"
     if benchmark not in _UNTIMED and any(run.was_busy for run in runs):
         origin += "†"
