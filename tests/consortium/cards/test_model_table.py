@@ -101,7 +101,7 @@ def test_different_consensus_models_do_not_share_a_row() -> None:
 def test_a_site_with_few_rows_is_named_as_lacking_and_is_told() -> None:
     events = three_sites() | {"lima": cross_site_events("lima", OWNERS, 49)}
     overview = seen_from("berlin", events)
-    assert overview.model_table.sites == OWNERS and "from lima" in overview.table_notes[1]
+    assert overview.model_table.sites == OWNERS and "rows of lima" in overview.table_notes[1]
     (notice,) = notices.of_own(
         "lima", full_card(state_of("lima", events["lima"]), 0), sent("lima", events["lima"]), ALL
     )
