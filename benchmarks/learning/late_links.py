@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.assembly.joining import Join
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -45,6 +45,7 @@ def train_together(
         build_topology(topology, names),
         lambda name, join: students.setdefault(name, make(names.index(name), join)),
         codistillation=CodistillationConfig(**tables["codistillation"]),
+        frames=FramesConfig(**tables.get("frames", {})),
         global_model=GlobalModelConfig(**tables["global_model"]) if "global_model" in tables else None,
         step_time_s=_STEP_S,
         settings=VirtualSettings(seed=seed),

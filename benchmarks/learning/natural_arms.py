@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import torch
 
@@ -83,12 +83,12 @@ class _Student:
         return False
 
 
-def in_virtual_time(job: Job, hands: Sequence[Hand], seed: int, arm: str) -> Sites:
-    """One of our ways on a ring, in one process. A frame comes about three steps late."""
+def in_virtual_time(job: Job, hands: Sequence[Hand], seed: int, tables: Mapping[str, Any]) -> Sites:
+    """Sites with these tables on a ring, in one process. A frame comes about three steps late."""
     students, sent = train_together(
         lambda index, join: _Student(make_learner(job, hands[index], seed, index, join), job.factors),
         len(hands),
-        TABLES[arm],
+        tables,
         seed,
     )
     learners = [student.learner for student in students]
@@ -96,7 +96,7 @@ def in_virtual_time(job: Job, hands: Sequence[Hand], seed: int, arm: str) -> Sit
         errors_of(learner, hand) | {"bytes": num_bytes}
         for learner, hand, num_bytes in zip(learners, hands, sent, strict=True)
     ]
-    if arm == "averaged":  # virtual nodes do not pass the last weights on, as --cross-site does
+    if tables == TABLES["averaged"]:  # virtual nodes do not pass the last weights on, as --cross-site does
         for tensors in zip(*(travelling(learner.model) for learner in learners), strict=True):
             mean = plain_mean(tensors)
             for tensor in tensors:

@@ -46,8 +46,10 @@ def measure(job: Job, hands: Sequence[Hand], seed: int, arm: str, *, at_nodes: b
         sites = getattr(arms, arm)(job, hands, seed)
     elif arm == "flower" or (arm in TABLES and at_nodes):
         sites = arms.in_processes(job, hands, seed, arm)
+    elif arm in TABLES:
+        sites = arms.in_virtual_time(job, hands, seed, TABLES[arm])
     else:
-        sites = (arms.in_virtual_time if arm in TABLES else arms.with_server)(job, hands, seed, arm)
+        sites = arms.with_server(job, hands, seed, arm)
     each = {key: [round(site[key], 4) for site in sites] for key in sites[0] if key != "lag_steps"}
     return each | {"cpu_s": round(cpu_s() - start_s, 1)}
 
