@@ -1,9 +1,11 @@
-"""Run the benchmarks one after the other, each in its own process.
+"""Run benchmarks one after the other, each in its own process.
 
-    python -m benchmarks [--store] [NAME ...]           # without a name: all that need no data of yours
+    python -m benchmarks [--store] [--data FOLDER]      # all of RESULTS.md whose data are there; says how long that takes
+    python -m benchmarks [--store] NAME ...
     python -m benchmarks [--store] NAME ARGUMENT ...    # the first lines of a benchmark's file give its arguments
 
-With `--store`, each run that ends well goes into its benchmark's summary. `make docs` writes RESULTS.md from the summaries.
+With `--store`, each run that ends well goes into its benchmark's summary, and the first form resumes after a stop.
+`make docs` writes RESULTS.md from the summaries. benchmarks/plan.toml says what FOLDER has to hold.
 """
 
 from __future__ import annotations
@@ -12,114 +14,89 @@ import json
 import subprocess
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 
-from benchmarks import summary
+from benchmarks import plan, summary
+from benchmarks.kept_runs import KeptRuns
 
 _MODULES = (
+    "traffic.compression",
+    "traffic.graphs",
+    "large_models.rehearsal",
+    "survival.faults",
     "learning.natural_sites",
     "learning.random_jobs",
-    "learning.architectures",
-    "learning.photos",
-    "traffic.graphs",
-    "traffic.compression",
     "learning.weak_links",
-    "learning.unlike_sites",
-    "learning.written_text",
-    "learning.skewed_labels",
-    "learning.versus_flower",
+    "learning.photos",
     "learning.versus_torchft",
-    "learning.outer_optimizer",
+    "learning.versus_flower",
+    "large_models.exchange_vs_hivemind",
+    "learning.tasks",
+    "learning.architectures",
+    "learning.unlike_sites",
     "learning.sparse_steps",
-    "learning.model_sizes",
-    "traffic.goodput",
-    "traffic.wan_goodput",
+    "survival.disjoint_labels",
+    "privacy",
     "traffic.head_membership",
-    "traffic.codec_quality",
-    "traffic.newcomer",
-    "traffic.common_start",
-    "cost.node_start",
-    "cost.idle",
     "cost.teachers",
     "cost.fused_loss",
-    "cost.global_model_cost",
-    "cost.table_rows",
-    "large_models.rehearsal",
     "large_models.large_exchange",
-    "large_models.fragment_owners",
-    "large_models.training_checkpoint",
-    "large_models.large_fine_tuning",
-    "large_models.exchange_vs_hivemind",
-    "survival.resent",
-    "survival.slow_links",
-    "survival.global_model_delay",
-    "survival.fragment_turns",
-    "departures",
-    "survival.disjoint_labels",
-    "survival.faults",
-    "privacy",
+    "traffic.wan_goodput",
 )
 BENCHMARKS = {module.rpartition(".")[2]: f"benchmarks.{module}" for module in _MODULES}
 """The module of each benchmark, by its name."""
-_ONLY_IF_NAMED = (
-    "natural_sites",
-    "random_jobs",
-    "architectures",
-    "photo_graphs",
-    "weak_links",
-    "common_start",
-    "head_membership",
-    "fragment_turns",
-    "rehearsal",
-    "large_fine_tuning",
-    "privacy",
-)
-_WITH_ARGUMENTS = (
-    "natural_sites",
-    "random_jobs",
-    "architectures",
-    "photos",
-    "graphs",
-    "compression",
-    "weak_links",
-    "common_start",
-    "rehearsal",
-    "slow_links",
-    "wan_goodput",
-    "unlike_sites",
-    "head_membership",
-    "large_exchange",
-    "fragment_owners",
-    "training_checkpoint",
-    "fragment_turns",
-    "large_fine_tuning",
-    "skewed_labels",
-    "faults",
-    "versus_flower",
-    "versus_torchft",
-    "outer_optimizer",
-    "sparse_steps",
-    "model_sizes",
-    "codec_quality",
-    "table_rows",
-    "privacy",
-)
 
 
 def main(words: list[str]) -> int:
-    """Run the named benchmarks, or all. Returns 2 for an unknown name, 1 if a benchmark failed to run."""
+    """Run the named benchmarks, or all. Returns 2 for words that cannot be used, 1 if a benchmark failed to run."""
     if words in (["-h"], ["--help"]):
         print(f"{__doc__}\nThe benchmarks: {', '.join(BENCHMARKS)}")
         return 0
-    names, arguments = [word for word in words if word != "--store"], []
-    if len(names) > 1 and names[0] in _WITH_ARGUMENTS and names[1] not in BENCHMARKS:
-        names, arguments = names[:1], names[1:]
-    unknown = [name for name in names if name not in BENCHMARKS]
-    if unknown:
-        print(f"no benchmark {unknown[0]!r}: choose from {', '.join(BENCHMARKS)}", file=sys.stderr)
+    stores, words = "--store" in words, [word for word in words if word != "--store"]
+    if not words:
+        return _run_all(None, stores=stores)
+    if words[0] == "--data":
+        if len(words) == 2 and Path(words[1]).is_dir():
+            return _run_all(Path(words[1]).absolute(), stores=stores)
+        print("--data takes one folder, with the data that benchmarks/plan.toml lists", file=sys.stderr)
         return 2
-    names = names or [name for name in BENCHMARKS if name not in _ONLY_IF_NAMED]
-    statuses = [(_run_and_store if "--store" in words else _run)(name, arguments) for name in names]
+    name, *arguments = words
+    if name not in BENCHMARKS or (
+        arguments and not plan.takes_arguments(name) and {*arguments} - {*BENCHMARKS}
+    ):
+        unknown = next(word for word in words if word not in BENCHMARKS)
+        print(f"no benchmark {unknown!r}: choose from {', '.join(BENCHMARKS)}", file=sys.stderr)
+        return 2
+    commands = [(each, []) for each in words] if {*words} <= {*BENCHMARKS} else [(name, arguments)]
+    statuses = [(_run_and_store if stores else _run)(*command) for command in commands]
     return int(any(statuses))
+
+
+def _run_all(folder: Path | None, *, stores: bool) -> int:
+    kept, parts = KeptRuns("results", str(folder)), plan.parts(folder)
+    for lack in dict.fromkeys(part.lack for part in parts if part.lack):
+        names = dict.fromkeys(part.name for part in parts if part.lack == lack)
+        print(f"leaving out parts of {', '.join(names)}: {lack}", file=sys.stderr)
+    possible = [part for part in parts if not part.lack]
+    due = [part for part in possible if not (stores and kept.has(part.key))]
+    done = f"{len(possible) - len(due)} of {len(possible)} parts are stored. " * (due != possible)
+    print(f"{done}Measuring {len(due)} parts takes {plan.duration_of(due)} on two cores.", file=sys.stderr)
+    if stores and not kept.is_committed:
+        print("This code is not that of a commit, so after a stop, all will begin again.", file=sys.stderr)
+    failed = []
+    for place, part in enumerate(due):
+        print(
+            f"[{place + 1}/{len(due)}] {part.command}; {plan.duration_of(due[place:])} to go", file=sys.stderr
+        )
+        if (_run_and_store if stores else _run)(part.name, part.arguments):
+            failed.append(part.command)
+        elif stores:
+            kept.result(part.key, dict)
+    if failed:
+        print(
+            f"these have failed, and the same command tries them again: {'; '.join(failed)}", file=sys.stderr
+        )
+    return int(bool(failed))
 
 
 def _command(name: str, arguments: Sequence[str]) -> list[str]:
@@ -147,4 +124,7 @@ def _run_and_store(name: str, arguments: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    try:
+        sys.exit(main(sys.argv[1:]))
+    except KeyboardInterrupt:
+        sys.exit(130)

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.figure import print_figure
-from benchmarks.learning.kept_runs import KeptRuns, cpu_s
+from benchmarks.kept_runs import KeptRuns, cpu_s
 from benchmarks.learning.late_links import TABLES, site_names, train_together
 from benchmarks.learning.random_draw import ARCHITECTURES, Hand, Job, deal
 from benchmarks.learning.random_site import Site, network, train_alone

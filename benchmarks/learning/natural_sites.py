@@ -29,8 +29,8 @@ from typing import Any
 import torch
 
 from benchmarks.figure import print_figure
+from benchmarks.kept_runs import KeptRuns, cpu_s
 from benchmarks.learning import natural_arms as arms
-from benchmarks.learning.kept_runs import KeptRuns, cpu_s
 from benchmarks.learning.late_links import TABLES
 from benchmarks.learning.natural_jobs import JOBS, Hand, Job, deal, make_learner, read
 from benchmarks.sites.processes import FLOWER

@@ -6,7 +6,6 @@ python -m benchmarks.learning.photo_site FOLDER/SITE.json ADDRESS    # a client 
 from __future__ import annotations
 
 import json
-import statistics
 import sys
 import time
 from collections.abc import Callable
@@ -53,22 +52,14 @@ class PhotoSite(Learner):
 
 
 def worker(make_site: Callable[[Path], PhotoSite] = PhotoSite) -> None:
-    """Train under a node. The sites begin together, and a slow one keeps to its share of the others' steps.
-
-    A pause of a fixed length would not give that share, since the sites compete for the cores."""
+    """Train under a node. The sites begin together."""
     result = Path(sys.argv[1])
     site = make_site(result)
-    own = result.with_suffix(".steps")  # it has a byte for each step
-    others = {each.with_suffix(".steps") for each in result.parent.glob("*.npz")} - {own}
-    slowness, num_steps = site.settings["slowness"], site.settings["num_steps"]
-    with own.open("wb", buffering=0) as steps:
-        while not all(each.exists() for each in others):
-            time.sleep(0.05)
-        while site.update():
-            steps.write(b".")
-            due = min(slowness * steps.tell(), num_steps - 1)
-            while slowness > 1 and statistics.fmean(each.stat().st_size for each in others) < due:
-                time.sleep(0.02)
+    result.with_suffix(".ready").touch()
+    while not all(each.with_suffix(".ready").exists() for each in result.parent.glob("*.npz")):
+        time.sleep(0.05)
+    while site.update():
+        pass
     site.codistiller.finish()
     site.test()
 

@@ -34,13 +34,11 @@ from examples import cifar10
 
 WAYS = ("alone", "codistilled", "averaged", "waiting", "global", "orthogonal", "flower", "momentum", "pooled")
 SEARCHED = {"orthogonal": {"rate": 0.1, "momentum": 0.6}, "momentum": {"rate": 0.05, "momentum": 0.6}}
-GRAPHS = ("ring", "torus:4x4", "exponential", "full")
 
 
 @dataclass(frozen=True)
 class Job:
-    """Photos of 32 pixels are divided as in the example, by `alpha`. Of smaller ones, the share `skew` is of a site's own
-    classes. The first site adds `label_shift` to its labels, and makes a step while the others make `slowness`."""
+    """Photos of 32 pixels are divided as in the example, by `alpha`, and smaller ones at random."""
 
     num_photos: int = 1000
     num_pixels: int = 16
@@ -49,12 +47,8 @@ class Job:
     num_steps: int = 1000
     interval_steps: int = 25
     alpha: float | None = None
-    skew: float = 0.0
-    label_shift: int = 0
-    slowness: int = 1
     step_ms: tuple[int, int] = (0, 0)
     """The least time of a step at the first site, and at the others. With it, a run's time shows who waits for whom."""
-    has_own_seeds: bool = False
     rate: float = cifar10.Learner.learning_rate
     momentum: float = 0.0
     width: int = 0
@@ -70,19 +64,6 @@ JOBS = {
     "iid": Job(2000, num_pixels=32),
     "dirichlet": Job(2000, num_pixels=32, alpha=0.5),
     "straggler": Job(2000, num_pixels=32, step_ms=(600, 200)),
-    **{
-        graph.split(":")[0]: Job(500, num_pixels=32, num_sites=16, topology=graph, num_steps=500)
-        for graph in GRAPHS
-    },
-    "like": Job(),
-    "often": Job(interval_steps=5),
-    "scarce": Job(num_photos=250),
-    "unseeded": Job(has_own_seeds=True),
-    "slow": Job(slowness=3),
-    "unequal": Job(slowness=3, has_own_seeds=True),
-    "skewed": Job(skew=0.6),
-    "apart": Job(skew=0.9),
-    "renumbered": Job(label_shift=1),
 }
 
 
@@ -108,8 +89,8 @@ def _hands(labels: Any, job: Job, seed: int) -> list[Any]:
         return cifar10.partition(labels, job.num_sites, job.num_photos, job.alpha, seed)
     rng, size = np.random.default_rng(seed), job.num_photos + cifar10.NUM_VALIDATION_PHOTOS
     hands: list[Any] = []
-    for index in range(job.num_sites):
-        odds = 1 - job.skew + job.skew * job.num_sites * (labels % job.num_sites == index)
+    for _ in range(job.num_sites):
+        odds = np.ones(len(labels))
         for hand in hands:
             odds[hand] = 0
         hands.append(rng.permutation(rng.choice(len(labels), size, replace=False, p=odds / odds.sum())))
@@ -122,22 +103,21 @@ def deal(folder: Path, data: dict[str, Any], job: Job, seed: int, *, pools: bool
     hands = _hands(labels, job, seed)
     trained = [hand[cifar10.NUM_VALIDATION_PHOTOS :] for hand in hands]
     for index, rows in enumerate([np.concatenate([hands[0], *trained[1:]])] if pools else hands):
-        shift, own = 0 if index else job.label_shift, trained if pools else [trained[index]]
-        mixes = [np.bincount((labels[each] + shift) % 10, minlength=10) / len(each) for each in own]
+        own = trained if pools else [trained[index]]
+        mixes = [np.bincount(labels[each], minlength=10) / len(each) for each in own]
         np.savez(
             folder / f"{job.sites[index]}.npz",
             x=resized(data["train_x"][rows], job.num_pixels),
-            y=(labels[rows] + shift) % 10,
+            y=labels[rows],
             mix=np.mean(mixes, 0),
             test_x=test_photos,
-            test_y=(data["test_y"].astype(np.int64) + shift) % 10,
-            start_seed=100 * seed + index * job.has_own_seeds,
+            test_y=data["test_y"].astype(np.int64),
+            start_seed=100 * seed,
             batch_seed=100 * seed + 50 + index,
             batch_size=32 * len(own),
             learning_rate=job.rate,
             num_steps=job.num_steps,
             interval_steps=job.interval_steps,
-            slowness=1 if index else job.slowness,
             width=job.width,
             step_ms=job.step_ms[index > 0],
         )
@@ -197,8 +177,6 @@ def main(arguments: list[str]) -> None:
     for seed, name, way in itertools.product(seeds, jobs, ways):
         tuning: dict[str, Any] = SEARCHED.get(way, {}) | tried
         job = replace(JOBS[name], **tuning)
-        if way == "waiting" and job.slowness > 1:  # its slow site holds back until the others are ahead
-            continue
         on = f"CIFAR-10, {len(data['test_y'])} test photos of {job.num_pixels} pixels"
         with tempfile.TemporaryDirectory() as folder:
             deal(Path(folder), data, job, seed, pools=way == "pooled")
@@ -218,7 +196,7 @@ def main(arguments: list[str]) -> None:
                 "test accuracy on the site's own mix of classes",
             )
             case = f"{name}-{way} seed {seed}"
-            print_figure("photos", mean, unit, on=on, case=case, first=each["own"][0], **each)
+            print_figure("photos", mean, unit, on=on, case=case, **each)
 
 
 if __name__ == "__main__":

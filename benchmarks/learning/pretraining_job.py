@@ -1,4 +1,4 @@
-"""What every arm of `versus_torchft` and `model_sizes` trains: the texts, the model, the batches and the schedule.
+"""What every arm of `versus_torchft` trains: the texts, the model, the batches and the schedule.
 
 Each site is a process of its own, which reads its `Job` from the folder of the run and leaves its outcome there.
 """
@@ -9,11 +9,9 @@ import hashlib
 import itertools
 import json
 import lzma
-import math
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +31,6 @@ SPARSE_INTERVAL_STEPS = 15
 BATCH_SIZE, WINDOW_BYTES, WIDTH = 8, 64, 64
 PIECE_BYTES, NUM_HELD_OUT_PIECES = 4096, 480
 _MIN_PIECES = 4 * NUM_HELD_OUT_PIECES
-_WINDOWS_IN_PIECE = (PIECE_BYTES - 1) // WINDOW_BYTES
 _NUM_SCORED_WINDOWS = 4096
 _WEIGHT_DECAY = 0.05
 
@@ -50,10 +47,7 @@ class Job:
     outer: Sequence[float] = ()
     num_sites: int = len(SITES)
     batch_size: int = BATCH_SIZE
-    width: int = WIDTH
     uses_muon: bool = False
-    reads_once: bool = False
-    """Whether no byte is trained on twice. Otherwise, windows are drawn at random."""
 
     @property
     def sites(self) -> list[str]:
@@ -134,9 +128,9 @@ class Transformer(nn.Module):
         return _normalised(self.blocks(functional.embedding(text, self.tokens) + self.places)) @ self.head.T
 
 
-def num_weights_of(width: int) -> int:
+def num_weights() -> int:
     """The size of a `Transformer`."""
-    return sum(weights.numel() for weights in Transformer(width).parameters())
+    return sum(weights.numel() for weights in Transformer().parameters())
 
 
 def _normalised(states: torch.Tensor) -> torch.Tensor:
@@ -146,26 +140,13 @@ def _normalised(states: torch.Tensor) -> torch.Tensor:
 def _windows(pieces: np.ndarray, rng: np.random.Generator, num_windows: int) -> torch.Tensor:
     rows = rng.integers(0, len(pieces), (num_windows, 1))
     starts = rng.integers(0, PIECE_BYTES - WINDOW_BYTES, (num_windows, 1))
-    return _windows_at(pieces, rows, starts)
-
-
-def _windows_at(pieces: np.ndarray, rows: np.ndarray, starts: np.ndarray) -> torch.Tensor:
     return torch.from_numpy(pieces[rows, starts + np.arange(WINDOW_BYTES + 1)].astype(np.int64))
 
 
 def batches(job: Job, site: str, pieces: np.ndarray) -> Iterator[torch.Tensor]:
-    """The batches of a site that has these `pieces`. Raises UserError if they are too few to be read only once."""
+    """The batches of a site that has these `pieces`."""
     rng = np.random.default_rng([job.seed, job.sites.index(site)])
-    if not job.reads_once:
-        return (_windows(pieces, rng, job.batch_size) for _ in itertools.count())
-    num_windows = job.num_steps * job.batch_size
-    num_pieces = math.ceil(num_windows / _WINDOWS_IN_PIECE)
-    if num_pieces > len(pieces):
-        num_bytes = (job.num_sites * num_pieces + 2 * NUM_HELD_OUT_PIECES) * PIECE_BYTES
-        raise UserError(f"this run would repeat text: name a folder with at least {num_bytes:,} bytes")
-    order = rng.permutation(len(pieces) * _WINDOWS_IN_PIECE)[:num_windows].reshape(job.num_steps, -1, 1)
-    rows, places = np.divmod(order, _WINDOWS_IN_PIECE)
-    return map(partial(_windows_at, pieces), rows, places * WINDOW_BYTES)
+    return (_windows(pieces, rng, job.batch_size) for _ in itertools.count())
 
 
 class Trainee:
@@ -174,7 +155,7 @@ class Trainee:
     def __init__(self, job: Job, sites: Sequence[str]) -> None:
         torch.set_num_threads(1)
         torch.manual_seed(job.seed)
-        self.model = Transformer(job.width)
+        self.model = Transformer()
         self._job = job
         self._parts = split(np.load(job.pieces, mmap_mode="r"), job.sites)
         self._batches = {site: batches(job, site, self._parts[site]) for site in sites}

@@ -25,7 +25,7 @@ import numpy as np
 import torch
 
 from benchmarks.figure import print_figure
-from benchmarks.learning.kept_runs import KeptRuns
+from benchmarks.kept_runs import KeptRuns
 from benchmarks.learning.late_links import TABLES, train_together
 from benchmarks.learning.natural_arms import TUNING_FACTORS, average
 from benchmarks.learning.natural_jobs import travelling

@@ -1,13 +1,10 @@
-"""`sparse_steps`: whether the defaults of sparse outer steps hold on other jobs than the one on which they were chosen.
+"""`sparse_steps`: sparse against dense outer steps, at sites that are unlike those on which the defaults were chosen.
 
-    python -m benchmarks sparse_steps FOLDER [CASE ...]
+    python -m benchmarks sparse_steps FOLDER
 
-The folder has `.txt` or `.txt.xz` files. Each case trains with dense steps every 30 updates, and with sparse ones every 10,
-for 400 updates with one seed and one learning rate. The sites run the production code in virtual time, and their frames are
-two updates late. The cases take one to three minutes of one core each:
+The folder has `.txt` or `.txt.xz` files. Each case trains the model of `versus_torchft` for 400 updates, with dense steps
+every 30 and with sparse ones every 10, at one learning rate. The sites run in virtual time, and frames are two updates late.
 
-`llama`: three sites train a Llama with a vocabulary of 4096 word pieces.
-`mixtral`: three sites train a Mixtral with four experts on bytes.
 `unlike`: one site has the texts, and the other the source of Python's standard library. The loss is the mean on both.
 `unequal`: four sites have batches of 22, 6, 3 and 1.
 """
@@ -19,9 +16,8 @@ import statistics
 import sys
 import sysconfig
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -30,11 +26,9 @@ from torch import nn
 from torch.nn import functional
 
 from benchmarks.figure import print_figure
-from benchmarks.learning.outer_optimizer import RATE, STEP_S, Site
 from benchmarks.learning.pretraining_job import (
     DENSITY,
     INTERVAL_STEPS,
-    WIDTH,
     WINDOW_BYTES,
     Transformer,
     write_pieces,
@@ -46,14 +40,14 @@ from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import UserError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.events import ContributionLeftOut
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.link_shape import LinkShape
 
+SEEDS = (0, 1, 2)
 NUM_STEPS = 400
 SPARSE_INTERVAL_STEPS = 10
 _LATE_STEPS = 2
-_NUM_WORD_PIECES = 4096
+_RATE, _STEP_S = 4e-3, 0.06
 _TEXT_BYTES = 4_000_000
 _HELD_OUT_TOKENS = 100_000
 
@@ -62,126 +56,93 @@ _HELD_OUT_TOKENS = 100_000
 class Case:
     """Each site has one of the `batch_sizes`, and they take the `corpora` in turn."""
 
-    make_model: Callable[[], nn.Module]
     batch_sizes: Sequence[int]
     corpora: Sequence[np.ndarray]
-
-
-def _hugging_face(architecture: str, **options: int) -> nn.Module:
-    from transformers import AutoConfig, AutoModelForCausalLM
-
-    sizes = {"hidden_size": WIDTH, "intermediate_size": 2 * WIDTH, "num_hidden_layers": 2}
-    heads = {"num_attention_heads": 4, "num_key_value_heads": 4}
-    return AutoModelForCausalLM.from_config(
-        AutoConfig.for_model(architecture, use_cache=False, **sizes, **heads, **options)
-    )
-
-
-def _llama(text: np.ndarray) -> Case:
-    from tokenizers import ByteLevelBPETokenizer
-
-    lines = text.tobytes().decode(errors="ignore").splitlines(keepends=True)
-    tokenizer = ByteLevelBPETokenizer()
-    tokenizer.train_from_iterator(lines[: len(lines) // 2], _NUM_WORD_PIECES, show_progress=False)
-    tokens = np.concatenate([line.ids for line in tokenizer.encode_batch(lines)])
-    return Case(partial(_hugging_face, "llama", vocab_size=_NUM_WORD_PIECES), [4] * 3, [tokens])
-
-
-def _mixtral(text: np.ndarray) -> Case:
-    return Case(partial(_hugging_face, "mixtral", vocab_size=256, num_local_experts=4), [4] * 3, [text])
-
-
-def _unlike(text: np.ndarray) -> Case:
-    code = b"".join(path.read_bytes() for path in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")))
-    return Case(Transformer, [8, 8], [text, np.frombuffer(code, np.uint8)])
-
-
-def _unequal(text: np.ndarray) -> Case:
-    return Case(Transformer, [22, 6, 3, 1], [text])
-
-
-CASES = {"llama": _llama, "mixtral": _mixtral, "unlike": _unlike, "unequal": _unequal}
 
 
 def _loss(model: nn.Module, tokens: np.ndarray, rng: np.random.Generator, batch_size: int) -> torch.Tensor:
     starts = rng.integers(0, len(tokens) - WINDOW_BYTES, (batch_size, 1))
     windows = torch.from_numpy(tokens[starts + np.arange(WINDOW_BYTES + 1)].astype(np.int64))
-    output = model(windows[:, :-1])
-    return functional.cross_entropy(getattr(output, "logits", output).flatten(0, 1), windows[:, 1:].flatten())
+    return functional.cross_entropy(model(windows[:, :-1]).flatten(0, 1), windows[:, 1:].flatten())
 
 
-def run(case: Case, density: float | None, interval_steps: int) -> dict[str, float]:
-    """The held-out loss, the bytes of a site's delta frames, and the intervals that guards have dropped."""
-    names = [str(index) for index in range(len(case.batch_sizes))]
-    models: list[nn.Module] = []
-    events: list[Event] = []
-
-    def launch(name: str, join: Join) -> Site:
-        index = int(name)
-        torch.manual_seed(0)
-        models.append(model := case.make_model())
-        optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.99), weight_decay=0.05, fused=True)
-        corpus = case.corpora[index % len(case.corpora)]
-        tokens = np.array_split(corpus[:-_HELD_OUT_TOKENS], len(names))[index]
-        next_loss = partial(_loss, model, tokens, np.random.default_rng(index), case.batch_sizes[index])
-        step_tokens = case.batch_sizes[index] * WINDOW_BYTES
-        return Site(
-            join,
-            model,
-            optimizer,
-            next_loss,
-            rate=RATE,
-            num_steps=NUM_STEPS,
-            step_tokens=step_tokens,
-            disk={},
+class _Site:
+    def __init__(self, case: Case, index: int, seed: int, join: Join) -> None:
+        torch.manual_seed(seed)
+        self.model = Transformer()
+        self._optimizer = torch.optim.AdamW(
+            self.model.parameters(), betas=(0.9, 0.99), weight_decay=0.05, fused=True
         )
+        corpus = case.corpora[index % len(case.corpora)]
+        self._tokens = np.array_split(corpus[:-_HELD_OUT_TOKENS], len(case.batch_sizes))[index]
+        self._rng, self._batch_size = np.random.default_rng(10 * seed + index), case.batch_sizes[index]
+        self._codistiller = join(self.model, optimizer=self._optimizer, weight=1, num_steps=NUM_STEPS)
 
-    link = LinkShape(latency_ms=1000 * _LATE_STEPS * STEP_S / 3)  # an announcement, a request and the chunks
+    def update(self) -> bool:
+        codistiller = self._codistiller
+        factor = min(1, 20 * (codistiller.num_steps + 1) / NUM_STEPS, 2 * (1 - codistiller.progress))
+        self._optimizer.param_groups[0]["lr"] = factor * _RATE
+        _loss(self.model, self._tokens, self._rng, self._batch_size).backward()
+        nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
+        self._optimizer.step()
+        self._optimizer.zero_grad()
+        codistiller.step(num_tokens=self._batch_size * WINDOW_BYTES)
+        if codistiller.progress < 1:
+            return True
+        codistiller.finish()
+        return False
+
+
+def run(case: Case, seed: int, density: float | None, interval_steps: int) -> dict[str, float]:
+    """The held-out loss, and the bytes of a site's delta frames."""
+    names = [str(index) for index in range(len(case.batch_sizes))]
+    sites: dict[str, _Site] = {}
+    events: list[Event] = []
+    link = LinkShape(latency_ms=1000 * _LATE_STEPS * _STEP_S / 3)  # an announcement, a request and the chunks
     Copies(
         build_topology("full", names),
-        launch,
+        lambda name, join: sites.setdefault(name, _Site(case, int(name), seed, join)),
         codistillation=CodistillationConfig(exchange_interval_steps=interval_steps),
         global_model=GlobalModelConfig(outer_optimizer="orthogonal", density=density),
-        step_time_s=dict.fromkeys(names, STEP_S),
+        step_time_s=_STEP_S,
         shapes=dict.fromkeys(itertools.combinations(names, 2), (link, link)),
         on_event=lambda _time_s, _site, event: events.append(event),
     ).run()
     with torch.no_grad():
         losses = [
-            float(_loss(models[0], corpus[-_HELD_OUT_TOKENS:], np.random.default_rng(seed), 32))
+            float(_loss(sites["0"].model, corpus[-_HELD_OUT_TOKENS:], np.random.default_rng(batch), 32))
             for corpus in case.corpora
-            for seed in range(32)
+            for batch in range(32)
         ]
     deltas = [event for event in events if isinstance(event, FramePublished) and event.kind == "delta"]
     return {
         "loss": round(statistics.fmean(losses), 3),
         "bytes": sum(event.num_bytes for event in deltas) // len(names),
-        "dropped": sum(isinstance(event, ContributionLeftOut) for event in events),
     }
 
 
 def main(arguments: list[str]) -> None:
-    """Measure the named cases, or all. Raises UserError for an unknown case or too little text."""
-    if not arguments:
-        print_figure("sparse_steps", None, "", why="it needs a folder of texts", on="nothing")
-        return
-    names = arguments[1:] or [*CASES]
-    if unknown := [name for name in names if name not in CASES]:
-        raise UserError(f"no case {unknown[0]!r}: choose from {', '.join(CASES)}")
+    """Measure both cases with each seed. Raises UserError for too little text."""
+    if len(arguments) != 1:
+        raise SystemExit(__doc__)
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as temporary:
         digest = write_pieces(Path(arguments[0]), pieces := Path(temporary, "pieces.npy"))
         text = np.load(pieces).ravel()[:_TEXT_BYTES]
-    for name in names:
-        case = CASES[name](text)
-        dense = run(case, None, INTERVAL_STEPS)
-        sparse = run(case, DENSITY, SPARSE_INTERVAL_STEPS)
+    code = b"".join(path.read_bytes() for path in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")))
+    cases = {
+        "unlike": Case([8, 8], [text, np.frombuffer(code, np.uint8)]),
+        "unequal": Case([22, 6, 3, 1], [text]),
+    }
+    for (name, case), seed in itertools.product(cases.items(), SEEDS):
+        dense = run(case, seed, None, INTERVAL_STEPS)
+        sparse = run(case, seed, DENSITY, SPARSE_INTERVAL_STEPS)
         print_figure(
             "sparse_steps",
             round(sparse["loss"] / dense["loss"], 3),
             "held-out loss, sparse / dense",
-            on=f"the text {digest}, one seed, virtual time",
-            case=name,
+            on=f"the text {digest}, virtual time",
+            case=f"{name} seed {seed}",
             bytes_ratio=round(sparse["bytes"] / dense["bytes"], 2),
             dense=dense,
             sparse=sparse,

@@ -1,23 +1,17 @@
-"""Sites that differ in model, subject, data and labels: each alone, with the paper's weight of 1, and with fitted weights.
+"""`unlike_sites`: what codistillation gives sites that differ in their models or in their subjects.
 
-    python -m benchmarks unlike_sites [SEED ... | --only-time]
-
-- `unlike_sites`: each site's test loss on its own kind of text, minus its loss alone. Small networks predict the next byte
-  of Python's sources or of its manual. The sites take turns in one process, and their checkpoints pass through the codec.
-- `resting_step`: the processor time of a small transformer's step while its teacher rests, against that of a lone site.
+Small networks predict the next byte of Python's sources or of its manual. They take turns in one process, and their
+checkpoints pass through the codec. Each site trains alone, codistils with the defaults, and, if the subjects differ,
+with `written_text_weight = 1`. The figure is its test loss on its own kind of text, and `other` that on its neighbour's.
 """
 
 from __future__ import annotations
 
-import argparse
 import functools
 import os
-import time
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from pydoc_data.topics import topics
-from typing import Literal
 
 import torch
 from torch import Tensor, nn
@@ -25,41 +19,30 @@ from torch.nn import functional
 
 from benchmarks.figure import print_figure
 from p2pcodistill.assembly.config import CodistillationConfig
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.training.tasks.language_model.transformer import TransformerModel
 
 NUM_STEPS = 600
 SEEDS = (0, 1, 2)
 _BATCH_SIZE = 8
 _WINDOW_BYTES = 32
 _CONTEXT_BYTES = 4
+_NUM_TRAINING_ROWS = 4000
 _NUM_TEST_ROWS = 1000
 _NUM_VALIDATION_ROWS = 64
 
 
 @dataclass(frozen=True)
 class Site:
-    """What sets a site apart. A `width` of 0 stands for the transformer."""
+    """What sets a site apart."""
 
     text: str = "code"
     width: int = 96
-    num_rows: int = 4000
-    has_shuffled_labels: bool = False
 
 
 CASES = {
-    "scarce": {"first": Site(num_rows=400), "second": Site(num_rows=400)},
     "unequal": {"large": Site(), "small": Site(width=12)},
     "subjects": {"code": Site(), "prose": Site("prose")},
-    "rare": {"first": Site(), "second": Site()},
-    "four": {
-        "first": Site(),
-        "second": Site(),
-        "small": Site(num_rows=400),
-        "shuffled": Site(has_shuffled_labels=True),
-    },
 }
 
 
@@ -75,15 +58,6 @@ class Network(nn.Module):
         """The logits of each next byte."""
         contexts = functional.pad(bytes_BT, (_CONTEXT_BYTES - 1, 0)).unfold(1, _CONTEXT_BYTES, 1)
         return self.layers(self.embedding(contexts).flatten(2)), None
-
-
-def _model_of(site: Site) -> nn.Module:
-    if site.width:
-        return Network(site.width)
-    config = LanguageModelConfig(
-        model="transformer", num_layers=2, hidden_size=64, window_tokens=_WINDOW_BYTES
-    )
-    return TransformerModel(config, 128)
 
 
 @functools.cache
@@ -105,16 +79,16 @@ class Student:
     def __init__(
         self, index: int, sites: dict[int, Site], seed: int, config: CodistillationConfig, board: MemoryBoard
     ) -> None:
-        self._site = site = sites[index]
+        site = sites[index]
         rows = rows_of(site.text)
-        own = rows[_NUM_TEST_ROWS + index * (Site.num_rows + _NUM_VALIDATION_ROWS) :]
+        own = rows[_NUM_TEST_ROWS + index * (_NUM_TRAINING_ROWS + _NUM_VALIDATION_ROWS) :]
         self._validation = own[:_NUM_VALIDATION_ROWS]
-        self._training = own[_NUM_VALIDATION_ROWS:][: site.num_rows]
+        self._training = own[_NUM_VALIDATION_ROWS:][:_NUM_TRAINING_ROWS]
         self._generator = torch.Generator().manual_seed(10 * seed + index)
         torch.manual_seed(10 * seed + index)
-        self._model = _model_of(site)
+        self._model = Network(site.width)
         self._optimizer = torch.optim.AdamW(self._model.parameters(), weight_decay=0.05, fused=True)
-        teachers = {str(other): _model_of(sites[other]) for other in sites if other != index}
+        teachers = {str(other): Network(sites[other].width) for other in sites if other != index}
         self.codistiller = Codistiller(
             self._model,
             config,
@@ -126,8 +100,7 @@ class Student:
         )
 
     def _losses(self, rows: Tensor) -> tuple[Tensor, Tensor]:
-        inputs = rows[:, :-1]
-        targets = rows[:, 1:].roll(int(self._site.has_shuffled_labels), 0)
+        inputs, targets = rows[:, :-1], rows[:, 1:]
         logits, _ = self._model(inputs, None)
         loss = functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
         return loss, self.codistiller.loss(logits, inputs, targets)
@@ -145,88 +118,43 @@ class Student:
                 self.codistiller.log(val_loss=self._losses(self._validation)[0])
 
     @torch.no_grad()
-    def test_loss(self, text: str = "") -> float:
-        """In nats a byte, once training is over. Without a kind of `text`, it is the site's own."""
-        rows = rows_of(text or self._site.text)[:_NUM_TEST_ROWS]
+    def test_loss(self, text: str) -> float:
+        """In nats a byte, once training is over."""
+        rows = rows_of(text)[:_NUM_TEST_ROWS]
         logits, _ = self._model(rows[:, :-1], None)
         return float(functional.cross_entropy(logits.flatten(0, 1), rows[:, 1:].flatten()))
 
 
-@functools.cache
-def _test_losses(
-    sites: Sequence[tuple[int, Site]],
-    seed: int,
-    weight: float | Literal["fitted"] = 0.0,
-    interval_steps: int = 50,
-) -> list[float]:
-    config = CodistillationConfig(
-        burn_in_steps=NUM_STEPS // 10, exchange_interval_steps=interval_steps, weight=weight
-    )
+def train(sites: dict[int, Site], way: str, seed: int) -> list[Student]:
+    """The sites, after training `alone`, `codistilled` or with `written` text."""
+    config = CodistillationConfig(burn_in_steps=NUM_STEPS // 10, written_text_weight=float(way == "written"))
     board = MemoryBoard()
-    students = [Student(index, dict(sites), seed, config, board) for index, _ in sites]
+    students = [
+        Student(index, {index: site} if way == "alone" else sites, seed, config, board)
+        for index, site in sites.items()
+    ]
     for step in range(NUM_STEPS):
         for student in students:
             student.update(step)
-    return [student.test_loss() for student in students]
-
-
-def _resting_step_ratio() -> float:
-    """The teacher is untrained, and has a new version at each exchange. Both sites validate, and their steps take turns.
-    The time includes encoding and loading checkpoints."""
-    config = CodistillationConfig(burn_in_steps=NUM_STEPS // 10)
-    board = MemoryBoard()
-    sites = {0: Site(width=0), 1: Site(width=0)}
-    student, teacher = (Student(index, sites, 0, config, board) for index in sites)
-    lone = Student(0, {0: sites[0]}, 0, config, board)
-    seconds = {student: 0.0, lone: 0.0}
-    for step in range(NUM_STEPS):
-        teacher.codistiller.step()
-        for each in seconds:
-            start_s = time.process_time()
-            each.update(step)
-            seconds[each] += (time.process_time() - start_s) * (step >= NUM_STEPS // 3)
-    fit = student.codistiller.context.fit
-    assert fit is not None and fit.weights == {"1": 0.0}, "the teacher rests"
-    return seconds[student] / seconds[lone]
-
-
-def _compare(case: str, seed: int) -> None:
-    sites = tuple(enumerate(CASES[case].values()))
-    interval_steps = 300 if case == "rare" else 50
-    for (index, site), name in zip(sites, CASES[case], strict=True):
-        if site.has_shuffled_labels:
-            continue
-        losses = {
-            "alone": _test_losses(((index, site),), seed)[0],
-            "paper": _test_losses(sites, seed, 1.0, interval_steps)[index],
-            "fitted": _test_losses(sites, seed, "fitted", interval_steps)[index],
-        }
-        print_figure(
-            "unlike_sites",
-            round(losses["fitted"] - losses["alone"], 4),
-            "nats above the site alone",
-            on=f"{NUM_STEPS} steps, an exchange every {interval_steps}",
-            case=f"{case}-{name} seed {seed}",
-            losses={rule: round(loss, 4) for rule, loss in losses.items()},
-        )
+    return students
 
 
 def main() -> None:
     """Print the figures."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument(
-        "seeds", type=int, nargs="*", default=SEEDS, help="the time of a step is measured with seed 0"
-    )
-    parser.add_argument("--only-time", action="store_true", help="measure no losses")
-    options = parser.parse_args()
     torch.set_num_threads(1)
-    if not options.only_time:
-        for seed in options.seeds:
-            for case in CASES:
-                _compare(case, seed)
-    if options.only_time or 0 in options.seeds:
-        on = "the built-in transformer, 2 x 64 units, 8 x 32 bytes a step"
-        print_figure("resting_step", round(_resting_step_ratio(), 3), "of a lone site's step", on=on)
+    for seed in SEEDS:
+        for case, named in CASES.items():
+            sites = dict(enumerate(named.values()))
+            for way in ("alone", "codistilled", *["written"] * (case == "subjects")):
+                for index, (name, student) in enumerate(zip(named, train(sites, way, seed), strict=True)):
+                    print_figure(
+                        "unlike_sites",
+                        round(student.test_loss(sites[index].text), 4),
+                        "nats a byte",
+                        on=f"{NUM_STEPS} steps",
+                        case=f"{name}-{way} seed {seed}",
+                        other=round(student.test_loss(sites[1 - index].text), 4),
+                    )
 
 
 if __name__ == "__main__":

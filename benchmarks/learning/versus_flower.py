@@ -7,9 +7,9 @@ Four sites with label skew fine-tune MiniLM on banking77. They have the task of
     python -m benchmarks versus_flower FOLDER [RUN ...] [SEED ...]
 
 The runs are those in `SETTINGS`; without a name, all are made. The seed chooses the rows, deals them, and seeds training.
-Flower trains the usual classifier of transformers from a random head, and the nodes' model from the head that they get from
-sums. That head is computed beforehand, and neither its bytes nor its time count. The nodes make no own models, which Flower
-does not make either. The baseline is scikit-learn on the embeddings of the frozen encoder.
+Flower trains the nodes' model from the head that they get from sums. That head is computed beforehand, and neither its
+bytes nor its time count. The nodes make no own models, which Flower does not make either.
+The baseline is scikit-learn on the embeddings of the frozen encoder.
 Processor time is that of all processes from their start. Flower's bytes are those of its weights alone, without headers.
 A run with steps takes about a quarter of an hour of one core.
 With `--store`, runs that are made one by one add up in the summary.
@@ -34,6 +34,7 @@ from sklearn.base import clone
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import log_loss
 from sklearn.preprocessing import normalize
+from transformers import AutoModel, AutoTokenizer
 
 from benchmarks.figure import print_figure
 from benchmarks.sites.processes import FLOWER, ROOT, flower_surroundings, run_modules
@@ -51,23 +52,14 @@ from p2pcodistill.training.tasks.model_folder import find_model
 from p2pcodistill.training.tasks.text_classification.saved import load
 from p2pcodistill.training.trainer.from_sums.head import HeadStart
 from p2pcodistill.training.trainer.learner import Learner
-from simulations.baselines import embeddings
 
 SITES = tuple(f"site{index}" for index in range(4))
 _OURS: dict[str, Any] = {"sums": {}, "global_model": {"own_model_share": 0}}
 SETTINGS: dict[str, dict[str, Any]] = {
-    # As many steps as the defaults make here. A random head needs a higher rate than one from sums.
-    "flower": {
-        "global_model": {},
-        "task": {"pooling": "model", "max_tokens": 24},
-        "training": {"num_steps": 300, "learning_rate": 5e-3},
-    },
     "flower_head": {"global_model": {}, "training": {"num_steps": 300}},
     "no_step": _OURS | {"training": {"num_steps": 0}},
-    "defaults": _OURS,
     # A frame then takes over ten seconds to reach all members, so it comes some steps late.
     "slow_links": _OURS | {"max_upload_mbit": 0.3},
-    "corrected": _OURS | {"global_model": _OURS["global_model"] | {"corrects_label_shift": True}},
     "scikit_learn": {},
 }
 _ON = "banking77 at four sites, Dirichlet 0.1; Flower 1.42 with long-lived clients"
@@ -76,7 +68,7 @@ _EMBEDDINGS: dict[str, Any] = {}
 
 
 def main(arguments: list[str]) -> None:
-    """Make the named runs with each seed. For the ratios, the summary stands in for a run that is not made."""
+    """Make the named runs with each seed."""
     if not arguments or not FLOWER.exists():
         why = "it needs Flower and banking77: run make bench-peers BANKING77=FOLDER"
         print_figure("versus_flower", None, "", why=why, on="nothing")
@@ -101,7 +93,8 @@ def measure(name: str, seed: int, data: Path) -> dict[str, Any]:
             return run_scikit_learn(Path(temporary), data)
         if name == "flower_head":
             write_head(Path(temporary))
-        return (run_flower if name.startswith("flower") else run_ours)(Path(temporary), data)
+            return run_flower(Path(temporary), data)
+        return run_ours(Path(temporary), data)
 
 
 def write_head(folder: Path) -> None:
@@ -121,7 +114,6 @@ def _prepare(folder: Path, data: Path, settings: Mapping[str, Any], seed: int) -
     sites = deal(units, Dealing(len(SITES), alpha=0.1, seed=seed, max_units=4000), keeps_test=False)
     shared = {**settings, "group": {}, "topology": "full"}
     shared["training"] = settings.get("training", {}) | {"seed": seed}
-    task = _task() | shared.pop("task", {})
     write_node_files(folder, "", shared, sites=SITES)
     for site, rows in sites.items():
         tables = {
@@ -129,7 +121,7 @@ def _prepare(folder: Path, data: Path, settings: Mapping[str, Any], seed: int) -
             "held_out": [str(write_rows(folder / f"{site}-held-out.jsonl", rows.validation))],
         }
         file = folder / f"{site}.toml"
-        file.write_text(file.read_text() + tomli_w.dumps({"task": task | tables}))
+        file.write_text(file.read_text() + tomli_w.dumps({"task": _task() | tables}))
 
 
 def run_ours(folder: Path, data: Path) -> dict[str, float]:
@@ -187,8 +179,23 @@ def run_scikit_learn(folder: Path, data: Path) -> dict[str, float]:
 def _embedded(rows: Sequence[Mapping[str, str]]) -> tuple[Any, list[str]]:
     """The embeddings of these rows at the length 1, and their labels."""
     if new := sorted({row["text"] for row in rows} - _EMBEDDINGS.keys()):
-        _EMBEDDINGS.update(zip(new, normalize(embeddings(_task()["pretrained"], new)), strict=True))
+        _EMBEDDINGS.update(zip(new, normalize(_embeddings(new)), strict=True))
     return np.stack([_EMBEDDINGS[row["text"]] for row in rows]), [row["category"] for row in rows]
+
+
+@torch.no_grad()
+def _embeddings(texts: Sequence[str]) -> Any:
+    """For each text, the mean over its tokens of the frozen model's last layer."""
+    name = _task()["pretrained"]
+    network, tokenizer = AutoModel.from_pretrained(name), AutoTokenizer.from_pretrained(name)
+    means = np.empty((len(texts), network.config.hidden_size), np.float32)
+    by_length = np.argsort([*map(len, texts)])  # so that batches need little padding
+    for places in np.array_split(by_length, len(texts) // 64 + 1):
+        batch = [texts[place] for place in places]
+        inputs = tokenizer(batch, padding=True, truncation=True, max_length=128, return_tensors="pt")
+        mask = inputs["attention_mask"].unsqueeze(-1)
+        means[places] = ((network(**inputs).last_hidden_state * mask).sum(1) / mask.sum(1)).numpy()
+    return means
 
 
 def _task() -> dict[str, Any]:

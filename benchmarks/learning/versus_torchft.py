@@ -2,17 +2,16 @@
 
 `make bench-peers TEXTS=FOLDER` installs torchft, and runs this on the `.txt` and `.txt.xz` files in the folder:
 
-    python -m benchmarks versus_torchft FOLDER [ARM ...] [--seeds N ...]
+    python -m benchmarks versus_torchft FOLDER [ARM ...] [--seeds N ...] [--without-search]
 
 The arms are `alone`, `adamw` and `muon` (both data-parallel), `torchft`, `nesterov` (nodes with torchft's outer optimizer),
-`nodes` (with `orthogonal`) and `sparseloco`; `pretraining_job.py` has what they train. Each of these
-searches its learning rate on validation text with the first of three seeds. The loss on test text
-counts. `torchft`, `nesterov` and `sparseloco` also search their outer settings. `nodes` keeps its defaults, and runs once
-more with 2 Mbit/s at the rate that was best on loopback. Run them on an idle machine: the slower a step is, the fewer
-steps late a frame comes.
+`orthogonal` (nodes with ours, at 2 Mbit/s) and `sparseloco`; `pretraining_job.py` has what they train. Each of these
+searches its learning rate on validation text with the first of three seeds. The loss on test text counts.
+`torchft`, `nesterov` and `sparseloco` also search their outer settings. With `--without-search`, an arm takes what its
+stored search has chosen. Run the nodes on an idle machine: the slower a step is, the fewer steps late a frame comes.
 
-The arms with sparse steps search nothing. `sparse` and `sparse-often` take the rate that was best for `nodes`. So do
-`sixteen` and `sixteen-often`, whose sixteen sites have a quarter of the batch. `sparse-muon` takes that of `muon`.
+The arms with sparse steps search nothing. `sparse` and `sparse-often` take the rate that was best for `orthogonal`. So does
+`sixteen`, whose sixteen sites have a quarter of the batch.
 
 Bytes are TCP payload. For the nodes, relays between them count all of it, with encryption and control messages. For torchft,
 the kernel counts what the sites receive from other processes, which leaves out what they send to the lighthouse.
@@ -53,7 +52,7 @@ from benchmarks.learning.pretraining_job import (
     SPARSE_INTERVAL_STEPS,
     Job,
     Trainee,
-    num_weights_of,
+    num_weights,
     write_pieces,
 )
 from benchmarks.learning.sparseloco import run_sparseloco
@@ -74,16 +73,8 @@ _SEARCHED = {
     "nesterov": OUTER_SETTINGS,
     "sparseloco": ((1.0, 0.95), (2.0, 0.95), (0.5, 0.95)),
 }
-MUON_RATE = 8e-3
 _SPARSE = {"learning_rate": 4e-3}
-_SIXTEEN = _SPARSE | {"num_sites": 16, "batch_size": 2}
-_FIXED = {
-    "sparse": _SPARSE,
-    "sparse-often": _SPARSE,
-    "sparse-muon": {"learning_rate": MUON_RATE},
-    "sixteen": _SIXTEEN,
-    "sixteen-often": _SIXTEEN,
-}
+_FIXED = {"sparse": _SPARSE, "sparse-often": _SPARSE, "sixteen": _SPARSE | {"num_sites": 16, "batch_size": 2}}
 """The jobs of the arms that search nothing."""
 WEAK_LINK_MBIT = 2
 _MAX_RATES = 6
@@ -100,6 +91,7 @@ def main(arguments: list[str]) -> None:
     parser.add_argument("texts", nargs="?", type=Path)
     parser.add_argument("arms", nargs="*")
     parser.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, default=SEEDS)
+    parser.add_argument("--without-search", action="store_true")
     options = parser.parse_args(arguments)
     names = options.arms or [*ARMS]
     if unknown := [name for name in names if name not in ARMS]:
@@ -108,40 +100,31 @@ def main(arguments: list[str]) -> None:
         why = "it needs torchft and a folder of texts: run make bench-peers TEXTS=FOLDER"
         print_figure("versus_torchft", None, "", why=why, on="nothing")
         return
-    measured = {}
     with tempfile.TemporaryDirectory() as temporary:
         pieces = Path(temporary, "pieces.npy")
         text = write_pieces(options.texts, pieces)
         measure = partial(measure_seeds, seeds=options.seeds, text=text)
         for name in names:
-            first = Job(str(pieces), FIRST_RATE, SEEDS[0], uses_muon=name in ("muon", "sparse-muon"))
+            first = Job(str(pieces), FIRST_RATE, SEEDS[0], uses_muon=name == "muon")
             arm = cache(ARMS[name])  # the search's best run is also that of the first seed
             if name in _FIXED:
                 measure(name, arm, replace(first, **_FIXED[name]))
                 continue
-            job, trials = search(arm, first, _SEARCHED.get(name, [()]))
-            measured[name] = measure(name, arm, job, trials=trials)
-            if name == "nodes":
-                weak = partial(run_nodes, settings={"max_upload_mbit": WEAK_LINK_MBIT})
-                measured["weak-link"] = measure("weak-link", weak, job)
-    if {"nodes", "torchft"} & measured.keys():
-        _compare(measured, text)
+            if options.without_search:
+                job, trials = _as_searched(name, first, text)
+            else:
+                job, trials = search(arm, first, _SEARCHED.get(name, [()]))
+            measure(name, arm, job, trials=trials)
 
 
-def _compare(measured: Mapping[str, Outcome], text: str) -> None:
-    """Print the nodes' figures against torchft's. Arms that have not just run come from the summary of the same text."""
-    stored = {name: line for run in summary.stored("versus_torchft") for name, line in run.figures.items()}
-    arms = {name.split()[-1]: line for name, line in stored.items() if line.get("text") == text} | {
-        **measured
-    }
-    if not {"nodes", "weak-link", "torchft"} <= arms.keys():
-        return
-    theirs, on = arms["torchft"], f"the text {text}; torchft 0.2.0 on loopback"
-    for name in ("nodes", "weak-link"):
-        difference = round(arms[name]["value"] - theirs["value"], 3)
-        ratio = round(arms[name]["bytes"] / theirs["bytes"], 3)
-        print_figure("loss_versus_torchft", difference, "nats a byte, ours - theirs", on=on, case=name)
-        print_figure("bytes_versus_torchft", ratio, "bytes, ours / theirs", on=on, case=name)
+def _as_searched(name: str, first: Job, text: str) -> tuple[Job, list[Outcome]]:
+    """What `search` has returned for the stored figure of this arm. Raises UserError if that is of another text."""
+    for run in summary.stored("versus_torchft"):
+        if (line := run.figures.get(f"pretraining {name}")) and line["text"] == text:
+            return replace(first, learning_rate=line["learning_rate"], outer=(*line["outer"],)), line[
+                "trials"
+            ]
+    raise UserError(f"no search of {name} on this text is stored: leave out --without-search")
 
 
 def search(arm: Arm, first: Job, outer_settings: Sequence[Sequence[float]]) -> tuple[Job, list[Outcome]]:
@@ -250,7 +233,7 @@ def run_torchft(job: Job) -> Outcome:
     return outcomes[0] | {"bytes": sum(outcome["bytes"] for outcome in outcomes)}
 
 
-def run_nodes(job: Job, *, settings: Mapping[str, Any] | None = None) -> Outcome:
+def run_nodes(job: Job, *, settings: Mapping[str, Any]) -> Outcome:
     """Nodes with the outer optimizer `orthogonal`, and with these further keys in their files."""
     tables = {
         "topology": "full",
@@ -261,7 +244,7 @@ def run_nodes(job: Job, *, settings: Mapping[str, Any] | None = None) -> Outcome
         folder = Path(temporary)
         job.write(folder)
         write_node_files(
-            folder, "benchmarks.learning.pretraining_job", {**tables, **(settings or {})}, sites=job.sites
+            folder, "benchmarks.learning.pretraining_job", {**tables, **settings}, sites=job.sites
         )
         if job.num_sites > len(SITES):  # a relay for each pair would take much of the machine
             return _run_directly(folder)
@@ -276,10 +259,9 @@ def run_nesterov(job: Job) -> Outcome:
 
 
 def run_sparse(job: Job, *, interval_steps: int, upload_mbit: float) -> Outcome:
-    """Nodes with sparse steps, and the outer optimizer that the manual advises for their inner one."""
-    outer_optimizer = "nesterov" if job.uses_muon else "orthogonal"
+    """Nodes with sparse steps."""
     settings = {
-        "global_model": {"outer_optimizer": outer_optimizer, "density": DENSITY},
+        "global_model": {"outer_optimizer": "orthogonal", "density": DENSITY},
         "codistillation": {"exchange_interval_steps": interval_steps},
         "max_upload_mbit": upload_mbit,
     }
@@ -319,8 +301,7 @@ def _frame_sizes(folder: Path) -> Outcome:
     num_bytes = sum(frame["num_bytes"] for frame in frames) // job.num_sites
     table = tomllib.loads((folder / f"{SITES[0]}.toml").read_text())
     num_exchanges = job.num_steps / table["codistillation"]["exchange_interval_steps"]
-    num_weights = num_weights_of(job.width)
-    return {"published_bytes": num_bytes, "bits": round(8 * num_bytes / num_weights / num_exchanges, 2)}
+    return {"published_bytes": num_bytes, "bits": round(8 * num_bytes / num_weights() / num_exchanges, 2)}
 
 
 def _outcomes(processes: Mapping[str, subprocess.Popen[bytes]], folder: Path) -> list[Outcome]:
@@ -344,12 +325,10 @@ ARMS: dict[str, Arm] = {
     "muon": partial(run_in_one_place, sites=SITES),
     "torchft": run_torchft,
     "nesterov": run_nesterov,
-    "nodes": run_nodes,
+    "orthogonal": partial(run_nodes, settings={"max_upload_mbit": WEAK_LINK_MBIT}),
     "sparse": partial(run_sparse, interval_steps=SPARSE_INTERVAL_STEPS, upload_mbit=0.5),
     "sparse-often": partial(run_sparse, interval_steps=6, upload_mbit=WEAK_LINK_MBIT),
-    "sparse-muon": partial(run_sparse, interval_steps=6, upload_mbit=WEAK_LINK_MBIT),
     "sixteen": partial(run_sparse, interval_steps=10, upload_mbit=WEAK_LINK_MBIT),
-    "sixteen-often": partial(run_sparse, interval_steps=5, upload_mbit=WEAK_LINK_MBIT),
     "sparseloco": run_sparseloco,
 }
 

@@ -8,19 +8,16 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import subprocess
 import sys
 import time
 import tomllib
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import tomli_w
 
-from benchmarks.sites.site_pair import SITES, running_nodes, write_node_files
-from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
+from benchmarks.sites.site_pair import SITES, write_node_files
 
 TIMEOUT_S = 300.0
 _POLL_S = 0.005
@@ -31,23 +28,6 @@ def prepare_nodes(folder: Path, num_bytes: int, settings: Mapping[str, Any] | No
     """Write the files of two nodes, and a payload of `num_bytes` for the first one to publish."""
     write_random_bytes(folder / "payload", num_bytes)
     write_node_files(folder, "benchmarks.sites.bulk", _SETTINGS | dict(settings or {}))
-
-
-@asynccontextmanager
-async def linked_nodes(
-    folder: Path, num_bytes: int, shape: LinkShape, settings: Mapping[str, Any] | None = None
-) -> AsyncIterator[tuple[ShapedLink, dict[str, subprocess.Popen[bytes]]]]:
-    """Two running nodes, by name. The second one, a student, dials the first through a link of this shape."""
-    teacher, student = SITES
-    prepare_nodes(folder, num_bytes, settings)
-    link = ShapedLink(listen_address(folder / f"{teacher}.toml"), shape)
-    set_peer_address(folder / f"{student}.toml", teacher, await link.open())
-    set_peer_address(folder / f"{teacher}.toml", student, None)
-    try:
-        with running_nodes(folder) as nodes:
-            yield link, nodes
-    finally:
-        await link.close()
 
 
 def write_random_bytes(path: Path, num_bytes: int) -> None:

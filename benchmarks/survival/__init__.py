@@ -1,1 +1,1 @@
-"""What does it survive? Faults, slow links, and members that leave or lie."""
+"""What does it survive?"""

@@ -20,8 +20,8 @@ from typing import Any
 import torch
 
 from benchmarks.figure import print_figure
+from benchmarks.kept_runs import KeptRuns
 from benchmarks.learning import natural_arms, natural_jobs
-from benchmarks.learning.kept_runs import KeptRuns
 from benchmarks.learning.late_links import TABLES
 from benchmarks.sites.scenarios import simulate
 

@@ -20,7 +20,7 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.figure import print_figure
-from benchmarks.learning.kept_runs import KeptRuns
+from benchmarks.kept_runs import KeptRuns
 from benchmarks.learning.late_links import TABLES, train_together
 from benchmarks.learning.photo_site import PhotoSite
 from benchmarks.learning.photos import Job, deal, read_photos

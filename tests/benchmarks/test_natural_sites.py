@@ -18,7 +18,8 @@ import torch
 from helpers import tiny_models
 from PIL import Image
 
-from benchmarks.learning import kept_runs, natural_arms, natural_jobs, natural_sites
+from benchmarks import kept_runs
+from benchmarks.learning import natural_arms, natural_jobs, natural_sites
 from benchmarks.learning.natural_jobs import JOBS, Hand, deal, read
 from benchmarks.summary import Run
 from examples import speakers

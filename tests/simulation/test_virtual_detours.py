@@ -3,8 +3,8 @@
 import math
 
 import pytest
+from detour_networks import make_network, send
 
-from benchmarks.survival.slow_links import make_network, send
 from p2pcodistill.simulation.virtual.wires import Wire
 
 

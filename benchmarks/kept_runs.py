@@ -19,13 +19,17 @@ class KeptRuns:
 
     def __init__(self, benchmark: str, settings: str) -> None:
         commit = current_commit("benchmarks/*.py", "examples/*.py")
-        self._is_committed = commit.isalnum()  # a remark says that the code is not that of a commit
+        self.is_committed = commit.isalnum()  # a remark says that the code is not that of a commit
         self._folder = FOLDER / benchmark / f"{commit}-{hashlib.sha256(settings.encode()).hexdigest()[:8]}"
+
+    def has(self, case: str) -> bool:
+        """Whether this code has measured the `case`."""
+        return self.is_committed and (self._folder / f"{case}.json").exists()
 
     def result(self, case: str, measure: Callable[..., dict[str, Any]], *arguments: Any) -> dict[str, Any]:
         """What `measure(*arguments)` returns, or has returned for this `case` before."""
         file = self._folder / f"{case}.json"
-        if not (file.exists() and self._is_committed):
+        if not self.has(case):
             found = measure(*arguments)
             self._folder.mkdir(parents=True, exist_ok=True)
             write_whole(file, json.dumps(found).encode())
