@@ -27,7 +27,10 @@ from benchmarks.learning.photos import Job, deal, read_photos
 from benchmarks.sites.scenarios import simulate
 
 SEEDS = (0, 1, 2)
-GRAPHS = ("alone", "pair", "ring", "full")
+GRAPHS = {
+    "text": ("alone", "pair", "ring", "full"),
+    "photos": ("alone", "pair", "ring", "exponential", "full"),
+}
 JOB = Job(500, num_pixels=32, num_sites=8, num_steps=500, alpha=0.5)
 
 
@@ -83,7 +86,7 @@ def main(arguments: list[str]) -> None:
     measure = functools.partial(on_photos, read_photos(*data)) if data else on_text
     unit = "test accuracy on all classes" if data else "final loss"
     kept = KeptRuns("graphs", str([job, *(Path(each).resolve() for each in data)]))
-    for seed, graph in itertools.product(SEEDS, GRAPHS):
+    for seed, graph in itertools.product(SEEDS, GRAPHS[job]):
         case = f"{job}-{graph} seed {seed}"
         print_figure(
             "graphs", unit=unit, on="virtual time", case=case, **kept.result(case, measure, graph, seed)
