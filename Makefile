@@ -33,12 +33,12 @@ GPU_PACKAGES = $(if $(filter 3.11% 3.12% 3.13%,$(GPU_PYTHON)),backports.zstd) \
 GPU_BUNDLE := build/gpu-check
 GPU_PYTHON ?= 3.12
 
-.PHONY: demo reproduce test test-all test-newest quick fuzz soak check docs site bench bench-peers gpu-check gpu-bundle test-gpu-bundle clean help
+.PHONY: demo reproduce test test-all test-newest quick fuzz soak check docs site results bench bench-peers gpu-check gpu-bundle test-gpu-bundle clean help
 
 demo: $(DEMO_READY) ## two sites codistil on real text, with a live view; ends with a table and a report
 	$(BIN)/p2pcodistill simulate simulations/pair.toml $(ARGS)
 
-reproduce: $(READY) ## run the scenarios of all claims; takes five hours, resumes where it was stopped (ARGS="two_phase" for one)
+reproduce: $(READY) ## run the scenarios of simulations/RESULTS.md; takes hours, resumes where it was stopped (ARGS="two_phase" for one)
 	$(BIN)/python -m simulations.reproduce $(ARGS)
 	$(BIN)/python -m tools.claims
 
@@ -75,15 +75,17 @@ check: $(READY) site ## format, lint, types, layers, and the manual's site
 
 docs: $(READY) ## write the tables of keys in docs/ from the docstrings, and the results from what simulations/ and benchmarks/ have stored
 	$(BIN)/python tools/tables.py
-	$(BIN)/python -m tools.results
-	$(BIN)/python -m tools.own_models
 	$(BIN)/python -m tools.claims
 	$(BIN)/python -m tools.benchmark_tables
 
 site: $(READY) ## the manual as a web site with search, in build/site; a broken link fails it
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
-bench: $(READY) ## the benchmarks; prints one JSON object per line (ARGS="--store idle" runs one, and records it for make docs)
+results: $(READY) $(PEERS_READY) ## measure all of benchmarks/RESULTS.md on DATA=FOLDER (see benchmarks/plan.toml); says how long that takes, and resumes
+	$(BIN)/python -m benchmarks --store $(if $(DATA),--data "$(DATA)")
+	$(BIN)/python -m tools.benchmark_tables
+
+bench: $(READY) ## the benchmarks that need no data; prints one JSON object per line (ARGS="--store teachers" runs one, and records it for make docs)
 	$(BIN)/python -m benchmarks $(ARGS)
 
 bench-peers: $(READY) $(PEERS_READY) ## against Flower (with BANKING77=FOLDER, which has train.csv and test.csv, and CIFAR10=download), torchft (with TEXTS=FOLDER of .txt files) and hivemind

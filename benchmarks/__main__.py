@@ -48,7 +48,7 @@ BENCHMARKS = {module.rpartition(".")[2]: f"benchmarks.{module}" for module in _M
 
 
 def main(words: list[str]) -> int:
-    """Run the named benchmarks, or all. Returns 2 for words that cannot be used, 1 if a benchmark failed to run."""
+    """Run the named benchmarks, or all. Returns 2 for words that cannot be used, 1 if a benchmark has failed."""
     if words in (["-h"], ["--help"]):
         print(f"{__doc__}\nThe benchmarks: {', '.join(BENCHMARKS)}")
         return 0
@@ -120,7 +120,7 @@ def _run_and_store(name: str, arguments: Sequence[str]) -> int:
         print(f"{name} {why}, so its summary stays as it was", file=sys.stderr)
     else:
         print(f"wrote {summary.store(name, run)}", file=sys.stderr)
-    return process.returncode
+    return process.returncode or int(not run.figures)
 
 
 if __name__ == "__main__":

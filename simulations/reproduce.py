@@ -1,4 +1,4 @@
-"""Run every claim's scenario, one after the other: `make reproduce`, or `make reproduce ARGS="two_phase topologies"`.
+"""Run the scenarios of RESULTS.md, one after the other: `make reproduce`, or `make reproduce ARGS="two_phase topologies"`.
 
 Each scenario has a run folder in runs/reproduced. Complete runs are not repeated, and interrupted ones resume, unless the
 scenario file has changed since. To repeat a run, delete its folder. At the end, runs/reproduced/RESULTS.md has all tables.
@@ -60,13 +60,14 @@ def main(arguments: Sequence[str]) -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     known = dict.fromkeys((*CLAIMS, *WITH_OWN_DATA))
-    about = f"of {', '.join(known)}; default: all that need no data of yours"
+    about = f"of {', '.join(known)}; default: those with a summary that need no data of yours"
     parser.add_argument("names", nargs="*", metavar="NAME", help=about)
     parser.add_argument(
         "--arms", nargs="+", default=(), metavar="ARM", help="only these; name their baselines, too"
     )
     options = parser.parse_args(arguments)
-    names, arms = [MERGED_INTO.get(name, name) for name in options.names or CLAIMS], options.arms
+    on_the_page = [name for name in CLAIMS if (SUMMARIES / f"{name}.json").exists()]
+    names, arms = [MERGED_INTO.get(name, name) for name in options.names or on_the_page], options.arms
     for name in names:
         if name not in known:
             parser.error(f"no such scenario: {name}")
@@ -168,7 +169,6 @@ def store_summary(name: str, folder: Path, arms: Sequence[str] = ()) -> None:
         "version": versions["p2pcodistill"],
         "commit": ", then ".join(dict.fromkeys(origin["commit"] for origin in origins)),
         "hardware": f"{cores} of {processors}, torch {versions['torch']}",
-        "is_carried_over": False,
         "settings": settings_digest(load_scenario_table(FILES[name])),
         "claims": {
             claim_key(claim): _outcome(settled)
@@ -184,7 +184,7 @@ def store_summary(name: str, folder: Path, arms: Sequence[str] = ()) -> None:
     earlier = json.loads(file.read_text(encoding="utf-8")) if file.exists() else []
     if summary in earlier:  # an old run folder must not displace arms that were repeated since
         return
-    kept = [each for each in earlier if left_out & _arms_in(each)]
+    kept = [each for each in earlier if left_out & each["arms"].keys()]
     file.write_text(json.dumps([summary, *kept], indent=2) + "\n", encoding="utf-8")
     print(f"wrote {file}")
 
@@ -204,11 +204,6 @@ def claim_key(claim: dict[str, Any]) -> str:
     """The name of a claim in summaries: its arm, what is measured, and the first arm that it is compared with."""
     others = [claim["towards"]] if "towards" in claim else claim.get("against", [])
     return " ".join([claim["arm"], claim.get("metric", claim["measure"]), *others[:1]])
-
-
-def _arms_in(summary: dict[str, Any]) -> set[str]:
-    """Summaries that were carried over may have an arm's claims without its loss."""
-    return {*summary["arms"], *(key.split()[0] for key in summary["claims"])}
 
 
 def _outcome(settled: dict[str, Any]) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from p2pcodistill.assembly import config
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.simulation.scenario.loading import load_scenario
-from tools import own_models, results, tables
+from tools import tables
 
 ROOT = Path(__file__).parent.parent
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
@@ -52,25 +52,6 @@ def test_an_included_function_keeps_the_comment_on_its_last_line(
     (tmp_path / "page.md").write_text("<!-- examples/loop.py train -->\n```python\n```\n")
     monkeypatch.setattr(tables, "ROOT", tmp_path)
     assert f"```python\n{function}```" in tables.with_tables("page.md")
-
-
-def test_the_comparisons_show_the_stored_results() -> None:
-    text = results.PAGE.read_text()
-    assert text == results.with_results(text, results.stored()), "run `make docs`"
-
-
-def test_the_study_of_own_models_shows_the_stored_figures() -> None:
-    text = own_models.PAGE.read_text()
-    assert "<!-- own-models:" in text and text == own_models.with_tables(text), "run `make docs`"
-
-
-def test_another_figure_makes_the_comparisons_stale() -> None:
-    text = results.PAGE.read_text()
-    for name in results.stored():
-        changed = results.stored()
-        for values in changed[name].values[results.ALL_SITES].values():
-            values[0] += 0.03
-        assert text != results.with_results(text, changed), f"the page does not show {name}"
 
 
 def blocks(page: Path, language: str) -> list[str]:

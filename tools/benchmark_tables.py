@@ -3,7 +3,7 @@
 `python -m benchmarks --store NAME` stores a summary in `benchmarks/summaries/`. `benchmarks/rows.toml` has the words of
 each row, and no result. The page asks for what stands between two comments:
 
-    <!-- benchmarks: frames -->    a table of rows.toml, `natural-sites`, `random-jobs`, `pretraining-runs` or `model-sizes`
+    <!-- benchmarks: graphs -->    a table of rows.toml, `natural-sites` or `random-jobs`
     <!-- end of benchmarks -->
 """
 
@@ -14,41 +14,30 @@ import sys
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
-from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any, TypeAlias
 
 from benchmarks import summary
 from benchmarks.__main__ import BENCHMARKS
-from tools import blocks, model_sizes, natural_sites, photos, pretraining, random_jobs, unlike_sites
+from tools import blocks, natural_sites, random_jobs
 from tools.blocks import digest_in
 
 PAGE = Path(__file__).parent.parent / "benchmarks/RESULTS.md"
 TABLES = tomllib.loads(PAGE.with_name("rows.toml").read_text(encoding="utf-8"))
 NOT_MEASURED = "not measured yet"
-_PLACEHOLDER = re.compile(r"\{(?P<figure>[^.:}]+)(?:\.(?P<field>[\w.]+))?:(?P<format>[^}]+)\}")
-_UNTIMED = {
-    "architectures",
-    "codec_quality",
-    "departures",
-    "disjoint_labels",
-    "faults",
-    "fragment_turns",
-    "fused_loss",
-    "photo_graphs",
-    "global_model_delay",
-    "head_membership",
-    "model_sizes",
-    "newcomer",
-    "outer_optimizer",
-    "random_jobs",
-    "skewed_labels",
-    "slow_links",
-    "sparse_steps",
-    "written_text",
+_PLACEHOLDER = re.compile(r"\{(?P<figure>[^.:}]+)(?:\.(?P<field>[\w.]+))?:(?P<format>[^}±]+)(?P<range>±)?\}")
+_TIMED = {
+    "exchange_vs_hivemind",
+    "large_exchange",
+    "photos",
+    "rehearsal",
+    "teachers",
+    "versus_torchft",
+    "wan_goodput",
+    "weak_links",
 }
-"""Benchmarks in virtual time or without a clock, whose rows a busy machine does not change."""
+"""Benchmarks whose rows a busy machine can change, since they show times, or their frames are as late as real nodes make them."""
 
 Summaries: TypeAlias = Mapping[str, Sequence[summary.Run]]
 
@@ -62,8 +51,6 @@ def with_benchmarks(text: str, summaries: Summaries) -> str:
     """The text of the page, with the figures of these summaries."""
 
     def block(name: str) -> list[str]:
-        if name == "pretraining-runs":
-            return blocks.table(*pretraining.table(pretraining.arms_of(summaries["versus_torchft"])))
         if name == "natural-sites":
             runs = summaries["natural_sites"]
             return _with_origin(
@@ -72,19 +59,21 @@ def with_benchmarks(text: str, summaries: Summaries) -> str:
         if name == "random-jobs":
             runs = summaries["random_jobs"]
             return _with_origin(random_jobs.table(runs), _origin("random_jobs", runs))
-        if name == "model-sizes":
-            return _table(*model_sizes.table(summaries["model_sizes"], partial(_origin, "model_sizes")))
         rows = [row(cells, summaries) for cells in TABLES[name]["rows"]]
-        return _table([*TABLES[name]["columns"], "benchmark, version"], *rows)
+        return _table(TABLES[name]["columns"], *rows)
 
     return blocks.with_blocks(text, "benchmarks", block)
 
 
 def _table(heading: Sequence[str], *rows: Sequence[str]) -> list[str]:
-    """The last cells say where the rows come from. If they are all the same, a line below says it once."""
-    if len(rows) > 1 and len({cells[-1] for cells in rows}) == 1:
-        return _with_origin([cells[:-1] for cells in (heading, *rows)], rows[0][-1])
-    return blocks.table(heading, *rows)
+    """The last cells say where the rows come from. If they all name one benchmark, a line below names it once."""
+    names = {cells[-1].partition(", ")[0] for cells in rows}
+    if len(names) > 1 or any(";" in cells[-1] for cells in rows):
+        return blocks.table([*heading, "benchmark, version"], *rows)
+    if len({cells[-1] for cells in rows}) == 1:
+        return _with_origin([heading, *(cells[:-1] for cells in rows)], rows[0][-1])
+    with_versions = ([*cells[:-1], cells[-1].partition(", ")[2]] for cells in rows)
+    return _with_origin([[*heading, "version"], *with_versions], *names)
 
 
 def _with_origin(rows: Sequence[Sequence[str]], origin: str) -> list[str]:
@@ -104,7 +93,10 @@ def row(cells: Sequence[str], summaries: Summaries) -> list[str]:
             return NOT_MEASURED
         if placeholder["format"] == "MB":
             return f"{fmean(values) / 1e6:.1f} MB"
-        return format(fmean(values), placeholder["format"])
+        mean, spread = format(fmean(values), placeholder["format"]), (max(values) - min(values)) / 2
+        if not placeholder["range"] or len(values) == 1:
+            return mean
+        return f"{mean} ± {format(spread, placeholder['format']).strip('+%')}"
 
     filled = [_PLACEHOLDER.sub(figure, cell) for cell in cells]
     return [*filled, "; ".join(_origin(benchmark, runs) for benchmark, runs in sources.items())]
@@ -130,7 +122,7 @@ def _value(line: Mapping[str, Any], field: str) -> float:
 def _origin(benchmark: str, runs: Sequence[summary.Run]) -> str:
     versions = sorted({run.version or run.commit for run in runs}, key=lambda each: (len(each), each))
     origin = f"`{benchmark}`, {' and '.join(versions)}"
-    if benchmark not in _UNTIMED and any(run.was_busy for run in runs):
+    if benchmark in _TIMED and any(run.was_busy for run in runs):
         origin += "†"
     return origin
 
@@ -138,19 +130,7 @@ def _origin(benchmark: str, runs: Sequence[summary.Run]) -> str:
 if __name__ == "__main__":
     PAGE.write_text(with_benchmarks(PAGE.read_text(encoding="utf-8"), stored()), encoding="utf-8")
     print(f"wrote {PAGE}", file=sys.stderr)
-    arms = pretraining.arms_of(summary.stored("versus_torchft"))
-    if digest_in(pretraining.PICTURE) != pretraining.digest(arms):
-        pretraining.draw(arms)
-        print(f"wrote {pretraining.PICTURE}", file=sys.stderr)
-    losses = unlike_sites.losses_of(summary.stored("unlike_sites"))
-    if digest_in(unlike_sites.PICTURE) != unlike_sites.digest(losses):
-        unlike_sites.draw(losses)
-        print(f"wrote {unlike_sites.PICTURE}", file=sys.stderr)
     results = natural_sites.results_of(summary.stored("natural_sites"))
     if digest_in(natural_sites.PICTURE) != natural_sites.digest(results):
         natural_sites.draw(results)
         print(f"wrote {natural_sites.PICTURE}", file=sys.stderr)
-    means = photos.means_of(summary.stored("photos"))
-    if digest_in(photos.GRAPHS_PICTURE) != photos.digest(means):
-        photos.draw_graphs(means)
-        print(f"wrote {photos.GRAPHS_PICTURE}", file=sys.stderr)

@@ -3,7 +3,7 @@
 `simulations/reproduce.py` stores the summaries in `simulations/measured/claims/`. `tools/claims.toml` has the rows of each
 table in words, and no result. The page asks for a table by its name:
 
-    <!-- claims: topologies -->
+    <!-- claims: churn -->
     <!-- end of claims -->
 """
 
@@ -48,8 +48,6 @@ class Summary:
     version: str
     commit: str
     hardware: str
-    is_carried_over: bool
-    """If so, no run wrote this summary: its rounded figures are those that `commit` put on the page."""
     settings: str
     """The `settings_digest` of the scenario as it was run."""
     claims: dict[str, dict[str, Any]]
@@ -62,10 +60,10 @@ class Summary:
     def has(self, key: str) -> bool:
         return key in self.claims or key.removesuffix(" accuracy") in self.arms
 
-    def figure(self, key: str, *, digits: int, num_seeds: int) -> str:
-        """What a placeholder stands for. `digits` is for an arm's loss."""
+    def figure(self, key: str, *, num_seeds: int) -> str:
+        """What a placeholder stands for."""
         if key in self.arms:
-            return f"{self.arms[key]['loss']:.{digits}f}"
+            return f"{self.arms[key]['loss']:.3f}"
         arm, measure, *_ = key.split()
         if key not in self.claims:
             return f"{self.arms[arm][measure]:.0%}"
@@ -115,21 +113,20 @@ def with_claims(text: str, summaries: Mapping[str, Sequence[Summary]]) -> str:
     def block(name: str) -> list[str]:
         table = worded[name]
         rows = (
-            _row(scenario, cells, run_of(cells, summaries[scenario]), table.get("digits", 3))
-            for scenario, *cells in table["rows"]
+            _row(scenario, cells, run_of(cells, summaries[scenario])) for scenario, *cells in table["rows"]
         )
         return blocks.table([*table["columns"], "scenario, version"], *rows)
 
     return blocks.with_blocks(text, "claims", block)
 
 
-def _row(scenario: str, cells: Sequence[str], run: Summary, digits: int) -> list[str]:
+def _row(scenario: str, cells: Sequence[str], run: Summary) -> list[str]:
     num_seeds = len(load_scenario_table(FILES[scenario])["seeds"])
 
     def figure(placeholder: re.Match[str]) -> str:
-        return run.figure(placeholder[1], digits=digits, num_seeds=num_seeds)
+        return run.figure(placeholder[1], num_seeds=num_seeds)
 
-    marks = "†" * run.used_all_held_out + "‡" * run.is_carried_over
+    marks = "†" * run.used_all_held_out
     return [*(_PLACEHOLDER.sub(figure, cell) for cell in cells), f"`{scenario}`, {run.version}{marks}"]
 
 

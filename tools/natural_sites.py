@@ -14,7 +14,6 @@ import numpy as np
 from benchmarks.summary import Run, by_case_and_seed
 
 PICTURE = Path(__file__).parent.parent / "docs/images/natural-sites.png"
-_NUM_SEEDS = 3
 _GREY, _BLUE = "#6b7580", "#0b6bcb"
 _JOBS = {
     "speakers": "speakers, % wrong",
@@ -38,6 +37,7 @@ _ARMS = {
     "best_server": "best simple server",
     "pooled": "pooled data",
 }
+_IN_TABLE = ("alone", "averaged", "fedavg")
 
 Seeds: TypeAlias = Mapping[int, Mapping[str, Any]]
 Results: TypeAlias = Mapping[str, Mapping[str, Seeds]]
@@ -71,33 +71,22 @@ def _errors(seeds: Seeds, field: str) -> list[float]:
     return [100 * fmean(line[field]) for line in seeds.values()]
 
 
-def _with_range(errors: Sequence[float]) -> str:
-    return f"{fmean(errors):.1f}" + f" ± {(max(errors) - min(errors)) / 2:.1f}" * (len(errors) > 1)
-
-
 def _worst(seeds: Seeds, alone: Seeds) -> str:
     """The largest rise of a site's own error over training alone, as a mean over the seeds that both have."""
     rises = [np.subtract(seeds[seed]["own"], alone[seed]["own"]) for seed in seeds if seed in alone]
-    return f"{100 * np.mean(rises, axis=0).max():+z.1f}" if rises and seeds is not alone else ""
+    return f"{100 * np.mean(rises, axis=0).max():+z.1f}"
 
 
 def table(results: Results) -> list[list[str]]:
-    """The heading, and a row for each arm of each job."""
-    rows = [["job", "arm", "own data", "new sites", "worst site against alone", "upload, MB", "CPU, s"]]
-    for job, arms in results.items():
-        for place, (arm, seeds) in enumerate(arms.items()):
-            sent = [fmean(line["bytes"]) for line in seeds.values() if "bytes" in line]
-            spent = [line["cpu_s"] for line in seeds.values() if "cpu_s" in line]
-            rows.append(
-                [
-                    "" if place else _JOBS[job],
-                    _ARMS[arm] + f" ({len(seeds)} of {_NUM_SEEDS} seeds)" * (len(seeds) < _NUM_SEEDS),
-                    *(_with_range(_errors(seeds, field)) for field in ("own", "new")),
-                    _worst(seeds, arms.get("alone", {})),
-                    f"{fmean(sent) / 1e6:.2f}" if sent else "",
-                    f"{fmean(spent):.0f}" if spent else "",
-                ]
-            )
+    """The heading, and a row for each job with the errors on the sites' own data."""
+    worst = "worst site against alone: codistilled, averaged, global"
+    rows = [["job", *(_ARMS[arm] for arm in _IN_TABLE), worst, "upload in MB: averaged, FedAvg"]]
+    for job, measured in results.items():
+        arms = {arm.removesuffix("-nodes"): seeds for arm, seeds in reversed([*measured.items()])}
+        errors = (f"{fmean(_errors(arms[arm], 'own')):.1f}" for arm in _IN_TABLE)
+        rises = (_worst(arms[arm], arms["alone"]) for arm in ("codistilled", "averaged", "global"))
+        sent = (fmean(fmean(line["bytes"]) for line in arms[arm].values()) for arm in ("averaged", "fedavg"))
+        rows.append([_JOBS[job], *errors, ", ".join(rises), ", ".join(f"{each / 1e6:.1f}" for each in sent)])
     return rows
 
 

@@ -14,26 +14,14 @@ _ARMS = {
     "codistilled": "`--wait`",
     "averaged": "`--average --wait`",
 }
-_HEADING = ["jobs", "arm", "sites", "better", "worse", "worse after choosing", "mean change", "worst change"]
+_HEADING = ["arm", "sites", "better", "worse", "worse after choosing", "mean change", "worst change"]
 
 
 def table(runs: Sequence[Run]) -> list[list[str]]:
-    """The heading, and a row for each arm. Jobs that lack some arms form a group of their own, so that rows compare
-    the same jobs."""
-    families: dict[str, dict[str, dict[int, Mapping[str, Any]]]] = {"short": {}, "long": {}, "photos": {}}
-    for (case, seed), line in sorted(by_case_and_seed(runs, "random_jobs").items()):
-        family, arm = case.split("-")
-        families[family].setdefault(arm, {})[seed] = line
-    rows = [_HEADING]
-    for family, arms in families.items():
-        groups: dict[tuple[str, ...], list[int]] = {}
-        for seed in sorted({seed for seeds in arms.values() for seed in seeds}):
-            groups.setdefault(tuple(arm for arm in _ARMS if seed in arms.get(arm, ())), []).append(seed)
-        for number, (measured, seeds) in enumerate(groups.items()):
-            for place, arm in enumerate(measured):
-                jobs = "" if place else f"{len(seeds)} {'further ' * (number > 0)}`{family}`"
-                rows.append([jobs, _ARMS[arm], *_figures([arms[arm][seed] for seed in seeds])])
-    return rows
+    """The heading, and a row for each arm of the `short` jobs."""
+    lines = by_case_and_seed(runs, "random_jobs")
+    of_arm = {arm: [line for (case, _), line in lines.items() if case == f"short-{arm}"] for arm in _ARMS}
+    return [_HEADING, *([words, *_figures(of_arm[arm])] for arm, words in _ARMS.items())]
 
 
 def _figures(lines: Sequence[Mapping[str, Any]]) -> list[str]:

@@ -197,19 +197,19 @@ def test_a_command_resumes_unless_the_code_may_have_changed(
     assert len(made) == num_runs
 
 
-def test_the_table_has_only_what_was_measured_and_compares_each_site_with_itself() -> None:
+def test_the_table_compares_each_site_with_itself() -> None:
     def line(*own: float, **more: Any) -> dict[str, Any]:
         return {"own": own, "new": [0.5, 0.7], "cpu_s": 3} | more
 
     figures = {
         "natural_sites air-alone seed 0": line(0.1, 0.5),
         "natural_sites air-alone seed 1": line(0.2, 0.6),
-        "natural_sites air-averaged seed 0": line(0.1, 0.3, consensus_own=[0.2, 0.3], consensus_new=[0.4]),
+        "natural_sites air-codistilled seed 0": line(0.3, 0.1),
+        "natural_sites air-averaged seed 0": line(0.1, 0.3, bytes=[1e5, 3e5]),
+        "natural_sites air-averaged-nodes seed 0": line(0.9, 0.9, bytes=[1e6, 1e6]),
+        "natural_sites air-global-nodes seed 1": line(0.25, 0.35),
         "natural_sites air-fedavg seed 1": line(0.25, 0.35, bytes=[1e6, 2e6]),
     }
     assert page.table(page.results_of([Run("", "", "", figures)]))[1:] == [
-        ["air quality, 100 x squared error", "alone (2 of 3 seeds)", "35.0 ± 5.0", "60.0 ± 0.0", "", "", "3"],
-        ["", "`--average --wait` (1 of 3 seeds)", "20.0", "60.0", "+0.0", "", "3"],
-        ["", "its consensus model (1 of 3 seeds)", "25.0", "40.0", "+10.0", "", ""],
-        ["", "FedAvg (1 of 3 seeds)", "30.0", "60.0", "+5.0", "1.50", "3"],
+        ["air quality, 100 x squared error", "35.0", "20.0", "30.0", "+20.0, +0.0, +5.0", "0.2, 1.5"]
     ]

@@ -15,6 +15,7 @@ import torch
 
 from benchmarks.learning import photos
 from benchmarks.learning.photo_site import PhotoSite
+from benchmarks.traffic import graphs
 from examples import cifar10
 
 
@@ -87,7 +88,7 @@ def test_sites_share_no_photo_and_only_differ_with_alpha(alpha: float | None) ->
     assert (largest > 0.15) == (len({*map(len, hands)}) > 1) == (alpha is not None)
 
 
-@pytest.mark.parametrize("job", [photos.Job(50, skew=0.3), photos.Job(150, num_pixels=32, alpha=5.0)])
+@pytest.mark.parametrize("job", [photos.Job(50), photos.Job(150, num_pixels=32, alpha=5.0)])
 def test_the_pooled_model_trains_on_the_sites_photos_and_is_scored_on_their_classes(
     archive: Path, tmp_path: Path, job: photos.Job
 ) -> None:
@@ -103,3 +104,10 @@ def test_the_pooled_model_trains_on_the_sites_photos_and_is_scored_on_their_clas
         scores.append(np.mean([json.loads(file.read_text())["own"] for file in folder.glob("*.json")]))
     assert counts[0] == counts[1]
     assert scores[0] == pytest.approx(scores[1])  # all models are still the same
+
+
+def test_sites_on_a_ring_send_twice_as_much_as_in_pairs(archive: Path) -> None:
+    data, job = cifar10.read(archive), photos.Job(40, num_sites=4, num_steps=3)
+    alone, pairs, ring = (graphs.on_photos(data, graph, 0, job) for graph in ("alone", "pair", "ring"))
+    assert alone["bytes"] == [0] and len(alone["own"]) == len(pairs["bytes"]) == 4
+    assert np.mean(ring["bytes"]) / np.mean(pairs["bytes"]) == pytest.approx(2, rel=0.2)

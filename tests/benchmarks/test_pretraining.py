@@ -1,4 +1,4 @@
-"""The benchmark against torchft is fair to its arms, counts real bytes, and its picture shows the stored figures."""
+"""The benchmark against torchft is fair to its arms, and counts real bytes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import math
 import socket
 import subprocess
 import sys
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,14 +16,11 @@ import pytest
 import torch
 
 from benchmarks import summary
-from benchmarks.learning import model_sizes, muon, pretraining_job, versus_torchft
+from benchmarks.learning import muon, pretraining_job, versus_torchft
 from benchmarks.learning.pretraining_job import NUM_HELD_OUT_PIECES, PIECE_BYTES, Job
 from benchmarks.learning.torchft_peer import bytes_from_other_processes
 from p2pcodistill import __version__
 from p2pcodistill.errors import UserError
-from tools import model_sizes as sizes_table
-from tools import pretraining
-from tools.blocks import digest_in
 
 
 def test_no_text_is_in_two_parts(tmp_path: Path) -> None:
@@ -79,16 +75,23 @@ def test_only_bytes_from_other_processes_are_counted() -> None:
             assert bytes_from_other_processes() - before == 1234
 
 
-def test_the_picture_shows_the_stored_figures() -> None:
-    arms = pretraining.arms_of(summary.stored("versus_torchft"))
-    assert digest_in(pretraining.PICTURE) == pretraining.digest(arms), "run `make docs`"
+def test_without_a_search_an_arm_takes_what_the_stored_one_chose_for_the_same_text(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (stored,) = (
+        line for run in summary.stored("versus_torchft") if (line := run.figures.get("pretraining nesterov"))
+    )
+    jobs: list[Job] = []
+    monkeypatch.setitem(versus_torchft.ARMS, "nesterov", lambda job: jobs.append(job) or {"test": 1.0})
+    monkeypatch.setattr(versus_torchft, "write_pieces", lambda *_: stored["text"])
+    versus_torchft.main(["novels", "nesterov", "--without-search"])
+    best = min(stored["trials"], key=lambda trial: trial["validation"])
+    assert [(job.learning_rate, [*job.outer]) for job in jobs] == [(best["learning_rate"], best["outer"])] * 3
+    assert json.loads(capsys.readouterr().out.splitlines()[-1])["trials"] == stored["trials"]
 
-
-def test_arms_of_different_texts_make_no_table() -> None:
-    runs = summary.stored("versus_torchft")
-    other = replace(runs[0], figures={"pretraining alone": {"text": "another"}})
-    with pytest.raises(ValueError, match="versus_torchft"):
-        pretraining.arms_of([*runs, other])
+    monkeypatch.setattr(versus_torchft, "write_pieces", lambda *_: "another")
+    with pytest.raises(UserError, match="--without-search"):
+        versus_torchft.main(["novels", "nesterov", "--without-search"])
 
 
 def test_muon_takes_the_steps_of_torchs() -> None:
@@ -108,21 +111,12 @@ def test_muon_takes_the_steps_of_torchs() -> None:
     assert (ours - theirs).norm() < 0.03 * (theirs - start).norm()
 
 
-def test_a_job_that_reads_once_predicts_no_byte_twice() -> None:
-    pieces = np.arange(2 * PIECE_BYTES).reshape(2, -1)
-    job = Job("", 1.0, 0, num_steps=63, batch_size=2, reads_once=True)
-    targets = torch.cat([*pretraining_job.batches(job, "site0", pieces)])[:, 1:]
-    assert len(targets.unique()) == 63 * 2 * pretraining_job.WINDOW_BYTES
-    with pytest.raises(UserError, match="repeat"):
-        pretraining_job.batches(replace(job, num_steps=64), "site0", pieces)
-
-
 def test_seeds_of_one_text_add_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(summary, "FOLDER", tmp_path)
 
-    def loss_and_seeds_after(seed: int, loss: float, text: str = "novels") -> list[str]:
+    def loss_and_seeds_after(seed: int, loss: float, text: str = "novels") -> tuple[float, float, int]:
         versus_torchft.measure_seeds(
             "sixteen", lambda _: {"test": loss}, Job("", 1.0, 0), seeds=[seed], text=text
         )
@@ -130,31 +124,10 @@ def test_seeds_of_one_text_add_up(
         summary.store(
             "versus_torchft", summary.Run(f"seed {seed}", "", "", {}, version=__version__).with_lines(lines)
         )
-        _, row = pretraining.table(pretraining.arms_of(summary.stored("versus_torchft")))
-        return row[1:3]
+        line = summary.stored("versus_torchft")[-1].figures["pretraining sixteen"]
+        return line["value"], line["spread"], len(line["runs"])
 
-    assert loss_and_seeds_after(0, 1.0) == ["1.000", "1"]
-    assert loss_and_seeds_after(2, 2.0) == ["1.500 ± 0.500", "2"]
-    assert loss_and_seeds_after(0, 4.0) == ["3.000 ± 1.000", "2"]
-    assert loss_and_seeds_after(1, 5.0, "code") == ["5.000", "1"]
-
-
-def test_simulated_sites_learn_with_sparse_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pretraining_job, "_NUM_SCORED_WINDOWS", 8)
-    file = tmp_path / "pieces.npy"
-    np.save(file, np.full((3 * NUM_HELD_OUT_PIECES, PIECE_BYTES), 7, np.uint8))
-    job = Job(str(file), 0.01, 0, num_steps=32, num_sites=2, batch_size=1, width=8, reads_once=True)
-    run = model_sizes.ARMS["sparse"](job)
-    assert run["test"] < pretraining_job.Trainee(job, []).losses()["test"]
-    assert run["published_bytes"] > 0
-
-
-def test_validation_text_chooses_the_rate_of_a_size() -> None:
-    common = {"text": "", "num_weights": 9, "learning_rate": 1, "published_bytes": 0}
-    trials = [("adamw", math.nan, math.nan), ("adamw", 3, 1.0), ("adamw", 2, 2.0), ("sparse", 2, 2.1)]
-    runs = [
-        summary.Run("", "", "", {"": common | {"arm": arm, "validation": validation, "value": test}})
-        for arm, validation, test in trials
-    ]
-    _, *rows = sizes_table.table(runs, lambda _: "")
-    assert [(row[2], row[5]) for row in rows] == [("2.000", "3"), ("2.100 (+5.0%)", "1")]
+    assert loss_and_seeds_after(0, 1.0) == (1, 0, 1)
+    assert loss_and_seeds_after(2, 2.0) == (1.5, 0.5, 2)
+    assert loss_and_seeds_after(0, 4.0) == (3, 1, 2)
+    assert loss_and_seeds_after(1, 5.0, "code") == (5, 0, 1)

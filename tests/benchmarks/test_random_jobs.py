@@ -49,7 +49,7 @@ def test_missing_data_are_named_before_any_run(tmp_path: Path) -> None:
         random_jobs.main([str(tmp_path), "photos", "0", "1"])
 
 
-def test_the_table_counts_clear_changes_and_only_compares_the_same_jobs() -> None:
+def test_the_table_counts_clear_changes() -> None:
     def run(*num_wrong: int, losses: list[float]) -> dict[str, Any]:
         return {
             "errors": [[1] * each + [0] * (100 - each) for each in num_wrong],
@@ -57,10 +57,11 @@ def test_the_table_counts_clear_changes_and_only_compares_the_same_jobs() -> Non
         }
 
     line = random_jobs.against(run(10, 22, 30, 50, losses=[1, 1, 1, 3]), run(20, 20, 20, 20, losses=[2] * 4))
-    cases = ("codistilled seed 0", "averaged seed 0", "averaged seed 1")
-    rows = page.table([Run("", "", "", {f"random_jobs short-{case}": line for case in cases})])[1:]
-    assert [row[0] for row in rows] == ["1 `short`", "", "1 further `short`"]
-    assert rows[1][1:] == ["`--average --wait`", "4", "1 (25%)", "2 (50%)", "1 (25%)", "+8.0", "+30.0"]
+    figures = {
+        f"random_jobs short-{arm} seed 0": line for arm in ("reseeded", "tuned", "codistilled", "averaged")
+    }
+    rows = page.table([Run("", "", "", figures | {"random_jobs long-averaged seed 1": line})])
+    assert rows[-1] == ["`--average --wait`", "4", "1 (25%)", "2 (50%)", "1 (25%)", "+8.0", "+30.0"]
 
 
 def test_a_small_site_gains_by_training_all_architectures() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import sys
 from collections.abc import Callable
@@ -11,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from benchmarks import __main__ as runner
-from benchmarks import summary
+from benchmarks import kept_runs, plan, summary
 from p2pcodistill import __version__
 from tools import benchmark_tables as page
-from tools import natural_sites, photos, unlike_sites
+from tools import natural_sites
 from tools.blocks import digest_in
 
 NO_BENCHMARKS = {
@@ -24,10 +25,9 @@ NO_BENCHMARKS = {
     "photo_site",
     "wide_photo_site",
     "hivemind_peer",
-    "topologies",
     "torchft_peer",
 }
-"""Programs that benchmarks start, and one that draws a picture."""
+"""Programs that benchmarks start."""
 
 
 def shown() -> str:
@@ -36,13 +36,8 @@ def shown() -> str:
 
 def test_the_page_shows_the_summaries() -> None:
     assert page.PAGE.read_text() == shown(), "run `make docs`"
-    names = (*page.TABLES, "natural-sites", "pretraining-runs")
+    names = (*page.TABLES, "natural-sites", "random-jobs")
     assert [name for name in names if f"<!-- benchmarks: {name} -->" not in page.PAGE.read_text()] == []
-
-
-def test_the_picture_of_unlike_sites_shows_their_summary() -> None:
-    losses = unlike_sites.losses_of(summary.stored("unlike_sites"))
-    assert digest_in(unlike_sites.PICTURE) == unlike_sites.digest(losses), "run `make docs`"
 
 
 def test_the_picture_of_natural_sites_shows_their_summary() -> None:
@@ -50,17 +45,13 @@ def test_the_picture_of_natural_sites_shows_their_summary() -> None:
     assert digest_in(natural_sites.PICTURE) == natural_sites.digest(results), "run `make docs`"
 
 
-def test_the_picture_of_photos_shows_their_summary() -> None:
-    digest = photos.digest(photos.means_of(summary.stored("photos")))
-    assert digest_in(photos.GRAPHS_PICTURE) == digest, "run `make docs`"
-
-
-def test_every_benchmark_has_a_summary_and_a_row() -> None:
+def test_every_benchmark_has_a_summary_a_row_and_a_part_in_the_plan() -> None:
     programs = {file.stem for file in page.PAGE.parent.rglob("*.py") if '"__main__"' in file.read_text()}
     assert programs - NO_BENCHMARKS == {*runner.BENCHMARKS}
     assert {file.stem for file in summary.FOLDER.glob("*.json")} == {*runner.BENCHMARKS}
     text = shown()
-    assert [name for name in runner.BENCHMARKS if f"`{name}`, " not in text] == []
+    assert [name for name in runner.BENCHMARKS if not re.search(rf"(: |\| |; )`{name}`(, |\n)", text)] == []
+    assert {part.name for part in plan.parts(None)} == {*runner.BENCHMARKS}
 
 
 def test_each_name_leads_to_its_module() -> None:
@@ -75,14 +66,15 @@ def test_a_row_names_the_versions_and_the_load_of_its_own_runs() -> None:
     idle = {"loss seed 0": {"value": 1, "sent": {"bytes": [1e6, 4e6]}}}
     busy = {"loss seed 1": {"value": 2}}
     summaries = {
-        "pair": [
+        "photos": [
             summary.Run("", "", "under a load of 0.9 before the run", idle, version="0.4.0"),
             summary.Run("", "", "under a load of 12.0 before the run", busy, version="0.3.0"),
         ]
     }
-    assert page.row(["sent {loss seed 0.sent.bytes:MB}"], summaries) == ["sent 2.5 MB", "`pair`, 0.4.0"]
-    assert page.row(["{loss seed *:.2f}"], summaries) == ["1.50", "`pair`, 0.3.0 and 0.4.0†"]
-    in_virtual_time = {"faults": summaries["pair"]}
+    assert page.row(["sent {loss seed 0.sent.bytes:MB}"], summaries) == ["sent 2.5 MB", "`photos`, 0.4.0"]
+    assert page.row(["{loss seed *:.2f}"], summaries) == ["1.50", "`photos`, 0.3.0 and 0.4.0†"]
+    assert page.row(["{loss seed *:+.0%±}, {loss seed 0:.1f±}"], summaries)[0] == "+150% ± 50, 1.0"
+    in_virtual_time = {"faults": summaries["photos"]}
     assert page.row(["{loss seed 1:.0f}"], in_virtual_time) == ["2", "`faults`, 0.3.0"]
 
 
@@ -92,7 +84,7 @@ def test_only_what_still_runs_makes_the_machine_busy(
 ) -> None:
     monkeypatch.setattr("os.getloadavg", lambda: (4.0, 4.0, 4.0))
     monkeypatch.setattr("psutil.cpu_percent", lambda *_, **__: percents)
-    assert summary.begin("idle", []).was_busy == is_busy
+    assert summary.begin("teachers", []).was_busy == is_busy
 
 
 @pytest.fixture
@@ -123,24 +115,67 @@ def test_a_run_replaces_only_its_figures(program: Callable[[str], None], tmp_pat
 
 def test_a_figure_that_the_same_command_no_longer_prints_is_dropped(program: Callable[[str], None]) -> None:
     program("print_figure('renamed', 1, '', on='')")
-    assert runner.main(["--store", "idle"]) == 0
-    assert page.row(["{idle_core_ratio:.1%}"], page.stored()) == [page.NOT_MEASURED, ""]
+    assert runner.main(["--store", "teachers"]) == 0
+    assert page.row(["{teacher_step:.1%}"], page.stored()) == [page.NOT_MEASURED, ""]
 
 
 @pytest.mark.parametrize(
     ("words", "code", "status"),
     [
-        (["idle"], "print_figure('idle_core_ratio', 0.5, '', on='')", 0),
-        (["--store", "idle"], "print_figure('idle_core_ratio', 0.5, '', on=''); sys.exit(3)", 1),
-        (["--store", "idle"], "print_figure('idle_core_ratio', None, '', on='', why='it needs root')", 0),
-        (["--store", "idle", "idel"], "print_figure('idle_core_ratio', 0.5, '', on='')", 2),
+        (["teachers"], "print_figure('teacher_step', 0.5, '', on='')", 0),
+        (["--store", "teachers"], "print_figure('teacher_step', 0.5, '', on=''); sys.exit(3)", 1),
+        (["--store", "teachers"], "print_figure('teacher_step', None, '', on='', why='it needs root')", 1),
+        (["--store", "teachers", "techers"], "print_figure('teacher_step', 0.5, '', on='')", 2),
     ],
     ids=["not asked", "failed", "not measured", "mistyped"],
 )
 def test_other_runs_store_nothing(
     program: Callable[[str], None], words: list[str], code: str, status: int
 ) -> None:
-    before = summary.stored("idle")
+    before = summary.stored("teachers")
     program(code)
     assert runner.main(words) == status
-    assert summary.stored("idle") == before
+    assert summary.stored("teachers") == before
+
+
+def test_one_command_tells_its_time_and_what_it_lacks_and_resumes(
+    program: Callable[[str], None],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    parts = [
+        {"command": "teachers", "minutes": 100},
+        {"command": "graphs photos {cifar}", "minutes": 20},
+        {"command": "sparse_steps {novels}", "minutes": 500},
+    ]
+    monkeypatch.setitem(plan.PLAN, "parts", parts)
+    monkeypatch.setattr(kept_runs, "FOLDER", tmp_path / "runs")
+    monkeypatch.setattr(kept_runs, "current_commit", lambda *_: "aaaaaaa")
+    (photos := tmp_path / "my {data}" / "cifar-10-batches-bin").mkdir(parents=True)
+    words = ["--store", "--data", str(photos.parent)]
+
+    program("print_figure('first', 1, '', on=''); sys.exit(len(sys.argv) > 1)")
+    assert runner.main(words) == 1
+    lack, duration, *_, failure = capsys.readouterr().err.splitlines()
+    assert "sparse_steps" in lack and "has no novels" in lack
+    assert "2 parts takes about 2.0 hours" in duration and "graphs photos" in failure
+
+    program("print_figure('second', 1, '', on='', given=sys.argv[1:])")
+    assert runner.main(words) == 0
+    assert "about 20 minutes" in capsys.readouterr().err
+    assert [*summary.stored("teachers")[-1].figures] == ["first"]
+    assert summary.stored("graphs")[-1].figures["second"]["given"] == ["photos", str(photos)]
+
+
+def test_a_part_that_has_measured_nothing_is_tried_again(
+    program: Callable[[str], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(plan.PLAN, "parts", [{"command": "teachers", "minutes": 1}])
+    monkeypatch.setattr(kept_runs, "FOLDER", tmp_path / "runs")
+    monkeypatch.setattr(kept_runs, "current_commit", lambda *_: "aaaaaaa")
+    program("print_figure('late', None, '', on='', why='it needs root')")
+    assert runner.main(["--store"]) == 1
+    program("print_figure('late', 1, '', on='')")
+    assert runner.main(["--store"]) == 0
+    assert [*summary.stored("teachers")[-1].figures] == ["late"]

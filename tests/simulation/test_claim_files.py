@@ -1,4 +1,4 @@
-"""Scenarios with claims: `make reproduce` runs all of them and can be resumed, and each has a variant for a GPU."""
+"""Scenarios with claims: `make reproduce` runs them and can be resumed, and each has a variant for a GPU."""
 
 from __future__ import annotations
 

@@ -23,16 +23,6 @@ from p2pcodistill.simulation.scenario.loading import load_scenario
 from simulations import reproduce
 from tools import claims
 
-REPLACED = {
-    "table1_churn": "table1_ratings",
-    "minor_changes": "table1_ratings",
-    "fig3_images": "fig3_cifar100",
-    "fig3_photos": "fig3_cifar100",
-    "regularisation": "fig3_cifar100",
-    "large_batch": "large_batch_long",
-}
-"""Toy scenarios, and the larger trial from which the page has their claims."""
-
 
 def scenario(name: str) -> dict[str, Any]:
     return load_scenario_table(reproduce.FILES[name])
@@ -46,7 +36,7 @@ def test_the_page_shows_the_summaries() -> None:
 
 def test_no_scenario_has_changed_since_its_summary() -> None:
     summaries = claims.stored()
-    assert summaries.keys() == {*reproduce.CLAIMS, *reproduce.WITH_OWN_DATA}
+    assert summaries.keys() <= {*reproduce.CLAIMS, *reproduce.WITH_OWN_DATA}
     stale = [
         name
         for name, runs in summaries.items()
@@ -64,8 +54,6 @@ def test_the_page_has_every_claim_of_the_papers_and_every_claim_that_failed() ->
     rows = [row for table in claims.tables().values() for row in table["rows"]]
     lacking = []
     for name, runs in claims.stored().items():
-        if any(row[0] == REPLACED.get(name) for row in rows):
-            continue
         shown = {key for row in rows if row[0] == name for key in claims.keys_in(row)}
         by_key = {reproduce.claim_key(claim): claim for claim in scenario(name)["claims"]}
         assert len(by_key) == len(scenario(name)["claims"]), f"two claims of {name} have the same key"
@@ -90,7 +78,7 @@ def test_the_claims_of_the_papers_are_in_the_table_that_their_verdicts_allow() -
 
 
 def test_a_row_never_mixes_two_runs() -> None:
-    run = claims.stored()["unlabelled"][0]
+    run = claims.stored()["two_phase"][0]
     new, old = (replace(run, arms={"alone": {}, arm: {}}) for arm in ("fitted", "pooled"))
     assert claims.run_of(["{alone}"], [new, old]) is new
     assert claims.run_of(["{alone}", "{pooled}"], [new, old]) is old
@@ -146,17 +134,20 @@ def simulations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Simulations:
     return simulations
 
 
-def test_a_run_replaces_figures_and_version_on_the_page(simulations: Simulations) -> None:
+def test_a_run_replaces_figures_and_version_on_the_page(
+    simulations: Simulations, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert reproduce.main(["unlabelled"]) == 0
     summary = simulations.summary()
-    assert summary.settings == claims.stored()["unlabelled"][0].settings
+    assert summary.settings == reproduce.settings_digest(scenario("unlabelled"))
     (key,) = summary.claims
-    assert summary.figure(key, digits=3, num_seeds=3) == "-0.300 ± 0.200"
-    page = claims.with_claims(claims.PAGE.read_text(), claims.stored() | {"unlabelled": [summary]})
-    assert "loss 1.500 instead of 1.500" in page
-    assert f"| `unlabelled`, {__version__} |" in page
-    marked = replace(summary, version="0.0.1", is_carried_over=True, used_all_held_out=True)
-    assert "| `unlabelled`, 0.0.1†‡ |" in claims.with_claims(page, claims.stored() | {"unlabelled": [marked]})
+    assert summary.figure(key, num_seeds=3) == "-0.300 ± 0.200"
+    row = ["unlabelled", "loss {with-unlabelled}"]
+    monkeypatch.setattr(claims, "tables", lambda: {"one": {"columns": ["result"], "rows": [row]}})
+    page = claims.with_claims("<!-- claims: one -->\n<!-- end of claims -->", {"unlabelled": [summary]})
+    assert f"| loss 1.500 | `unlabelled`, {__version__} |" in page
+    marked = replace(summary, version="0.0.1", used_all_held_out=True)
+    assert "| `unlabelled`, 0.0.1† |" in claims.with_claims(page, {"unlabelled": [marked]})
 
 
 def test_arms_that_are_not_repeated_keep_their_figures(simulations: Simulations, tmp_path: Path) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 CODEC_BITS = {"fp32": 32.0, "fp16": 16.0, "keyframes": 13.8, "adaptive": 0.87}
 """Bits per weight. fp32 and fp16 are raw. `keyframes` is for fp16 keyframes, and `adaptive` for all frames of a whole run
-with adaptive deltas, if each of these takes the 0.54 bits of a language model (`python -m benchmarks codec_quality`)."""
+with adaptive deltas, if each of these takes the 0.54 bits that a small LSTM took over 2000 steps."""
 
 NUM_EXCHANGES = 40
 """The number of exchanges for which the density of `adaptive` holds: they share the first keyframe."""

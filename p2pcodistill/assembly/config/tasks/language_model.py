@@ -69,7 +69,8 @@ class LanguageModelConfig(DataSource):
     format: TableFormat = TableFormat()
     """How the tables were saved, if they leave it open; see `[task.format]`."""
     unlabelled: tuple[Path, ...] = ()
-    """Files or folders of text on which the student only learns to agree with its teachers, not to predict the text."""
+    """Files or folders of text on which the student only learns to agree with its teachers, not to predict the text. In
+    our trial, it gained little, and twice the batch of own text gained more."""
     unlabelled_batch_size: PositiveInt | None = None
     """Documents of `unlabelled` per step and rank; none: `training.batch_size`."""
     max_data_bytes: PositiveInt | None = None
