@@ -10,6 +10,7 @@ With `--store`, each run that ends well goes into its benchmark's summary, and t
 
 from __future__ import annotations
 
+import functools
 import json
 import subprocess
 import sys
@@ -83,12 +84,12 @@ def _run_all(folder: Path | None, *, stores: bool) -> int:
     print(f"{done}Measuring {len(due)} parts takes {plan.duration_of(due)} on two cores.", file=sys.stderr)
     if stores and not kept.is_committed:
         print("This code is not that of a commit, so after a stop, all will begin again.", file=sys.stderr)
-    failed = []
+    run, failed = functools.partial(_run_and_store, has_to_measure=True) if stores else _run, []
     for place, part in enumerate(due):
         print(
             f"[{place + 1}/{len(due)}] {part.command}; {plan.duration_of(due[place:])} to go", file=sys.stderr
         )
-        if (_run_and_store if stores else _run)(part.name, part.arguments):
+        if run(part.name, part.arguments):
             failed.append(part.command)
         elif stores:
             kept.result(part.key, dict)
@@ -107,7 +108,7 @@ def _run(name: str, arguments: Sequence[str]) -> int:
     return subprocess.call(_command(name, arguments))
 
 
-def _run_and_store(name: str, arguments: Sequence[str]) -> int:
+def _run_and_store(name: str, arguments: Sequence[str], *, has_to_measure: bool = False) -> int:
     run, lines = summary.begin(name, arguments), []  # first, since the checkout may change meanwhile
     with subprocess.Popen(_command(name, arguments), stdout=subprocess.PIPE, text=True) as process:
         for line in process.stdout or ():
@@ -120,7 +121,7 @@ def _run_and_store(name: str, arguments: Sequence[str]) -> int:
         print(f"{name} {why}, so its summary stays as it was", file=sys.stderr)
     else:
         print(f"wrote {summary.store(name, run)}", file=sys.stderr)
-    return process.returncode or int(not run.figures)
+    return process.returncode or int(has_to_measure and not run.figures)
 
 
 if __name__ == "__main__":

@@ -37,7 +37,7 @@ _TIMED = {
     "wan_goodput",
     "weak_links",
 }
-"""Benchmarks whose rows a busy machine can change, since they show times, or their frames are as late as real nodes make them."""
+"""Benchmarks whose rows a busy machine can change: they show times, or depend on how late real nodes' frames come."""
 
 Summaries: TypeAlias = Mapping[str, Sequence[summary.Run]]
 

@@ -124,7 +124,7 @@ def test_a_figure_that_the_same_command_no_longer_prints_is_dropped(program: Cal
     [
         (["teachers"], "print_figure('teacher_step', 0.5, '', on='')", 0),
         (["--store", "teachers"], "print_figure('teacher_step', 0.5, '', on=''); sys.exit(3)", 1),
-        (["--store", "teachers"], "print_figure('teacher_step', None, '', on='', why='it needs root')", 1),
+        (["--store", "teachers"], "print_figure('teacher_step', None, '', on='', why='it needs root')", 0),
         (["--store", "teachers", "techers"], "print_figure('teacher_step', 0.5, '', on='')", 2),
     ],
     ids=["not asked", "failed", "not measured", "mistyped"],
