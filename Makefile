@@ -82,8 +82,8 @@ site: $(READY) ## the manual as a web site with search, in build/site; a broken 
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 results: $(READY) $(PEERS_READY) ## measure all of benchmarks/RESULTS.md on DATA=FOLDER (see benchmarks/plan.toml); says how long that takes, and resumes
-	$(BIN)/python -m benchmarks --store $(if $(DATA),--data "$(DATA)")
-	$(BIN)/python -m tools.benchmark_tables
+	$(BIN)/python -m benchmarks --store $(if $(DATA),--data "$(DATA)"); \
+	  status=$$?; $(BIN)/python -m tools.benchmark_tables && exit $$status
 
 bench: $(READY) ## the benchmarks that need no data; prints one JSON object per line (ARGS="--store teachers" runs one, and records it for make docs)
 	$(BIN)/python -m benchmarks $(ARGS)

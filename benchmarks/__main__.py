@@ -4,7 +4,8 @@
     python -m benchmarks [--store] NAME ...
     python -m benchmarks [--store] NAME ARGUMENT ...    # the first lines of a benchmark's file give its arguments
 
-With `--store`, each run that ends well goes into its benchmark's summary, and the first form resumes after a stop.
+With `--store`, each run that ends well goes into its benchmark's summary, and the first form resumes after a stop,
+unless the code has changed. To measure its parts again, delete runs/.
 `make docs` writes RESULTS.md from the summaries. benchmarks/plan.toml says what FOLDER has to hold.
 """
 
@@ -46,6 +47,7 @@ _MODULES = (
 )
 BENCHMARKS = {module.rpartition(".")[2]: f"benchmarks.{module}" for module in _MODULES}
 """The module of each benchmark, by its name."""
+_WITHOUT_ARGUMENTS = ("exchange_vs_hivemind", "unlike_sites", "disjoint_labels", "teachers", "fused_loss")
 
 
 def main(words: list[str]) -> int:
@@ -62,11 +64,11 @@ def main(words: list[str]) -> int:
         print("--data takes one folder, with the data that benchmarks/plan.toml lists", file=sys.stderr)
         return 2
     name, *arguments = words
-    if name not in BENCHMARKS or (
-        arguments and not plan.takes_arguments(name) and {*arguments} - {*BENCHMARKS}
-    ):
-        unknown = next(word for word in words if word not in BENCHMARKS)
-        print(f"no benchmark {unknown!r}: choose from {', '.join(BENCHMARKS)}", file=sys.stderr)
+    if name not in BENCHMARKS:
+        print(f"no benchmark {name!r}: choose from {', '.join(BENCHMARKS)}", file=sys.stderr)
+        return 2
+    if name in _WITHOUT_ARGUMENTS and (unknown := [word for word in arguments if word not in BENCHMARKS]):
+        print(f"{name} takes no arguments, and there is no benchmark {unknown[0]!r}", file=sys.stderr)
         return 2
     commands = [(each, []) for each in words] if {*words} <= {*BENCHMARKS} else [(name, arguments)]
     statuses = [(_run_and_store if stores else _run)(*command) for command in commands]
@@ -82,8 +84,6 @@ def _run_all(folder: Path | None, *, stores: bool) -> int:
     due = [part for part in possible if not (stores and kept.has(part.key))]
     done = f"{len(possible) - len(due)} of {len(possible)} parts are stored. " * (due != possible)
     print(f"{done}Measuring {len(due)} parts takes {plan.duration_of(due)} on two cores.", file=sys.stderr)
-    if stores and not kept.is_committed:
-        print("This code is not that of a commit, so after a stop, all will begin again.", file=sys.stderr)
     run, failed = functools.partial(_run_and_store, has_to_measure=True) if stores else _run, []
     for place, part in enumerate(due):
         print(

@@ -6,10 +6,7 @@ import json
 import os
 import platform
 from importlib.metadata import version
-from pathlib import Path
 from typing import Any
-
-import psutil
 
 
 def print_figure(
@@ -25,9 +22,3 @@ def print_figure(
     if why:
         line["why"] = why
     print(json.dumps(line | {"measured_on": f"{on}; {machine}"} | details), flush=True)
-
-
-def file_system_of(folder: Path) -> str:
-    """The type of the file system that a folder is on, such as `ext4`."""
-    mounts = [part for part in psutil.disk_partitions(all=True) if folder.is_relative_to(part.mountpoint)]
-    return max(mounts, key=lambda part: len(part.mountpoint)).fstype if mounts else "an unknown file system"

@@ -69,11 +69,6 @@ def _part(
     return Part(command, minutes, arguments, lack)
 
 
-def takes_arguments(name: str) -> bool:
-    """Whether the plan gives this benchmark any."""
-    return any(listed["command"].startswith(f"{name} ") for listed in PLAN["parts"])
-
-
 def duration_of(due: Iterable[Part]) -> str:
     """In words."""
     minutes = sum(part.minutes for part in due)

@@ -1,4 +1,4 @@
-"""Run the scenarios of RESULTS.md, one after the other: `make reproduce`, or `make reproduce ARGS="two_phase topologies"`.
+"""Run the scenarios of RESULTS.md, one after the other: `make reproduce`, or `make reproduce ARGS="two_phase private_data"`.
 
 Each scenario has a run folder in runs/reproduced. Complete runs are not repeated, and interrupted ones resume, unless the
 scenario file has changed since. To repeat a run, delete its folder. At the end, runs/reproduced/RESULTS.md has all tables.

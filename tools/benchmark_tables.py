@@ -89,7 +89,7 @@ def row(cells: Sequence[str], summaries: Summaries) -> list[str]:
         for benchmark, run, line in _lines(placeholder["figure"], summaries):
             sources.setdefault(benchmark, []).append(run)
             values.append(_value(line, placeholder["field"] or "value"))
-        if not values:
+        if not values or None in values:
             return NOT_MEASURED
         if placeholder["format"] == "MB":
             return f"{fmean(values) / 1e6:.1f} MB"
@@ -110,10 +110,11 @@ def _lines(pattern: str, summaries: Summaries) -> Iterator[tuple[str, summary.Ru
                     yield benchmark, run, line
 
 
-def _value(line: Mapping[str, Any], field: str) -> float:
+def _value(line: Mapping[str, Any], field: str) -> Any:
     value: Any = line
     for name in field.split("."):
-        value = value[name]
+        if (value := value.get(name)) is None:
+            return None
     if isinstance(value, list):
         return fmean(value)
     return value

@@ -11,7 +11,7 @@
 
 By default, all `ARMS` run with the seeds 0, 1 and 2. The arm `flower` only runs if it is named, after `make bench-peers`.
 Our ways run in virtual time, or at real nodes with the word `nodes`. `reviews` always uses nodes, as the `Trainer` has a
-loop of its own. Each finished run is kept in runs/natural_sites/, so the same command at the same commit resumes.
+loop of its own. Each finished run is kept in runs/natural_sites/, so the same command with the same code resumes.
 The arm `averaged` also tests the consensus model. With `--store`, the stored figures of all other arms and seeds stay.
 """
 

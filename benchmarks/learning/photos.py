@@ -43,7 +43,6 @@ class Job:
     num_photos: int = 1000
     num_pixels: int = 16
     num_sites: int = 4
-    topology: str = "ring"
     num_steps: int = 1000
     interval_steps: int = 25
     alpha: float | None = None
@@ -131,7 +130,7 @@ def measure(folder: Path, job: Job, way: str) -> list[dict[str, float]]:
         "averaging_share": "auto" if way in ("averaged", "waiting") else 0.0,
     } | ({"wait_s": 600} if way == "waiting" else {})
     settings: dict[str, Any] = {
-        "topology": job.topology,
+        "topology": "ring",
         "codistillation": table,
         "training": {"num_steps": job.num_steps},
         "max_upload_mbit": 25 / job.interval_steps,

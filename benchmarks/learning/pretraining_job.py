@@ -116,12 +116,12 @@ class Block(nn.Module):
 class Transformer(nn.Module):
     """Two blocks that predict the next byte."""
 
-    def __init__(self, width: int = WIDTH) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.tokens = nn.Parameter(0.1 * torch.randn(256, width))
-        self.places = nn.Parameter(0.1 * torch.randn(WINDOW_BYTES, width))
-        self.blocks = nn.Sequential(Block(width), Block(width))
-        self.head = nn.Parameter(0.02 * torch.randn(256, width))
+        self.tokens = nn.Parameter(0.1 * torch.randn(256, WIDTH))
+        self.places = nn.Parameter(0.1 * torch.randn(WINDOW_BYTES, WIDTH))
+        self.blocks = nn.Sequential(Block(WIDTH), Block(WIDTH))
+        self.head = nn.Parameter(0.02 * torch.randn(256, WIDTH))
 
     def forward(self, text: torch.Tensor) -> torch.Tensor:
         """From bytes (batch, place) to logits (batch, place, 256)."""

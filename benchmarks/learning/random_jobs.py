@@ -7,7 +7,7 @@ FOLDER holds the data of the benchmarks `natural_sites` and `photos`, under name
 
 Each arm is compared with the same lone run. `reseeded` trains alone once more, which shows what chance does, and `tuned` is
 the best simple server of `natural_sites`. `codistilled` is the default way, and `averaged` has `--average`.
-The same command at the same commit resumes.
+The same command with the same code resumes.
 """
 
 from __future__ import annotations

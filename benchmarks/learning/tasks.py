@@ -4,8 +4,8 @@
 
 A case is a file in simulations/comparisons, whose first lines say how to get DATA. For banking77, that is a folder with
 train.csv and test.csv. The figure is the task's metric on the test rows of all sites. `at_home` is its mean on each site's
-own rows, and `home_loss` the same of the log loss. The default seeds are 0, 1 and 2.
-The same command at the same commit resumes.
+own rows, and `home_loss` the same of the log loss. `worst` is the largest rise of a site's loss against training alone.
+The default seeds are 0, 1 and 2. The same command with the same code resumes.
 """
 
 from __future__ import annotations
@@ -48,13 +48,18 @@ def compare(case: str, data: Path, seed: int) -> dict[str, Any]:
 
 def figures_in(comparison: Mapping[str, Any]) -> Iterator[tuple[str, int, dict[str, float]]]:
     """For each arm and seed, the `value` on all rows, and the means at home if the sites have test rows of their own."""
-    tables = {"at_home": comparison["values"], "home_loss": comparison.get("log_losses", {})}
-    for arm, values in comparison["values"][_ALL].items():
+    values = comparison["values"]
+    losses = comparison.get("log_losses") or values  # which it lacks if the metric is the loss
+    sites = [site for site in values if site != _ALL]
+    for arm in values[_ALL]:
         for place, seed in enumerate(comparison["seeds"]):
-            figures = {"value": values[place]}
-            for field, table in tables.items():
-                if own := [arms[arm][place] for site, arms in table.items() if site != _ALL]:
-                    figures[field] = fmean(own)
+            figures = {"value": values[_ALL][arm][place]}
+            if sites:
+                figures["at_home"] = fmean(values[site][arm][place] for site in sites)
+                figures["home_loss"] = fmean(losses[site][arm][place] for site in sites)
+                figures["worst"] = max(
+                    losses[site][arm][place] / losses[site]["alone"][place] - 1 for site in sites
+                )
             yield arm, seed, {field: round(value, 4) for field, value in figures.items()}
 
 

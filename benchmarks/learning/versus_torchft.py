@@ -2,13 +2,14 @@
 
 `make bench-peers TEXTS=FOLDER` installs torchft, and runs this on the `.txt` and `.txt.xz` files in the folder:
 
-    python -m benchmarks versus_torchft FOLDER [ARM ...] [--seeds N ...] [--without-search]
+    python -m benchmarks versus_torchft FOLDER [ARM ...] [--seeds N ...] [--reuse-search]
 
 The arms are `alone`, `adamw` and `muon` (both data-parallel), `torchft`, `nesterov` (nodes with torchft's outer optimizer),
 `orthogonal` (nodes with ours, at 2 Mbit/s) and `sparseloco`; `pretraining_job.py` has what they train. Each of these
 searches its learning rate on validation text with the first of three seeds. The loss on test text counts.
-`torchft`, `nesterov` and `sparseloco` also search their outer settings. With `--without-search`, an arm takes what its
-stored search has chosen. Run the nodes on an idle machine: the slower a step is, the fewer steps late a frame comes.
+`torchft`, `nesterov` and `sparseloco` also search their outer settings. With `--reuse-search`, an arm takes what its
+stored search has chosen, if that was on the same text. Run the nodes on an idle machine: the slower a step is, the fewer
+steps late a frame comes.
 
 The arms with sparse steps search nothing. `sparse` and `sparse-often` take the rate that was best for `orthogonal`. So does
 `sixteen`, whose sixteen sites have a quarter of the batch.
@@ -91,7 +92,7 @@ def main(arguments: list[str]) -> None:
     parser.add_argument("texts", nargs="?", type=Path)
     parser.add_argument("arms", nargs="*")
     parser.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, default=SEEDS)
-    parser.add_argument("--without-search", action="store_true")
+    parser.add_argument("--reuse-search", action="store_true")
     options = parser.parse_args(arguments)
     names = options.arms or [*ARMS]
     if unknown := [name for name in names if name not in ARMS]:
@@ -110,21 +111,22 @@ def main(arguments: list[str]) -> None:
             if name in _FIXED:
                 measure(name, arm, replace(first, **_FIXED[name]))
                 continue
-            if options.without_search:
-                job, trials = _as_searched(name, first, text)
-            else:
-                job, trials = search(arm, first, _SEARCHED.get(name, [()]))
+            stored = _as_searched(name, first, text) if options.reuse_search else None
+            job, trials = stored or search(arm, first, _SEARCHED.get(name, [()]))
             measure(name, arm, job, trials=trials)
 
 
-def _as_searched(name: str, first: Job, text: str) -> tuple[Job, list[Outcome]]:
-    """What `search` has returned for the stored figure of this arm. Raises UserError if that is of another text."""
+def _as_searched(name: str, first: Job, text: str) -> tuple[Job, list[Outcome]] | None:
+    """What `search` has returned for the stored figure of this arm; None if that is of another text."""
     for run in summary.stored("versus_torchft"):
         if (line := run.figures.get(f"pretraining {name}")) and line["text"] == text:
             return replace(first, learning_rate=line["learning_rate"], outer=(*line["outer"],)), line[
                 "trials"
             ]
-    raise UserError(f"no search of {name} on this text is stored: leave out --without-search")
+    print(
+        f"no search of {name} on this text is stored: searching takes up to five more runs", file=sys.stderr
+    )
+    return None
 
 
 def search(arm: Arm, first: Job, outer_settings: Sequence[Sequence[float]]) -> tuple[Job, list[Outcome]]:

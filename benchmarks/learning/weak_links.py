@@ -103,7 +103,7 @@ def measure(data: dict[str, Any], job: Job, seed: int, way: str, mbit: float | N
             run_flower(folder, module, results)
         else:
             limit = {} if mbit is None else {"max_upload_mbit": mbit}
-            write_node_files(folder, module, {"topology": job.topology, **limit}, sites=job.sites)
+            write_node_files(folder, module, {"topology": "ring", **limit}, sites=job.sites)
             nodes = [
                 ["p2pcodistill", "node", str(each.with_suffix(".toml")), *FLAGS[way]] for each in results
             ]

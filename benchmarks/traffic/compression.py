@@ -5,7 +5,7 @@
 
 `text` is the pair of the demo. `air` is that job of `natural_sites`, with its DATA. The sites run in virtual time with three
 seeds, once only codistilling and once with `--average --wait`. With `fp16`, every checkpoint is a keyframe, which is still
-packed without loss. Bytes are all that a site sends. The same command at the same commit resumes.
+packed without loss. Bytes are all that a site sends. The same command with the same code resumes.
 """
 
 from __future__ import annotations

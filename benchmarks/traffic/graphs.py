@@ -5,7 +5,7 @@
 
 `text` is `p2pcodistill simulate graphs`, whose four sites only codistil. In `photos`, eight sites of unequal size and with
 skewed labels run `--average --wait`; their DATA is that of the benchmark `photos`, and `pair` divides them into four pairs.
-All run in virtual time with three seeds, and frames come some steps late. The same command at the same commit resumes.
+All run in virtual time with three seeds, and frames come some steps late. The same command with the same code resumes.
 """
 
 from __future__ import annotations

@@ -177,9 +177,11 @@ def test_the_trainer_goes_on_from_round_to_round(tmp_path: Path) -> None:
     assert found["new"] == [0, 0]
 
 
-@pytest.mark.parametrize(("commit", "num_runs"), [("abc1234", 3), ("abc1234 with uncommitted changes", 4)])
-def test_a_command_resumes_unless_the_code_may_have_changed(
-    commit: str,
+@pytest.mark.parametrize(
+    ("changed", "num_runs"), [("benchmarks/summaries/a.json", 3), ("simulations/a.toml", 4)]
+)
+def test_a_command_resumes_unless_the_code_has_changed(
+    changed: str,
     num_runs: int,
     archive: Path,
     tmp_path: Path,
@@ -189,9 +191,11 @@ def test_a_command_resumes_unless_the_code_may_have_changed(
     made: list[int] = []
     monkeypatch.setitem(JOBS, "speakers", TINY)
     monkeypatch.setattr(kept_runs, "FOLDER", tmp_path)
-    monkeypatch.setattr(kept_runs, "current_commit", lambda *_: commit)
+    monkeypatch.setattr(kept_runs, "ROOT", tmp_path)
     monkeypatch.setattr(natural_arms, "alone", lambda *given: made.append(1) or [{"own": given[2], "new": 0}])
     natural_sites.main(["speakers", str(archive), "alone", "1"])
+    (tmp_path / changed).parent.mkdir(parents=True)
+    (tmp_path / changed).write_text("new")
     natural_sites.main(["speakers", str(archive), "alone"])
     assert [json.loads(line)["value"] for line in capsys.readouterr().out.splitlines()] == [1, 0, 1, 2]
     assert len(made) == num_runs

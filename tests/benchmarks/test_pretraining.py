@@ -75,23 +75,30 @@ def test_only_bytes_from_other_processes_are_counted() -> None:
             assert bytes_from_other_processes() - before == 1234
 
 
-def test_without_a_search_an_arm_takes_what_the_stored_one_chose_for_the_same_text(
+def test_an_arm_reuses_the_stored_search_only_on_the_same_text(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (stored,) = (
         line for run in summary.stored("versus_torchft") if (line := run.figures.get("pretraining nesterov"))
     )
     jobs: list[Job] = []
-    monkeypatch.setitem(versus_torchft.ARMS, "nesterov", lambda job: jobs.append(job) or {"test": 1.0})
+    monkeypatch.setitem(
+        versus_torchft.ARMS, "nesterov", lambda job: jobs.append(job) or {"test": 1.0, "validation": 1.0}
+    )
     monkeypatch.setattr(versus_torchft, "write_pieces", lambda *_: stored["text"])
-    versus_torchft.main(["novels", "nesterov", "--without-search"])
+    versus_torchft.main(["novels", "nesterov", "--reuse-search"])
     best = min(stored["trials"], key=lambda trial: trial["validation"])
     assert [(job.learning_rate, [*job.outer]) for job in jobs] == [(best["learning_rate"], best["outer"])] * 3
     assert json.loads(capsys.readouterr().out.splitlines()[-1])["trials"] == stored["trials"]
 
     monkeypatch.setattr(versus_torchft, "write_pieces", lambda *_: "another")
-    with pytest.raises(UserError, match="--without-search"):
-        versus_torchft.main(["novels", "nesterov", "--without-search"])
+    versus_torchft.main(["novels", "nesterov", "--reuse-search"])
+    assert len({job.learning_rate for job in jobs[3:]}) == 3
+
+
+def test_the_stored_arms_are_of_one_text() -> None:
+    lines = [line for run in summary.stored("versus_torchft") for line in run.figures.values()]
+    assert len({line["text"] for line in lines if "text" in line}) == 1, "measure all arms on one folder"
 
 
 def test_muon_takes_the_steps_of_torchs() -> None:

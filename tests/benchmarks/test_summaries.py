@@ -138,6 +138,11 @@ def test_other_runs_store_nothing(
     assert summary.stored("teachers") == before
 
 
+def test_a_benchmark_gets_arguments_that_its_part_of_the_plan_lacks(program: Callable[[str], None]) -> None:
+    program("sys.exit(sys.argv[1:] != ['20'])")
+    assert runner.main(["rehearsal", "20"]) == 0
+
+
 def test_one_command_tells_its_time_and_what_it_lacks_and_resumes(
     program: Callable[[str], None],
     tmp_path: Path,
@@ -151,7 +156,6 @@ def test_one_command_tells_its_time_and_what_it_lacks_and_resumes(
     ]
     monkeypatch.setitem(plan.PLAN, "parts", parts)
     monkeypatch.setattr(kept_runs, "FOLDER", tmp_path / "runs")
-    monkeypatch.setattr(kept_runs, "current_commit", lambda *_: "aaaaaaa")
     (photos := tmp_path / "my {data}" / "cifar-10-batches-bin").mkdir(parents=True)
     words = ["--store", "--data", str(photos.parent)]
 
@@ -173,7 +177,6 @@ def test_a_part_that_has_measured_nothing_is_tried_again(
 ) -> None:
     monkeypatch.setitem(plan.PLAN, "parts", [{"command": "teachers", "minutes": 1}])
     monkeypatch.setattr(kept_runs, "FOLDER", tmp_path / "runs")
-    monkeypatch.setattr(kept_runs, "current_commit", lambda *_: "aaaaaaa")
     program("print_figure('late', None, '', on='', why='it needs root')")
     assert runner.main(["--store"]) == 1
     program("print_figure('late', 1, '', on='')")
