@@ -21,7 +21,7 @@ from p2pcodistill.federated.global_model.history import Apart
 from p2pcodistill.federated.global_model.member_view import MemberView
 from p2pcodistill.federated.global_model.sparse.checkpoint import StoredCheckpoint, epoch_of
 from p2pcodistill.federated.global_model.sparse.entries import Entry, Link, Route, route
-from p2pcodistill.federated.global_model.sparse.logs import Logged, bodies_of
+from p2pcodistill.federated.global_model.sparse.logs import Logged
 from p2pcodistill.federated.global_model.sparse.steps import SparseSteps
 from p2pcodistill.federated.global_model.sparse.storing import Storing
 from p2pcodistill.federated.global_model.sparse.total import Cursor, Total, add
@@ -37,7 +37,6 @@ class Gaps:
         self._member = member
         self._sides = member.sides
         self._steps = steps
-        self._exchange = exchange
         self._site = member.roster.site
         self.needed: dict[str, int] = {}
         """While the site waits for a checkpoint: the step to which that has to reach in each log."""
@@ -280,7 +279,7 @@ class Gaps:
 
     def _take(self, stored: StoredCheckpoint | None, own: Contribution) -> Contribution:
         """Replace the sum by the `stored` one or by a copy, with the site's own version that has to count. If this raises,
-        nothing has changed."""
+        the sum stays as it was."""
         member = self._member
         steps = self._steps
         cursors = dict(steps.known.cursors if stored is None else stored.cursors)
@@ -295,7 +294,7 @@ class Gaps:
         if isinstance(found, Route) and found.target is not None:
             for sign, entries in ((-1, found.undone), (1, found.added)):
                 for entry in entries:
-                    add(member.owners, total, bodies_of(self._exchange, self._site, entry), sign)
+                    add(member.owners, total, steps.own_bodies(entry), sign)
             cursor = steps.cursor_after(
                 cursor, steps.own_entries[: steps.own_entries.index(found.target) + 1]
             )

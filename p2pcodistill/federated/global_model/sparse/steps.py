@@ -13,6 +13,7 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.log import LogFrame
 from p2pcodistill.core.checkpoint.manifest import Part, codec_words
 from p2pcodistill.core.diagnostics import Warner
+from p2pcodistill.core.group.receiving import NotDeliveredError
 from p2pcodistill.core.transport.rate_limit import MAX_BURST_FRAMES, MAX_FRAMES_PER_S
 from p2pcodistill.errors import GroupError, OversizedError, RefusedError
 from p2pcodistill.federated.global_model.absence import Mark, Partitions
@@ -106,6 +107,16 @@ class SparseSteps(OuterSteps):
         """What counts of a member whose log is in the sum so far."""
         return Contribution(cursor.metadata, Amounts(), self._origin.empty.importance_N, cursor.buffers)
 
+    def own_bodies(self, entry: Entry) -> Bodies:
+        """The step of one of the `own_entries`. Raises RefusedError or OSError. The node prunes without telling, so a
+        step that is gone also leaves these entries, with all before it, and no later route leads through it."""
+        try:
+            return bodies_of(self._exchange, self._site, entry)
+        except FileNotFoundError as error:
+            if not isinstance(error, NotDeliveredError):
+                self.own_entries[:-1] = [each for each in self.own_entries[:-1] if each.step > entry.step]
+            raise
+
     def replace_sum(self, total: Total, cursors: Mapping[str, Cursor]) -> None:
         """Take another sum. The next entry has all buffers, since readers may have those of steps that are discarded."""
         self.known.replace(total, cursors)
@@ -144,7 +155,7 @@ class SparseSteps(OuterSteps):
         later = self._owners.make(Total, self._origin.held, self._owners)
         try:
             for entry in self._own_steps_after(num_kept):
-                add(self._owners, later, bodies_of(self._exchange, self._site, entry))
+                add(self._owners, later, self.own_bodies(entry))
         except (RefusedError, OSError) as error:
             warning = f"this site cannot scale back all that it has learnt apart ({error}): watch the loss"
             self._warn(warning)
@@ -294,7 +305,7 @@ class SparseSteps(OuterSteps):
         self._owners.each(self._optimizer.resume, saved.outer[0], num_lost)
         with contextlib.suppress(RefusedError, OSError):
             for entry in self._own_steps_after(saved.own.metadata.num_exchanges):
-                stage(self._owners, self.known.total, bodies_of(self._exchange, self._site, entry))
+                stage(self._owners, self.known.total, self.own_bodies(entry))
                 self._owners.each(self._optimizer.forget_staged, self.known.total)
         self._look_ahead(self._owners.all_turns)
 

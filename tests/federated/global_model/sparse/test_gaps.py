@@ -229,9 +229,9 @@ def test_weights_and_buffers_in_bfloat16() -> None:
     assert consortium.of(SumFetched, "b")
 
 
-@soak
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [pytest.param(each, marks=[soak] * (each != 15)) for each in range(20)])
 def test_cuts_and_kills_that_overlap(seed: int) -> None:
+    """With the seed 15, a loser's node prunes steps that it has to take back, after it has made its last one."""
     draw = random.Random(seed)
     consortium = begun("abcd", 2.0, num_tokens=4 * NUM_STEPS if seed % 4 else None, late_s=0.1)
     for _ in range(6):
