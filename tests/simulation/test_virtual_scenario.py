@@ -18,6 +18,7 @@ import tomli_w
 import torch
 from helpers.jobs_here import in_process
 
+from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.errors import GroupError
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.files import SCENARIO_FILE, write_scenario
@@ -322,7 +323,10 @@ def test_the_ring_of_eight(
     assert len(sites) == 8 and all(site["finished"] for site in sites.values())
     # Half of 5 steps/s in burn-in, and three fifths of that with two teachers.
     assert 1.5 < sites["mumbai"]["steps_per_s"] < 2.0
-    assert sites["berlin"]["mean_staleness_steps"] > sites["mumbai"]["mean_staleness_steps"]
+    events = EventTail(folder / "codistilled-seed0" / "berlin" / "events.jsonl").read()
+    first = {each["origin"]: each for each in reversed([*events]) if each["event"] == "frame-fetched"}
+    delay_s = first["lagos"]["time_unix_s"] - first["boston"]["time_unix_s"]
+    assert delay_s == pytest.approx(8 * first["lagos"]["num_bytes"] / 20_000, rel=0.1), "at 0.02 Mbit/s"
     faults = (folder / "codistilled-seed0" / "simulator.jsonl").read_text()
     assert Counter(json.loads(line)["event"] for line in faults.splitlines()) == {
         "fault-injected": 5,
