@@ -154,6 +154,9 @@ def ends_well(history: History) -> None:
             history.go_on(members[0])
             consortium.settle()
             consortium.run(members)
+        ends = [consortium.outcomes[name].finished for name in members]
+        if all(ends) and len({end.digest for end in ends}) == 1 and any(end.differing for end in ends):
+            consortium.run(members)  # a site has needed more than wait_s to fetch the others' model
     outcome = consortium.agreed(members)
     assert outcome.loss < MAX_LOSS, history.told
     assert not outcome.finished.steps.keys() & history.revoked, history.told
