@@ -13,6 +13,7 @@ from p2pcodistill.assembly.config.tasks import TASKS
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.teachers import fit
 from p2pcodistill.federated.global_model.events import ModelsCompared
+from p2pcodistill.federated.global_model.training.frozen_teacher import TRIAL_UPDATE
 from p2pcodistill.federated.privacy.ledger import write_ledger
 from p2pcodistill.training.tasks.device import choose_device
 from p2pcodistill.training.trainer.home.after_run import finish_at_home
@@ -189,6 +190,8 @@ def train(sites, folder, case, **tables):
             lambda site: trainings[site].advance(),
         )
 
+    # A launch looks at its first batch, and a member at the weights that it copies to try its frozen teacher.
+    may_wait = {0, RESTART_STEP, *([TRIAL_UPDATE - 2] if "global_model" in tables else ())}
     for site in NAMES:
         start(site)
     for step in range(NUM_STEPS):
@@ -200,9 +203,7 @@ def train(sites, folder, case, **tables):
         wait()
         for site, training in trainings.items():
             if training.num_steps == step:  # one that has waited has made its step
-                sites.step(
-                    site, training.advance, is_counted=step not in (0, RESTART_STEP)
-                )  # first batches are looked at
+                sites.step(site, training.advance, is_counted=step not in may_wait)
     wait()
     for site, training in trainings.items():
         training.end()

@@ -153,7 +153,10 @@ async def test_a_job_loses_no_step_when_slurm_ends_it_and_is_requeued_if_stoppin
     assert train(3) == saved_step(2)
 
     children = psutil.Process().children(recursive=True)
-    next(child for child in children if child.cmdline()[1:3] == ["-u", "rank.py"]).suspend()
+    living = (
+        child for child in children if child.status() != psutil.STATUS_ZOMBIE
+    )  # earlier tests leave some
+    next(child for child in living if child.cmdline()[1:3] == ["-u", "rank.py"]).suspend()
     run_out_of_time()
     assert train(4) >= saved_step(len(site.all("training-ended")))
 
