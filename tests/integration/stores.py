@@ -37,7 +37,10 @@ def require_whole_store(node_file: Path, run_folder: Path) -> None:
             stored[origin] = max(version, stored.get(origin, version))
     assert config.name in stored
     for origin, version in stored.items():
-        newest = store.chain(origin)[-1].version
+        # A site drops its own keyframe once a new one would be cheaper, and only makes that when asked, or as it ends.
+        frames = store.frames(origin) if origin == config.name else store.chain(origin)
+        assert frames, f"all of {origin} is lost"
+        newest = frames[-1].version
         assert (newest.incarnation, newest.step) >= version, (
             f"{origin} {version} is lost, {newest} is the newest"
         )
