@@ -16,6 +16,7 @@ from typing import cast, get_args
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
+from p2pcodistill.core.checkpoint.store.frame_files import StoredFrame
 from p2pcodistill.core.checkpoint.store.store import FrameStore
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.gossip.handshake import members_digest
@@ -52,14 +53,11 @@ class HostileNode:
     def __init__(self, does: Deed, node_file: Path) -> None:
         config = parse_model(NodeConfig, load_toml(node_file), source=str(node_file))
         plan, name = SitePlan(config, base_folder=node_file.parent), config.name
-        self._name, self._does = name, does
+        self._does = does
         self._interval_steps = config.codistillation.exchange_interval_steps
         self._store = FrameStore(plan.run_folder / "store", site=name, keys=plan.keys)
         own = self._store.frames(name)
-        if does == "ruin" and not own:
-            raise ConfigError(
-                f"{name} has not published a checkpoint yet, so none can be ruined: choose a later moment"
-            )
+        self._sound = checkpoint_to_ruin(self._store, name) if does == "ruin" else ()
         self._hostile = HostileSite(
             name,
             plan.identity,
@@ -108,7 +106,7 @@ class HostileNode:
     async def _publish(self) -> None:
         while True:
             step = self._hostile.last_step + self._interval_steps
-            data, codec, schema_hash = await asyncio.to_thread(ruin, self._store, self._name, step)
+            data, codec, schema_hash = await asyncio.to_thread(ruin, self._sound, step)
             await self._send(self._hostile.publish(data, step, codec, schema_hash))
             await asyncio.sleep(PUBLISH_INTERVAL_S)
 
@@ -119,8 +117,23 @@ class HostileNode:
                 await asyncio.sleep(_PAUSE_S)
 
 
-def ruin(store: FrameStore, site: str, step: int) -> tuple[bytes, str, bytes]:
-    """A keyframe (bytes, codec, schema hash) of `step`: the site's newest checkpoint with random weights.
+def checkpoint_to_ruin(store: FrameStore, site: str) -> Sequence[StoredFrame]:
+    """The chain of the site's newest checkpoint. A site drops its old keyframe, so a teacher's of the same model will do.
+    Raises ConfigError."""
+    if not (own := store.frames(site)):
+        raise ConfigError(
+            f"{site} has not published a checkpoint yet, so none can be ruined: choose a later moment"
+        )
+    for chain in map(store.chain, (site, *sorted(store.origins))):
+        if chain and chain[-1].signed.manifest.schema_hash == own[-1].signed.manifest.schema_hash:
+            return chain
+    raise ConfigError(
+        f"{site} no longer stores a keyframe to ruin: choose an earlier moment, or mode=virtual"
+    )
+
+
+def ruin(chain: Sequence[StoredFrame], step: int) -> tuple[bytes, str, bytes]:
+    """A keyframe (bytes, codec, schema hash) of `step`: the checkpoint of this `chain` with random weights.
 
     Tensors with fewer than two dimensions are kept, because they may have to be positive.
     """
@@ -131,9 +144,9 @@ def ruin(store: FrameStore, site: str, step: int) -> tuple[bytes, str, bytes]:
     from p2pcodistill.core.checkpoint.codec.reference import Reference, checksum_tensors
 
     held: Reference | None = None
-    for stored in store.chain(site):
+    for stored in chain:
         held = decode_frame(stored.path.read_bytes(), held, max_bytes=_MAX_DECODED_BYTES)
-    assert held is not None, "a site that has published has a chain"
+    assert held is not None
     tensors = {
         name: torch.randn(tensor.shape).to(tensor.dtype)
         if tensor.is_floating_point() and tensor.ndim > 1
