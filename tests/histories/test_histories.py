@@ -24,6 +24,7 @@ KNOWN = {
     ),
     "sides-that-add-up-to-the-budget": CUT,
     "minority-that-ends-alone": History(SITES, (Fault("cut", "a", 1, 70),), "sparse", 8),
+    "as-many-steps-discarded-twice": History(((8, 1.0),) * 3, (Fault("flap", "b", 2.3, 12.8),), "sparse", 12),
     "stop-while-giving-way": History(
         ((4, 1.33), (16, 1.06)),
         (Fault("cut", "a", 1.8, 4), Fault("requeue", "a", 6.6, 0.2)),

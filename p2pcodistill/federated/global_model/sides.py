@@ -57,6 +57,7 @@ class Sides:
         self._told: dict[str, Metadata] = {}
         self._kept: set[str] = set()  # losers whose steps stay, since they are not there to revert them
         self._heard_s: dict[str, float] = {}
+        self._num_discardings = 0
         self._doubt_s = MIN_DOUBT_S
         self._losing_s = self._waiting_s = math.inf
 
@@ -231,7 +232,8 @@ class Sides:
         )
         if num_tokens > 0:
             warning += f", whose {num_tokens:,} tokens return to the budget"
-        self._warn(warning)
+        self._num_discardings += 1
+        self._warn(warning, topic=f"discarding {self._num_discardings}")  # the words may be the same again
 
     def warn_of_leaving(self) -> None:
         """The site `holds_lost_steps`, and has been training."""
