@@ -19,7 +19,7 @@ A site that can no longer publish says so, and is not waited for. Nor does it wa
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from p2pcodistill.core.checkpoint.initial_weights import tells_last
 from p2pcodistill.core.codistill.deliveries import Deliveries
@@ -41,10 +41,11 @@ _MAX_LEAD_WITH_SIGNS = 2.01
 @dataclass(slots=True)
 class _Silence:
     """The site has `waited_s`, perhaps in several waits, for a teacher to get beyond the `furthest` progress that it has
-    told, or the highest step that it has announced."""
+    told, or the highest steps that it has announced and that have been loaded."""
 
     furthest: float | None = None
     announced_step: int = -1
+    loaded_step: int = -1
     waited_s: float = 0.0
 
 
@@ -69,6 +70,7 @@ class Waiting:
         self._uses_grace = False
         self._first: tuple[int, float] | None = None  # the step and time of the first update
         self._waited_s = self._waited_for_link_s = 0.0  # in all, and since the last exchange
+        self._num_exchanges = 0  # at the last poll
         self._last_slow_exchange = -1  # the number of the last one for which the site has stood still
         self._slow_links: set[str] = set()
 
@@ -189,18 +191,18 @@ class Waiting:
         if self._phase == "link":
             self._waited_for_link_s += passed_s
             self._slow_links.update(self._awaited)
-        if self._slow_links and not self._clock.is_put_off:
-            self._tell_cost(step)
+        # By the first poll after an exchange, the next may be put off already.
+        has_exchanged = self._clock.num_exchanges > self._num_exchanges
+        if self._slow_links and (has_exchanged or not self._clock.is_put_off):
+            self._tell_cost(step, self._num_exchanges + has_exchanged)
             self._waited_for_link_s, self._slow_links = 0.0, set()
+        self._num_exchanges = self._clock.num_exchanges
 
-    def _tell_cost(self, step: int) -> None:
-        """After an exchange for which the site has stood still: those that remain will take as long. A single
-        short wait proves nothing, since the link may still have been busy with a keyframe."""
+    def _tell_cost(self, step: int, number: int) -> None:
+        """After the exchange of this `number`, for which the site has stood still: those that remain will take as long. A
+        single short wait proves nothing, since the link may still have been busy with a keyframe."""
         clock, step_s = self._clock, self.step_s(step)
-        is_again, self._last_slow_exchange = (
-            self._last_slow_exchange + 1 == clock.num_exchanges,
-            clock.num_exchanges,
-        )
+        is_again, self._last_slow_exchange = self._last_slow_exchange + 1 == number, number
         if step_s is None or not (is_again or self._waited_for_link_s >= _LONG_WAIT_S):
             return
         run_s, left = step_s * clock.length(step), max(0.0, 1 - clock.progress(step))
@@ -231,13 +233,13 @@ class Waiting:
     def _silence_of(self, name: str) -> _Silence:
         """A peer that keeps restarting has ever newer versions, but makes no progress."""
         known, newest = self._silences.get(name, _Silence()), self._rounds.newest.get(name)
-        reached = (
+        loaded = self._bank.versions.get(name)
+        reached = _Silence(
             self._furthest(name),
             max(known.announced_step, -1 if newest is None else newest.step),
+            max(known.loaded_step, -1 if loaded is None else loaded.step),
         )
-        self._silences[name] = (
-            known if reached == (known.furthest, known.announced_step) else _Silence(*reached)
-        )
+        self._silences[name] = known if reached == replace(known, waited_s=0.0) else reached
         return self._silences[name]
 
     def _is_under_way(self, name: str) -> bool:
