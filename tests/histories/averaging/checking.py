@@ -104,8 +104,21 @@ def _waits(play: Play, launch: Launch) -> _Failures:
                 yield "limit", f"waits {waited_s:.1f} s for {teacher}, with no sign since {quiet[0]:.1f} s"
     # The limit would also end a deadlock.
     for at_s, event in told:
-        if event.name == "wait-ended" and event.given_up and not _is_troubled(play, at_s):
-            yield "deadlock", f"gives up {event.given_up} at {at_s:.1f} s, although all are there"
+        if event.name != "wait-ended" or _is_troubled(play, at_s):
+            continue
+        if names := [name for name in event.given_up if not _is_between_steps(play, name, at_s)]:
+            yield "deadlock", f"gives up {names} at {at_s:.1f} s, although all are there"
+
+
+def _is_between_steps(play: Play, name: str, at_s: float) -> bool:
+    """Whether this site has waited for all of `wait_s` while another has trained on: it has so few steps that one of them
+    takes the run longer than the limit. See the limits of the exchange in the manual."""
+    since_s = at_s - play.history.wait_s
+    trained = {
+        each.site for each in play.launches if any(since_s + POLL_S < s < at_s for s, _ in each.updates)
+    }
+    holds = (hold for each in play.launches if each.site == name for hold in each.holds)
+    return bool(trained) and name not in trained and any(hold.begin_s < at_s <= hold.end_s for hold in holds)
 
 
 def _signs_s(launch: Launch, teacher: str) -> Iterator[float]:

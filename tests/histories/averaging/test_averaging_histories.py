@@ -36,6 +36,7 @@ SECOND = PAIR._replace(again=(Again("a", 1.0), Again("b", 2.0, has_new_folder=Tr
         pytest.param(1305, id="short-waits-for-a-link-that-add-up-to-the-limit"),
         pytest.param(1324, id="latecomer-that-is-given-up-during-a-longer-wait"),
         pytest.param(1327, id="backlog-that-takes-longer-than-the-limit"),
+        pytest.param(1566, id="step-that-takes-the-run-longer-than-the-limit"),
         pytest.param(1689, id="sign-of-life-between-short-transfers"),
         pytest.param(2013, id="second-training-that-publishes-before-it-meets-a-peer"),
         pytest.param(2125, id="first-training-that-a-peer-knows-through-a-third-site"),
