@@ -72,7 +72,7 @@ class Waiting:
         self._waited_s = self._waited_for_link_s = 0.0  # in all, and since the last exchange
         self._num_exchanges = 0  # at the last poll
         self._last_slow_exchange = -1  # the number of the last one for which the site has stood still
-        self._slow_links: set[str] = set()
+        self._slow_links: dict[str, float] = {}  # the time that each has held this exchange up
 
     def holds(self, step: int) -> bool:
         """After `step` updates: whether to `poll` before the next."""
@@ -155,8 +155,8 @@ class Waiting:
         )
         silent = {name for name in self._awaited if self._silence_of(name).waited_s >= self._wait_s}
         if self._waited_for_link_s >= self._wait_s:  # however well these neighbours get on
-            silent |= self._slow_links.intersection(self._awaited)
-            self._waited_for_link_s, self._slow_links = 0.0, set()
+            silent |= self._slow_links.keys() & self._awaited
+            self._waited_for_link_s, self._slow_links = 0.0, {}
         finished, silent = self._ranks.broadcast_object([sorted(finished), sorted(silent - finished)])
         for name in (*finished, *silent):
             self._absent[name] = self._furthest(name)
@@ -190,12 +190,14 @@ class Waiting:
         self._deliveries.used_grace_s += passed_s * self._uses_grace
         if self._phase == "link":
             self._waited_for_link_s += passed_s
-            self._slow_links.update(self._awaited)
+            self._slow_links |= {name: self._slow_links.get(name, 0.0) + passed_s for name in self._awaited}
         # By the first poll after an exchange, the next may be put off already.
         has_exchanged = self._clock.num_exchanges > self._num_exchanges
         if self._slow_links and (has_exchanged or not self._clock.is_put_off):
             self._tell_cost(step, self._num_exchanges + has_exchanged)
-            self._waited_for_link_s, self._slow_links = 0.0, set()
+            for name, paused_s in self._slow_links.items():  # a transfer that has ended was no silence
+                self._silences[name].waited_s = max(0.0, self._silences[name].waited_s - paused_s)
+            self._waited_for_link_s, self._slow_links = 0.0, {}
         self._num_exchanges = self._clock.num_exchanges
 
     def _tell_cost(self, step: int, number: int) -> None:

@@ -88,37 +88,46 @@ def _waits(play: Play, launch: Launch) -> _Failures:
     ]
     last_s = launch.holds[-1].end_s if launch.holds else launch.begin_s
     spans = [
-        (begin_s, max(begin_s, end_s), event.teachers)
-        for (begin_s, event), (end_s, _) in itertools.pairwise([*told, (last_s, None)])
+        (begin_s, max(begin_s, end_s), event.teachers, _is_completed_transfer(event, following))
+        for (begin_s, event), (end_s, following) in itertools.pairwise([*told, (last_s, None)])
         if event.name == "teachers-awaited"
     ]
     slack_s = _slack_s(play)
     for hold in launch.holds:
         if hold.end_s - hold.begin_s - sum(_overlap_s(*hold, *span[:2]) for span in spans) > slack_s:
             yield "untold", f"waits from {hold.begin_s:.1f} to {hold.end_s:.1f} s without saying for whom"
-    # However many waits there are between two signs of progress, they share one limit.
+    # However many waits there are between two signs of progress, they share one limit. A slow link is no stall.
     for teacher in play.topology.teachers_of(launch.site):
         for quiet in itertools.pairwise([0.0, *sorted(_signs_s(launch, teacher)), math.inf]):
-            waited_s = sum(_overlap_s(*quiet, *span[:2]) for span in spans if teacher in span[2])
+            waited_s = sum(
+                _overlap_s(*quiet, *span[:2]) for span in spans if teacher in span[2] and not span[3]
+            )
             if waited_s > play.history.wait_s + slack_s:
                 yield "limit", f"waits {waited_s:.1f} s for {teacher}, with no sign since {quiet[0]:.1f} s"
     # The limit would also end a deadlock.
     for at_s, event in told:
         if event.name != "wait-ended" or _is_troubled(play, at_s):
             continue
-        if names := [name for name in event.given_up if not _is_between_steps(play, name, at_s)]:
+        if names := [name for name in event.given_up if not _is_held_by_a_third(play, launch, name, at_s)]:
             yield "deadlock", f"gives up {names} at {at_s:.1f} s, although all are there"
 
 
-def _is_between_steps(play: Play, name: str, at_s: float) -> bool:
-    """Whether this site has waited for all of `wait_s` while another has trained on: it has so few steps that one of them
-    takes the run longer than the limit. See the limits of the exchange in the manual."""
+def _is_completed_transfer(awaited: Any, following: Any) -> bool:
+    return (
+        awaited.phase in ("link", "host") and following is not None and not getattr(following, "given_up", ())
+    )
+
+
+def _is_held_by_a_third(play: Play, launch: Launch, name: str, at_s: float) -> bool:
+    """Whether the site `name` is waiting, and has made no step for all of `wait_s`, while a third site has trained on. It
+    has so few steps that one takes the run longer than the limit: see the limits of the exchange in the manual."""
     since_s = at_s - play.history.wait_s
     trained = {
         each.site for each in play.launches if any(since_s + POLL_S < s < at_s for s, _ in each.updates)
     }
     holds = (hold for each in play.launches if each.site == name for hold in each.holds)
-    return bool(trained) and name not in trained and any(hold.begin_s < at_s <= hold.end_s for hold in holds)
+    is_waiting = any(hold.begin_s < at_s <= hold.end_s for hold in holds)
+    return is_waiting and name not in trained and bool(trained - {launch.site})
 
 
 def _signs_s(launch: Launch, teacher: str) -> Iterator[float]:
