@@ -22,7 +22,7 @@ from p2pcodistill.federated.global_model.member_view import MemberView
 from p2pcodistill.federated.global_model.sparse.checkpoint import StoredCheckpoint, epoch_of
 from p2pcodistill.federated.global_model.sparse.entries import Entry, Link, Route, route
 from p2pcodistill.federated.global_model.sparse.logs import Logged
-from p2pcodistill.federated.global_model.sparse.steps import SparseSteps
+from p2pcodistill.federated.global_model.sparse.steps import PrunedError, SparseSteps
 from p2pcodistill.federated.global_model.sparse.storing import Storing
 from p2pcodistill.federated.global_model.sparse.total import Cursor, Total, add
 
@@ -259,7 +259,9 @@ class Gaps:
             if not self.needed:
                 return self._take(None, own)
         except (RefusedError, OSError) as error:
-            if stored is not None and not isinstance(error, NotDeliveredError):
+            # At a launch, the next call reads the site's entries anew, and would fail in the same way.
+            has_other_route = isinstance(error, PrunedError) and self._member.has_greeted
+            if stored is not None and not (has_other_route or isinstance(error, NotDeliveredError)):
                 self._storing.reject(stored.offer, error)
             self.needed = {self._site: 0}  # the next call tries again
             return None

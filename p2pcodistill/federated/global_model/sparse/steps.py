@@ -53,6 +53,11 @@ if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
 
 
+class PrunedError(FileNotFoundError):
+    """The node has pruned one of the site's steps, which it does without telling. That step and all before it have now left
+    the `own_entries`, so no later route leads through them."""
+
+
 class SparseSteps(OuterSteps):
     """See `OuterSteps`. The site's own step is staged when it is made, and stays so until it is applied."""
 
@@ -108,14 +113,14 @@ class SparseSteps(OuterSteps):
         return Contribution(cursor.metadata, Amounts(), self._origin.empty.importance_N, cursor.buffers)
 
     def own_bodies(self, entry: Entry) -> Bodies:
-        """The step of one of the `own_entries`. Raises RefusedError or OSError. The node prunes without telling, so a
-        step that is gone also leaves these entries, with all before it, and no later route leads through it."""
+        """The step of one of the `own_entries`. Raises RefusedError or OSError, such as PrunedError."""
         try:
             return bodies_of(self._exchange, self._site, entry)
         except FileNotFoundError as error:
-            if not isinstance(error, NotDeliveredError):
-                self.own_entries[:-1] = [each for each in self.own_entries[:-1] if each.step > entry.step]
-            raise
+            if isinstance(error, NotDeliveredError) or entry is self.own_entries[-1]:
+                raise
+            self.own_entries = [each for each in self.own_entries if each.step > entry.step]
+            raise PrunedError(*error.args) from error
 
     def replace_sum(self, total: Total, cursors: Mapping[str, Cursor]) -> None:
         """Take another sum. The next entry has all buffers, since readers may have those of steps that are discarded."""
