@@ -26,19 +26,22 @@ def require_whole_store(node_file: Path, run_folder: Path) -> None:
     whole = {frame.signed.frame_id for origin in keys for frame in store.frames(origin)}
     assert on_disk == whole, "damaged, or belonging to nothing"
     stored: dict[str, tuple[int, int]] = {}
+    has_finished = False
     for line in (run_folder / "events.jsonl").read_text().splitlines():
         try:
             record = json.loads(line)
         except ValueError:  # a killed writer tore it
             continue
+        if record["event"] == "training-ended":
+            has_finished = record["finished"]
         if record["event"] in ("frame-published", "frame-fetched"):
             origin = record.get("origin", config.name)
             version = (record["incarnation"], record["step"])
             stored[origin] = max(version, stored.get(origin, version))
     assert config.name in stored
     for origin, version in stored.items():
-        # A site drops its own keyframe once a new one would be cheaper, and only makes that when asked, or as it ends.
-        frames = store.frames(origin) if origin == config.name else store.chain(origin)
+        # A site drops its own keyframe once a new one would be cheaper, and only makes that when asked, or as it finishes.
+        frames = store.frames(origin) if origin == config.name and not has_finished else store.chain(origin)
         assert frames, f"all of {origin} is lost"
         newest = frames[-1].version
         assert (newest.incarnation, newest.step) >= version, (

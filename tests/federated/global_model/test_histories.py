@@ -10,6 +10,7 @@ from federated.global_model.consortia import NUM_STEPS, Consortium, SparseConsor
 from helpers.wording import Naming
 
 from benchmarks.sites.as_if_large import as_if_large, in_fragments
+from p2pcodistill.core.telemetry.node_events import SumFetched
 
 MAX_LOSS = 1.15
 """Fresh runs of any two or more of the sites have less than 1.08, and the start has 15."""
@@ -146,6 +147,7 @@ def ends_well(history: History) -> None:
         for name in history.dead:
             consortium.copies.revoke(name, keeps_contribution=True)
         consortium.settle()
+        num_events = len(consortium.events)
         consortium.run(members)
         if any(
             consortium.outcomes[name].said == Naming("training on", "p2pcodistill continue")
@@ -156,7 +158,12 @@ def ends_well(history: History) -> None:
             consortium.run(members)
         ends = [consortium.outcomes[name].finished for name in members]
         if all(ends) and len({end.digest for end in ends}) == 1 and any(end.differing for end in ends):
-            consortium.run(members)  # a site has needed more than wait_s to fetch the others' model
+            # With sparse steps and the seed 26, a site needs more than the two seconds of wait_s to fetch the others' sum.
+            fetched = {
+                name for name, event in consortium.events[num_events:] if isinstance(event, SumFetched)
+            }
+            assert fetched.issuperset(name for end in ends for name in end.differing), history.told
+            consortium.run(members)
     outcome = consortium.agreed(members)
     assert outcome.loss < MAX_LOSS, history.told
     assert not outcome.finished.steps.keys() & history.revoked, history.told
