@@ -6,6 +6,7 @@ import itertools
 import math
 from collections import Counter
 from collections.abc import Iterator
+from typing import Any
 
 from histories.averaging.drawing import ROUND_S
 from histories.averaging.playing import OLD_FINAL_WAIT_S, POLL_S, Launch, Play
@@ -113,9 +114,8 @@ def _waits(play: Play, launch: Launch) -> _Failures:
 
 
 def _is_completed_transfer(awaited: Any, following: Any) -> bool:
-    return (
-        awaited.phase in ("link", "host") and following is not None and not getattr(following, "given_up", ())
-    )
+    has_ended_well = following is not None and not getattr(following, "given_up", ())
+    return awaited.phase in ("link", "host") and has_ended_well
 
 
 def _is_held_by_a_third(play: Play, launch: Launch, name: str, at_s: float) -> bool:
