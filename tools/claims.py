@@ -52,10 +52,6 @@ class Summary:
     """The `settings_digest` of the scenario as it was run."""
     claims: dict[str, dict[str, Any]]
     arms: dict[str, dict[str, float | None]]
-    stands_for: str = ""
-    """The digest of later settings, for which the page shows this run. The next two fields say how it differs from them."""
-    used_all_held_out: bool = False
-    note: str = ""
 
     def has(self, key: str) -> bool:
         return key in self.claims or key.removesuffix(" accuracy") in self.arms
@@ -126,8 +122,7 @@ def _row(scenario: str, cells: Sequence[str], run: Summary) -> list[str]:
     def figure(placeholder: re.Match[str]) -> str:
         return run.figure(placeholder[1], num_seeds=num_seeds)
 
-    marks = "†" * run.used_all_held_out
-    return [*(_PLACEHOLDER.sub(figure, cell) for cell in cells), f"`{scenario}`, {run.version}{marks}"]
+    return [*(_PLACEHOLDER.sub(figure, cell) for cell in cells), f"`{scenario}`, {run.version}"]
 
 
 if __name__ == "__main__":

@@ -40,14 +40,9 @@ def test_no_scenario_has_changed_since_its_summary() -> None:
     stale = [
         name
         for name, runs in summaries.items()
-        if {run.stands_for or run.settings for run in runs} != {reproduce.settings_digest(scenario(name))}
+        if {run.settings for run in runs} != {reproduce.settings_digest(scenario(name))}
     ]
     assert stale == [], f'run `make reproduce ARGS="{" ".join(stale)}"`'
-
-
-def test_a_run_of_other_settings_says_how_it_differs() -> None:
-    for runs in claims.stored().values():
-        assert all(run.used_all_held_out or run.note for run in runs if run.stands_for)
 
 
 def test_the_page_has_every_claim_of_the_papers_and_every_claim_that_failed() -> None:
@@ -146,8 +141,8 @@ def test_a_run_replaces_figures_and_version_on_the_page(
     monkeypatch.setattr(claims, "tables", lambda: {"one": {"columns": ["result"], "rows": [row]}})
     page = claims.with_claims("<!-- claims: one -->\n<!-- end of claims -->", {"unlabelled": [summary]})
     assert f"| loss 1.500 | `unlabelled`, {__version__} |" in page
-    marked = replace(summary, version="0.0.1", used_all_held_out=True)
-    assert "| `unlabelled`, 0.0.1† |" in claims.with_claims(page, {"unlabelled": [marked]})
+    older = replace(summary, version="0.0.1")
+    assert "| `unlabelled`, 0.0.1 |" in claims.with_claims(page, {"unlabelled": [older]})
 
 
 def test_arms_that_are_not_repeated_keep_their_figures(simulations: Simulations, tmp_path: Path) -> None:
