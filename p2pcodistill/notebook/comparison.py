@@ -266,7 +266,7 @@ def compare(
     assignments = assignments_of(settings, table) + pictures_here(settings, table) * frames[0].is_frame
     folder = create_run_folder(path_of(runs, "runs"), "compare", datetime.now()).absolute()
     dealt = re.compile(
-        rf"{re.escape(str(folder))}/(?:(?:train|test)/([\w.-]+)|validation|test)\.jsonl(?:, line \d+)?"
+        rf"{re.escape(str(folder))}/(?:(?:train|validation|test)/([\w.-]+)|validation|test)\.jsonl(?:, line \d+)?"
     )
 
     def reword(message: str) -> str:

@@ -250,3 +250,31 @@ def test_without_a_step_the_global_model_is_the_pooled_one_and_fedavg_is_refused
     file.write_text(file.read_text() + '[[arms]]\nname = "average"\nkind = "fedavg"\n')
     with pytest.raises(UserError, match="'average' only learns by steps"):
         compare(comparison, run_root=tmp_path / "refused", stream=io.StringIO())
+
+
+def test_a_sites_own_validation_rows_judge_its_own_head(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The small site labels the other way round, so its head is bad on the rows of all. At a third site, the only
+    validation row has no label."""
+    rows = [
+        [site, f"{'ab'[n % 2] * 4} {n}", labels[n % 2]]
+        for site, labels, num_rows in (("large", "ab", 400), ("small", "ba", 100), ("tiny", "ab", 15))
+        for n in range(num_rows)
+    ]
+    units = [Unit([{"index": index}], site=row[0]) for index, row in enumerate(rows)]
+    (unlabelled,) = deal(units, Dealing(), keeps_test=True)["tiny"].validation
+    rows[unlabelled["index"]][2] = ""
+    (texts := tmp_path / "texts.csv").write_text("\n".join(["site,text,label", *map(",".join, rows)]))
+    encoder = tiny_models.save_encoder(tmp_path / "encoder")
+    (file := tmp_path / "task.toml").write_text(
+        f'[task]\nname = "text-classification"\npretrained = "{encoder}"\nclasses = ["a", "b"]\n'
+        "[training]\nnum_steps = 2\nbatch_size = 8\nlearning_rate = 1e-9\n[sums]\n"
+        '[[arms]]\nname = "all"\nkind = "global-model"\n'
+    )
+    comparison = Comparison(file, [texts], Dealing(), site_column="site")
+    assert in_process(compare, comparison, run_root=tmp_path / "runs", stream=io.StringIO()) == 0
+    losses = json.loads(next(tmp_path.glob("runs/compare-*/comparison.json")).read_text())["log_losses"]
+    assert losses["small"]["own-model"][0] < losses["small"]["all"][0] / 2
+    assert "own-model" in losses["tiny"]
+    assert [message.split()[0] for message in caplog.messages if "usable validation" in message] == ["tiny"]

@@ -5,6 +5,6 @@ TABLES = ("task", "training", "codistillation", "frames", "sums", "global_model"
 OF_A_SCENARIO = ("arms", "search")
 """What the file may have besides."""
 RESULTS_FILE = "comparison.json"
-ROWS = ("train", "test", "validation.jsonl", "test.jsonl")
+ROWS = ("train", "validation", "test", "validation.jsonl", "test.jsonl")
 """The files and folders that hold the dealt rows."""
 ALL_SITES = "all sites"

@@ -124,7 +124,11 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     tests[ALL_SITES] = [write_rows(folder / "test.jsonl", common_test)] if common_test else everything
     loaded = load_scenario(path)
     print("Testing the models of all arms on the test rows ...", file=progress, flush=True)
-    results = score_arms(loaded, (folder / "latest").resolve(), loaded.task, tests)
+    validations = {
+        name: write_rows(folder / "validation" / f"{name}.jsonl", rows.validation)
+        for name, rows in sites.items()
+    }
+    results = score_arms(loaded, (folder / "latest").resolve(), tests, validations)
     sizes = {name: len(rows.train) for name, rows in sites.items()}
     sizes[ALL_SITES] = sum(sizes.values())
     summary = {"seeds": [*comparison.seeds], "num_training_rows": sizes, **asdict(results)}
@@ -167,7 +171,7 @@ def _scenario(
     seeds: Sequence[int],
 ) -> dict[str, Any]:
     """Write the data of the `sites`, and return their scenario."""
-    for name in ("train", "test"):
+    for name in ("train", "validation", "test"):
         (folder / name).mkdir()
     validation = write_rows(
         folder / "validation.jsonl", (row for rows in sites.values() for row in rows.validation)

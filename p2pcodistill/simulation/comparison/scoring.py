@@ -6,6 +6,7 @@ The sites' own models are codistilled from the global one here, after the simula
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import logging
 import math
@@ -19,10 +20,11 @@ from pathlib import Path
 
 import torch
 
-from p2pcodistill.assembly.config.tasks import TaskConfig
+from p2pcodistill.assembly.config.sums import takes_head
 from p2pcodistill.consortium.cards.overview import metric_in_words
 from p2pcodistill.core.runfolder import OWN_MODEL_FILE, RunPaths
 from p2pcodistill.core.words import aligned_lines
+from p2pcodistill.errors import DataError
 from p2pcodistill.federated.own_model.own_training import own_steps
 from p2pcodistill.metrics.scores import Scores, few_rows_caveat, show
 from p2pcodistill.simulation.comparison.layout import ALL_SITES
@@ -39,6 +41,7 @@ _COLUMN = re.compile(r"(?<!\w)'[^']+'(?!\w)")
 _LOSSES = ("log_loss", "loss")
 _LOWER_IS_BETTER = ("loss", "error", "rmse", "mae", "perplexity", "deviance")
 OWN_ARM = "own-model"
+_LOGGER = logging.getLogger("p2pcodistill")
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,23 +65,30 @@ def _each_warning_once() -> Iterator[None]:
         said[about := column[0] if column else message] += 1
         return said[about] == 1
 
-    logger = logging.getLogger("p2pcodistill")
-    logger.addFilter(is_new)
+    _LOGGER.addFilter(is_new)
     try:
         yield
     finally:
-        logger.removeFilter(is_new)
+        _LOGGER.removeFilter(is_new)
 
 
 @_each_warning_once()
 def score_arms(
-    scenario: ScenarioConfig, folder: Path, task: TaskConfig, tests: Mapping[str, Sequence[Path]]
+    scenario: ScenarioConfig,
+    folder: Path,
+    tests: Mapping[str, Sequence[Path]],
+    validations: Mapping[str, Path],
 ) -> Results:
-    """Test the models in the run `folder` of `scenario`. `tests` has the files of each row.
+    """Test the models in the run `folder` of `scenario`. `tests` has the files of each row, and `validations` each site's
+    own validation rows.
 
     In a site's row, that site's model is tested. For `ALL_SITES`, the models of all sites are, and their mean counts. The
     own models of the first arm with a global model count as a further arm.
     """
+    task = scenario.task
+    for job in make_jobs(scenario):
+        for place in node_files(job, folder) if job.arm.name == teaching_arm(scenario) else ():
+            _make_own_model(place, validations[place.site])
     found: dict[tuple[str, str, int], list[Scores]] = defaultdict(list)
     known: dict[tuple[bytes, str], Scores] = {}  # sites often end with the same model
     load = saved_module(task.name).load
@@ -122,7 +132,8 @@ def _models(scenario: ScenarioConfig, folder: Path) -> Iterator[tuple[str, int, 
         for place in node_files(job, folder):
             path = saved_as(RunPaths(place.run_folder).model)
             yield job.arm.name, job.seed, None if job.arm.of_kind.sites == "one" else place.site, path
-            if job.arm.name == teaching_arm(scenario) and (own := own_model_of(place, path)) is not None:
+            own = saved_as(place.run_folder / OWN_MODEL_FILE)
+            if job.arm.name == teaching_arm(scenario) and own.exists():
                 yield OWN_ARM, job.seed, place.site, own
 
 
@@ -220,12 +231,28 @@ def teaching_arm(scenario: ScenarioConfig) -> str | None:
     return next((arm.name for arm in scenario.arms if scenario.of_arm(arm).global_model is not None), None)
 
 
-def own_model_of(place: NodeFiles, global_model: Path) -> Path | None:
-    """The own model of the simulated site at `place`, which is made unless it is there; None if it is to have none."""
-    file = place.run_folder / OWN_MODEL_FILE
-    if not saved_as(file).exists():
-        spec = with_its_length(spec_of_node(place))
-        share = spec.global_model.own_model_share if spec.global_model else 0.0
-        if num_steps := own_steps(share, spec.training.num_steps):
-            codistil_saved(spec, global_model, num_steps=num_steps, report=lambda _: None)
-    return saved_as(file) if saved_as(file).exists() else None
+def _make_own_model(place: NodeFiles, validation: Path) -> None:
+    """Make the own model of the simulated site at `place`, unless it is there, or the site is to have none.
+
+    The simulated sites share their validation rows, on which a site's own head would look bad. So its own rows in
+    `validation` judge that, as at a real site, unless the task takes its classes from the shared ones.
+    """
+    if saved_as(place.run_folder / OWN_MODEL_FILE).exists():
+        return
+    spec = with_its_length(spec_of_node(place))
+    share = spec.global_model.own_model_share if spec.global_model else 0.0
+    if not (num_steps := own_steps(share, spec.training.num_steps)):
+        return
+    make = functools.partial(
+        codistil_saved, model=saved_as(spec.model_path), num_steps=num_steps, report=lambda _: None
+    )
+    if spec.sums is not None and takes_head(spec.task) and getattr(spec.task, "classes", ()):
+        try:
+            make(spec.model_copy(update={"task": spec.task.model_copy(update={"held_out": (validation,)})}))
+            return
+        except DataError:  # these few rows may all lack a label
+            _LOGGER.warning(
+                "%s has too few usable validation rows, so its own model may be worse than at a real site",
+                place.site,
+            )
+    make(spec)
