@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import difflib
 import math
 import shlex
 from collections.abc import Sequence
@@ -23,7 +24,15 @@ class CommandParser(argparse.ArgumentParser):
     """If a command has a default for `arguments`, the words after `--` go there, and argparse never sees them."""
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> tuple[Any, list[str]]:
-        """See `argparse`."""
+        """See `argparse`. If an unknown option is nearly a known one, `if_unknown` of the result names that."""
+        options, unknown = self._parse_around_dashes(args, namespace)
+        for flag in (word.partition("=")[0] for word in unknown if word.startswith("--")):
+            if near := difflib.get_close_matches(flag, self._option_string_actions, n=1, cutoff=0.85):
+                options.if_unknown = f" (did you mean {near[0]}?)"
+                break
+        return options, unknown
+
+    def _parse_around_dashes(self, args: Any, namespace: Any) -> tuple[Any, list[str]]:
         if "arguments" not in self._defaults or "--" not in args:
             return super().parse_known_args(args, namespace)
         own, passed = args[: args.index("--")], args[args.index("--") + 1 :]

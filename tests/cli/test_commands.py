@@ -179,6 +179,21 @@ def test_the_own_identity_is_no_peers(folder):
     assert_one_line(run("node", "--name", "berlin", "--peers", f"lima=#{own}", cwd=folder), "'lima'", "own")
 
 
+@pytest.mark.parametrize("program", [("--script", "trian.py"), ("-m", "trian")])
+def test_a_misspelt_script_leaves_no_run_folder_that_would_refuse_the_right_one(folder, program):
+    assert_one_line(run("node", "--name", "berlin", *program, cwd=folder), "trian")
+    assert not (folder / "runs").exists()
+
+
+@pytest.mark.parametrize(
+    ("flag", "advice"), [("--avarage", "did you mean --average?"), ("--lr=1", "after --")]
+)
+def test_a_misspelt_option_is_not_taken_for_one_of_the_script(flag, advice, capsys):
+    with pytest.raises(SystemExit):
+        main(["node", "--name", "berlin", flag])
+    assert capsys.readouterr().err.endswith(f"{advice})\n")
+
+
 def test_a_check_starts_nothing_and_tells_what_sites_have_to_agree_on(folder, capsys):
     (folder / "text.txt").write_text("All happy families are alike. " * 3000)
     common = []

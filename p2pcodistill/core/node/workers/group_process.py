@@ -174,7 +174,7 @@ def require_script(script: Path | None, spec_path: Path) -> None:
         encoding="utf-8"
     ):
         raise MachineError(f"{missing}, but this run has used it before: is its disk mounted?")
-    raise GroupError(f"{missing}: correct group.script")
+    raise GroupError(f"{missing}: correct group.script or --script")
 
 
 def require_module(name: str | None) -> None:
