@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 from children.fork_server import VARIABLE
+from helpers.monai_support import MONAI_LOADS
 
 FORKING = {
     "torch": [
@@ -67,7 +68,7 @@ FORKING = {
 _IMPORTED = {
     "torch": [],
     "transformers": ["peft", "transformers.trainer", "bitsandbytes"],
-    "frameworks": ["peft", "transformers.trainer", "bitsandbytes", "lightning", "monai"],
+    "frameworks": ["peft", "transformers.trainer", "bitsandbytes", "lightning", *["monai"] * MONAI_LOADS],
 }
 """What each server adds. PEFT loads bitsandbytes with its first adapter."""
 _RUNNING = "TESTS_RUNNING_FORK_SERVER_"

@@ -14,7 +14,6 @@ import sys
 from pathlib import Path
 
 import lightning
-import monai
 import peft
 import torch
 import transformers
@@ -152,6 +151,8 @@ def with_plain_loop():
 
 
 def with_monai():
+    import monai  # the other loops also run with a torch that it does not support
+
     run, events = HandWritten(model := build()), monai.engines.IterationEvents
     scans = [{"image": monai.data.MetaTensor(row["image"]), "label": row["labels"]} for row in own]
     loader = monai.data.DataLoader(scans, batch_size=BATCH_SIZE)

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from helpers.monai_support import needs_monai
 from helpers.patience import while_working
 from safetensors.torch import load_file
 
@@ -33,7 +34,8 @@ def draw_cases(seed):
         ways = {habit: draw.sample(allowed, draw.choice([1, 1, 2])) for habit in possible}
         for way in WAYS:
             habits = [habit for habit in possible if way in ways[habit]]
-            yield pytest.param(loop, way, habits, id="+".join([loop, way, *habits]))
+            marks = [needs_monai] * (loop == "monai")
+            yield pytest.param(loop, way, habits, id="+".join([loop, way, *habits]), marks=marks)
 
 
 @pytest.fixture(autouse=True)
@@ -105,6 +107,7 @@ async def test_the_file_has_the_reported_figures(sites, loop, way, habits):
         assert Counter() < sound_files(sites.folder / "without") <= sound_files(sites.folder / "berlin")
 
 
+@needs_monai
 async def test_the_example_with_monai_loads_the_model_that_it_has_tested(sites):
     berlin, _ = made = sites.make("berlin", "tokyo")
     for site in made:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from monai.data import MetaTensor, list_data_collate
+from helpers.monai_support import needs_monai
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -31,6 +31,8 @@ def as_scan(tensor: Tensor) -> Tensor:
 
 
 def as_monai(tensor: Tensor) -> Tensor:
+    from monai.data import MetaTensor, list_data_collate
+
     return list_data_collate([MetaTensor(row) for row in tensor])
 
 
@@ -91,7 +93,7 @@ def train(
     return dict(model.named_parameters()), [each.why for each in events if each.name == "worker-warned"]
 
 
-@pytest.mark.parametrize("wrap", [as_monai, as_scan])
+@pytest.mark.parametrize("wrap", [pytest.param(as_monai, marks=needs_monai), as_scan])
 @pytest.mark.parametrize("case", ["validate", "functions", "batches", "share", "shared", "average", "global"])
 def test_a_subclass_changes_nothing(case: str, wrap: Any) -> None:
     results = []
@@ -116,6 +118,7 @@ def test_a_local_sparse_buffer_changes_nothing(case: str, layout: torch.layout) 
     torch.testing.assert_close(results[0][0], results[1][0])
 
 
+@needs_monai
 def test_outputs_that_are_no_classes_are_found_out_behind_a_subclass() -> None:
     torch.manual_seed(0)
     model, inputs = nn.Linear(60, 12), as_monai(INPUTS.flatten(1))
