@@ -15,6 +15,7 @@ from typing import Any
 
 import peft
 import pytest
+import torch
 from core.codistill.scripted import EACH_STEP
 from torch import nn
 from transformers import AutoModelForSequenceClassification
@@ -75,10 +76,13 @@ def test_examples_learn_from_a_teacher_and_end_with_a_model(
     monkeypatch.setattr(Codistiller, "step", noting_step)
 
     def join(model: nn.Module, classes: Any = None, vocabulary: Any = None, **options: Any) -> Codistiller:
-        """Its teacher is there from the start."""
+        """Its teacher is there from the start, and has other weights."""
         part = ModelPart.of(model, options["published"])
         board = MemoryBoard()
         board.exchange("tokyo", []).publish(part.take_snapshot(1))
+        random = torch.Generator().manual_seed(0)
+        for weight in filter(lambda each: each.requires_grad, model.parameters()):
+            weight.data += 0.05 * torch.randn(weight.shape, generator=random)
         exchange = board.exchange("berlin", ["tokyo"], on_event=events.append)
         joined.append(
             make_codistiller(
@@ -100,7 +104,7 @@ def test_examples_learn_from_a_teacher_and_end_with_a_model(
         )
         folder, load = LOADED[name]
         assert load(str(tmp_path / folder)) is not None
-    assert losses[0] > 0
+    assert losses[0] > 1e-5  # more than rounding
     assert not joined[0].context.link.run_clock.is_assumed(1), "with --average or --wait, it would be warned"
     fits = [event.batches for event in events if event.name == "teachers-weighed"]
     assert fits[0].endswith("validation")
