@@ -233,8 +233,11 @@ def test_a_large_mask_whose_entries_have_only_moved_is_in_the_file(tmp_path, dty
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
-@pytest.mark.parametrize("convert", [torch.jit.script, torch.fx.symbolic_trace])
+@pytest.mark.parametrize("convert", [getattr(torch.jit, "script", None), torch.fx.symbolic_trace])
 def test_a_scripted_or_traced_model_is_put_back_after_its_test(tmp_path, convert):
+    if convert is None:
+        pytest.skip("this torch makes no TorchScript")
+
     def test(model):
         size = model(torch.eye(3)).sum()
         if convert is torch.fx.symbolic_trace:
