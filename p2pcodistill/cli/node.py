@@ -217,6 +217,8 @@ def _node(options: argparse.Namespace) -> int:
         require_own_data(config, base_folder)
         for warning in overview_of(config.task.located_in(base_folder)).warnings:
             print(f"p2pcodistill: {escaped(warning)}", file=sys.stderr)
+    elif config.trains:
+        _require_program_of_new_run(config, base_folder)
 
     baseline = None
     if config.trains_baseline and config.group.program is not None:
@@ -293,6 +295,18 @@ def _node(options: argparse.Namespace) -> int:
         baseline.comparing() if baseline else contextlib.nullcontext(),
     ):
         return asyncio.run(run())
+
+
+def _require_program_of_new_run(config: NodeConfig, base_folder: Path) -> None:
+    """Raise GroupError before a new run folder records a misspelt name, and so refuses the right one."""
+    from p2pcodistill.assembly.config import run_folder_of
+    from p2pcodistill.core.node.workers.group_process import require_module, require_script
+    from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
+
+    paths, script = RunPaths(run_folder_of(config, base_folder)), config.group.script
+    if not (paths.path / CONFIG_FILE).exists():
+        require_script(script and (base_folder / script).absolute(), paths.group_spec)
+        require_module(config.group.module)
 
 
 def _show_result(options: argparse.Namespace, config: NodeConfig, base_folder: Path) -> None:

@@ -26,8 +26,11 @@ class CommandParser(argparse.ArgumentParser):
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> tuple[Any, list[str]]:
         """See `argparse`. If an unknown option is nearly a known one, `if_unknown` of the result names that."""
         options, unknown = self._parse_around_dashes(args, namespace)
+        shown = [
+            flag for each in self._actions if each.help != argparse.SUPPRESS for flag in each.option_strings
+        ]
         for flag in (word.partition("=")[0] for word in unknown if word.startswith("--")):
-            if near := difflib.get_close_matches(flag, self._option_string_actions, n=1, cutoff=0.85):
+            if near := difflib.get_close_matches(flag, shown, n=1, cutoff=0.85):
                 options.if_unknown = f" (did you mean {near[0]}?)"
                 break
         return options, unknown

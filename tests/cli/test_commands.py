@@ -186,7 +186,7 @@ def test_a_misspelt_script_leaves_no_run_folder_that_would_refuse_the_right_one(
 
 
 @pytest.mark.parametrize(
-    ("flag", "advice"), [("--avarage", "did you mean --average?"), ("--lr=1", "after --")]
+    ("flag", "advice"), [("--avarage", "did you mean --average?"), ("--bs=32", "after --")]
 )
 def test_a_misspelt_option_is_not_taken_for_one_of_the_script(flag, advice, capsys):
     with pytest.raises(SystemExit):

@@ -255,16 +255,21 @@ def test_without_a_step_the_global_model_is_the_pooled_one_and_fedavg_is_refused
 def test_a_sites_own_validation_rows_judge_its_own_head(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The small site labels the other way round, so its head is bad on the rows of all. At a third site, the only
-    validation row has no label."""
+    """The small site labels the other way round, so its head is bad on the rows of all. Another site has a single
+    validation row, and those of a fourth have no labels."""
     rows = [
         [site, f"{'ab'[n % 2] * 4} {n}", labels[n % 2]]
-        for site, labels, num_rows in (("large", "ab", 400), ("small", "ba", 100), ("tiny", "ab", 15))
+        for site, labels, num_rows in (
+            ("large", "ab", 400),
+            ("small", "ba", 100),
+            ("tiny", "ab", 15),
+            ("gaps", "ab", 100),
+        )
         for n in range(num_rows)
     ]
     units = [Unit([{"index": index}], site=row[0]) for index, row in enumerate(rows)]
-    (unlabelled,) = deal(units, Dealing(), keeps_test=True)["tiny"].validation
-    rows[unlabelled["index"]][2] = ""
+    for unlabelled in deal(units, Dealing(), keeps_test=True)["gaps"].validation:
+        rows[unlabelled["index"]][2] = ""
     (texts := tmp_path / "texts.csv").write_text("\n".join(["site,text,label", *map(",".join, rows)]))
     encoder = tiny_models.save_encoder(tmp_path / "encoder")
     (file := tmp_path / "task.toml").write_text(
@@ -276,5 +281,5 @@ def test_a_sites_own_validation_rows_judge_its_own_head(
     assert in_process(compare, comparison, run_root=tmp_path / "runs", stream=io.StringIO()) == 0
     losses = json.loads(next(tmp_path.glob("runs/compare-*/comparison.json")).read_text())["log_losses"]
     assert losses["small"]["own-model"][0] < losses["small"]["all"][0] / 2
-    assert "own-model" in losses["tiny"]
-    assert [message.split()[0] for message in caplog.messages if "usable validation" in message] == ["tiny"]
+    assert "own-model" in losses["tiny"] and "own-model" in losses["gaps"]
+    assert [each.split()[4] for each in caplog.messages if "at a real site" in each] == ["gaps", "tiny"]

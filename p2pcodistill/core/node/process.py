@@ -47,10 +47,9 @@ from p2pcodistill.core.node.service import Service, ServiceFactory
 from p2pcodistill.core.node.site import TICK_S, Site
 from p2pcodistill.core.node.workers import NodeHooks, RankNews, Workers, workers_of
 from p2pcodistill.core.node.workers.absent import NoWorkers
-from p2pcodistill.core.node.workers.group_process import require_module, require_script
 from p2pcodistill.core.node.workers.supervise import StopSwitch, first_of
 from p2pcodistill.core.node.world import World
-from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths, is_full_disk
+from p2pcodistill.core.runfolder import is_full_disk
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
@@ -128,9 +127,6 @@ class Node(Generic[ConfigT, StateT]):
         self._subscriber, self._has_trained = subscriber, has_trained
         self._config = config  # as at the start: `trust` has the one in force
         self._plan = plan = features.plan_type(config, base_folder=base_folder)
-        if not (plan.run_folder / CONFIG_FILE).exists():  # a new folder must not record a misspelt name
-            require_script(plan.script, RunPaths(plan.run_folder).group_spec)
-            require_module(config.group.module)
         self._transport = ZeroMQTransport(
             plan.identity,
             config.listen,

@@ -41,6 +41,7 @@ _COLUMN = re.compile(r"(?<!\w)'[^']+'(?!\w)")
 _LOSSES = ("log_loss", "loss")
 _LOWER_IS_BETTER = ("loss", "error", "rmse", "mae", "perplexity", "deviance")
 OWN_ARM = "own-model"
+_MIN_VALIDATION_ROWS = 8
 _LOGGER = logging.getLogger("p2pcodistill")
 
 
@@ -235,7 +236,7 @@ def _make_own_model(place: NodeFiles, validation: Path) -> None:
     """Make the own model of the simulated site at `place`, unless it is there, or the site is to have none.
 
     The simulated sites share their validation rows, on which a site's own head would look bad. So its own rows in
-    `validation` judge that, as at a real site, unless the task takes its classes from the shared ones.
+    `validation` judge that, as at a real site. If they cannot, there is a warning.
     """
     if saved_as(place.run_folder / OWN_MODEL_FILE).exists():
         return
@@ -246,13 +247,15 @@ def _make_own_model(place: NodeFiles, validation: Path) -> None:
     make = functools.partial(
         codistil_saved, model=saved_as(spec.model_path), num_steps=num_steps, report=lambda _: None
     )
-    if spec.sums is not None and takes_head(spec.task) and getattr(spec.task, "classes", ()):
-        try:
-            make(spec.model_copy(update={"task": spec.task.model_copy(update={"held_out": (validation,)})}))
-            return
-        except DataError:  # these few rows may all lack a label
-            _LOGGER.warning(
-                "%s has too few usable validation rows, so its own model may be worse than at a real site",
-                place.site,
-            )
+    if spec.sums is not None and takes_head(spec.task):
+        advice = "it has too few validation rows"
+        if not getattr(spec.task, "classes", ()):  # they would follow from the rows
+            advice = "list the classes in task.classes"
+        elif len(validation.read_bytes().splitlines()) >= _MIN_VALIDATION_ROWS:
+            with contextlib.suppress(DataError):  # too many of these rows may lack a label
+                make(
+                    spec.model_copy(update={"task": spec.task.model_copy(update={"held_out": (validation,)})})
+                )
+                return
+        _LOGGER.warning("the own model of %s may be worse than at a real site: %s", place.site, advice)
     make(spec)
