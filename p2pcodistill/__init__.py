@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from p2pcodistill.assembly.evaluating import evaluate_teachers as evaluate_teachers
     from p2pcodistill.assembly.joining import join as join
     from p2pcodistill.assembly.this_site import site as site
+    from p2pcodistill.core.losses.head_logits import HeadLogits as HeadLogits
     from p2pcodistill.core.strategies.base import Strategy as Strategy
     from p2pcodistill.core.strategies.base import TeacherLoss as TeacherLoss
     from p2pcodistill.core.strategies.shared_examples.predictions import Shared as Shared
-    from p2pcodistill.core.teachers.head_logits import HeadLogits as HeadLogits
     from p2pcodistill.federated.codistiller import Codistiller as Codistiller
     from p2pcodistill.federated.own_model.own_model import OwnModel as OwnModel
     from p2pcodistill.federated.privacy.training import PrivateTraining as PrivateTraining
@@ -49,7 +49,7 @@ sys.meta_path.insert(0, MovedModules())
 _HOMES = {
     "CodistillationConfig": "p2pcodistill.assembly.config",
     "Codistiller": "p2pcodistill.federated.codistiller",
-    "HeadLogits": "p2pcodistill.core.teachers.head_logits",
+    "HeadLogits": "p2pcodistill.core.losses.head_logits",
     "OwnModel": "p2pcodistill.federated.own_model.own_model",
     "PrivateTraining": "p2pcodistill.federated.privacy.training",
     "Shared": "p2pcodistill.core.strategies.shared_examples.predictions",

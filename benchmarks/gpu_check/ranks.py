@@ -36,8 +36,8 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig, Frames
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.core.group.receiving import FrameReceiver
-from p2pcodistill.core.teachers.head_logits import computed
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.losses.head_logits import computed
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError

@@ -29,7 +29,7 @@ from p2pcodistill.assembly.config import CodistillationConfig, ExchangeSpec, Fra
 from p2pcodistill.assembly.joining import capacity_of, make_codistiller
 from p2pcodistill.core.checkpoint.offer import ChainFile
 from p2pcodistill.core.distributed.shards import to_local
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 
 _WIDTH, _NUM_BLOCKS = 1024, 12

@@ -25,7 +25,7 @@ from benchmarks.large_models import large_exchange, rehearsal
 from benchmarks.large_models.codec_gpu import time_codec
 from benchmarks.large_models.large_model import change_weights
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
-from p2pcodistill.core.teachers import losses
+from p2pcodistill.core.losses import distillation as losses
 
 _NUM_SLOWEST = 15
 _WAITS = (

@@ -28,9 +28,9 @@ from p2pcodistill.core.checkpoint.codec.scan import scan_tensor
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.models.copying import in_eval_mode
+from p2pcodistill.core.models.precision import Precision
 from p2pcodistill.core.teachers.bank import TeacherBank
-from p2pcodistill.core.teachers.copying import in_eval_mode
-from p2pcodistill.core.teachers.precision import Precision
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.board import MemoryBoard

@@ -21,7 +21,7 @@ from benchmarks.large_models.rehearsal import INTERVAL_STEPS, NUM_EXCHANGES, SET
 from benchmarks.sites.site_pair import SITES
 from p2pcodistill.assembly.joining import capacity_of, read_group_spec
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.federated.global_model.vectors import trim_heap
 
 _WIDTH = 512

@@ -1,1 +1,1 @@
-from p2pcodistill.core.teachers.criterion import *
+from p2pcodistill.core.losses.criterion import *

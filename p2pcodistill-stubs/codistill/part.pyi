@@ -1,1 +1,1 @@
-from p2pcodistill.core.teachers.part import *
+from p2pcodistill.core.models.part import *

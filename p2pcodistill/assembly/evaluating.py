@@ -23,9 +23,9 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.group.job.key import is_in_job
 from p2pcodistill.core.group.joining import connect, prepare_launch, reach
+from p2pcodistill.core.models.forward import Forward, forward_stateless
+from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.strategies.shared_examples import Shared, SharedPredictions
-from p2pcodistill.core.teachers.bank import Forward, forward_stateless
-from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.telemetry.training_events import EvaluatingStarted
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.codistiller import Codistiller

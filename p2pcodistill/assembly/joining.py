@@ -31,19 +31,19 @@ from p2pcodistill.core.group.capacity import Capacity
 from p2pcodistill.core.group.exchange import GroupExchange
 from p2pcodistill.core.group.job.attach import told_in_one_line
 from p2pcodistill.core.group.job.key import is_in_job, read_job
+from p2pcodistill.core.losses.criterion import Criterion
+from p2pcodistill.core.losses.outputs import OutputKind, Outputs
+from p2pcodistill.core.models.forward import Forward
+from p2pcodistill.core.models.local import patterns_of
+from p2pcodistill.core.models.part import ModelPart, Published, feature_names
+from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.strategies.base import Strategy
 from p2pcodistill.core.strategies.counts import tokens_of
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers
 from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
-from p2pcodistill.core.teachers.bank import Forward
-from p2pcodistill.core.teachers.criterion import Criterion
-from p2pcodistill.core.teachers.judge import Validate, check_validate
-from p2pcodistill.core.teachers.local import patterns_of
-from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
-from p2pcodistill.core.teachers.part import ModelPart, Published, feature_names
-from p2pcodistill.core.teachers.sharding import has_shards
-from p2pcodistill.core.teachers.writing import Write
+from p2pcodistill.core.teachers.generation import Write
 from p2pcodistill.core.telemetry.training_events import RowsCounted
+from p2pcodistill.core.validation.judge import Validate, check_validate
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.cross_site.testing import Test, Testing, check_test
 from p2pcodistill.federated.global_model.collaboration import GlobalModel

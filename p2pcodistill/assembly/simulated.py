@@ -19,8 +19,8 @@ from p2pcodistill.core.codistill.training_log import Number
 from p2pcodistill.core.codistill.validations import Validations
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.shards import is_sharded
-from p2pcodistill.core.teachers.bank import map_tensors
-from p2pcodistill.core.teachers.head_logits import HeadLogits
+from p2pcodistill.core.losses.head_logits import HeadLogits
+from p2pcodistill.core.models.forward import map_tensors
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.own_model.events import (

@@ -18,15 +18,15 @@ from p2pcodistill.core.codistill.exchange import Exchange
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.selection import Predictions
 from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.losses.criterion import Criterion
+from p2pcodistill.core.losses.outputs import OutputKind
+from p2pcodistill.core.models.forward import Forward
+from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.core.strategies.base import Strategy
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers
-from p2pcodistill.core.teachers.bank import Forward
-from p2pcodistill.core.teachers.criterion import Criterion
-from p2pcodistill.core.teachers.judge import Validate
-from p2pcodistill.core.teachers.outputs import OutputKind
-from p2pcodistill.core.teachers.part import ModelPart, Published
-from p2pcodistill.core.teachers.writing import Write
+from p2pcodistill.core.teachers.generation import Write
+from p2pcodistill.core.validation.judge import Validate
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.cross_site.conclusion import WriteAndTest
 from p2pcodistill.federated.cross_site.events import ModelTested

@@ -20,8 +20,8 @@ from p2pcodistill.assembly.updates import Updates, describe_site
 from p2pcodistill.core.checks.replicas import sample_of
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.models.part import Published
 from p2pcodistill.core.strategies.divergence import may_checkpoint
-from p2pcodistill.core.teachers.part import Published
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.federated.codistiller import Codistiller, idle_codistiller
 from p2pcodistill.federated.own_model.events import OTHER_MODEL_TESTED

@@ -14,8 +14,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import Tensor, nn
 
 from p2pcodistill.core.codistill.validations import Validation
+from p2pcodistill.core.models.copying import copy_into, on_host
 from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
-from p2pcodistill.core.teachers.copying import copy_into, on_host
 from p2pcodistill.federated.codistiller import Codistiller
 
 

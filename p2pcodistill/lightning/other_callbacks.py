@@ -11,8 +11,8 @@ from lightning.pytorch.callbacks import Checkpoint
 from torch import nn
 
 from p2pcodistill.core.diagnostics import Warner
-from p2pcodistill.core.teachers.copying import on_host
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.copying import on_host
+from p2pcodistill.core.models.part import ModelPart
 
 DISREGARDED = (
     "a moving average or a hook would replace the weights at the end of training, which is disregarded: the module and its "

@@ -21,11 +21,11 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import unwrap
 from p2pcodistill.core.diagnostics import warn
-from p2pcodistill.core.teachers.bank import State
-from p2pcodistill.core.teachers.copying import in_eval_mode
-from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
-from p2pcodistill.core.teachers.outputs import CHOICES, OutputKind, Outputs
-from p2pcodistill.core.teachers.sharding import has_shards
+from p2pcodistill.core.losses.criterion import IGNORED_CLASS
+from p2pcodistill.core.losses.outputs import CHOICES, OutputKind, Outputs
+from p2pcodistill.core.models.copying import in_eval_mode
+from p2pcodistill.core.models.forward import State
+from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.transformers.fused import has_plain_head, teach

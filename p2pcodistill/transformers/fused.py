@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.core.teachers.head_logits import HeadLogits
+from p2pcodistill.core.losses.head_logits import HeadLogits
 
 _MULTIPLIERS = ("logit_scale", "output_multiplier", "lm_head_multiplier")
 

@@ -13,10 +13,10 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import unwrap
+from p2pcodistill.core.losses.criterion import IGNORED_CLASS
+from p2pcodistill.core.losses.head_logits import as_head_logits
+from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.strategies.distillation import first_rows
-from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
-from p2pcodistill.core.teachers.head_logits import as_head_logits
-from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.transformers.fused import has_plain_head, head_logits
 

@@ -28,9 +28,9 @@ from p2pcodistill.assembly.validation_sample import ValidationSample, mean_loss
 from p2pcodistill.core.checkpoint.snapshot import unwrap
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed import preemption
+from p2pcodistill.core.losses.criterion import IGNORED_CLASS
+from p2pcodistill.core.models.part import Published
 from p2pcodistill.core.strategies.divergence import may_checkpoint
-from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
-from p2pcodistill.core.teachers.part import Published
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.description import describe_global_model

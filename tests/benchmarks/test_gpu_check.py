@@ -17,9 +17,9 @@ from benchmarks.gpu_check.student import TINY
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.teachers import outputs
+from p2pcodistill.core.losses import outputs
+from p2pcodistill.core.losses.distillation import distillation_loss
 from p2pcodistill.core.teachers.bank import TeacherBank
-from p2pcodistill.core.teachers.losses import distillation_loss
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.training.trainer import loop
 

@@ -16,8 +16,8 @@ from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group import capacity
-from p2pcodistill.core.teachers import device_memory
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models import device_memory
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged
 from p2pcodistill.errors import ConfigError

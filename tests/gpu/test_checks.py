@@ -11,7 +11,7 @@ from benchmarks.gpu_check.__main__ import CHECKS
 from benchmarks.gpu_check.student import GPU, TINY, Size, Student
 from benchmarks.large_models import large_exchange
 from p2pcodistill.core.checks import erased_writes
-from p2pcodistill.core.teachers import losses
+from p2pcodistill.core.losses import distillation as losses
 from p2pcodistill.federated.global_model import vectors
 
 NEED_CUDA = ("process_groups", "cuda_graph", "room", "profile", "rehearsal")

@@ -8,7 +8,7 @@ from gpu.sites import Sites
 from torch import nn
 
 from benchmarks.sites.as_if_large import as_if_large
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.shares import importance_of
 from p2pcodistill.federated.global_model.training.weights import Weights

@@ -18,8 +18,8 @@ from torch.nn import functional as F
 
 import p2pcodistill
 from p2pcodistill.core import strategies
+from p2pcodistill.core.models.forward import map_tensors
 from p2pcodistill.core.strategies import base
-from p2pcodistill.core.teachers.bank import map_tensors
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated import global_model
 

@@ -11,7 +11,7 @@ from helpers import tiny_models
 
 from p2pcodistill.assembly.config.tasks import TASKS
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.core.teachers import fit
+from p2pcodistill.core.validation import fit
 from p2pcodistill.federated.global_model.events import ModelsCompared
 from p2pcodistill.federated.global_model.training.frozen_teacher import TRIAL_UPDATE
 from p2pcodistill.federated.privacy.ledger import write_ledger
@@ -220,7 +220,7 @@ def train(sites, folder, case, **tables):
     assert sites.num_plain_steps >= NUM_STEPS
     waits = [wait for wait in sites.waits_in_plain_steps if not any(place in wait for place in NOT_OURS)]
     # The fit reads a task's own loss on the batches that it measures.
-    assert not [wait for wait in waits if not (name == "custom" and "teachers/predictions.py" in wait)]
+    assert not [wait for wait in waits if not (name == "custom" and "validation/predictions.py" in wait)]
     return [{type(event).__name__: event for event in sites.wires[site].events} for site in NAMES]
 
 

@@ -13,7 +13,7 @@ from p2pcodistill.core.group.exchange import RankExchange
 from p2pcodistill.core.group.link_messages import FragmentArrived, FrameOffered, FrameReady, FrameTaken
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.federated.codistiller import Codistiller
 
 _POLL_S, _PATIENCE_S = 0.02, 600.0

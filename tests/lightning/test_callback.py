@@ -21,7 +21,7 @@ from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.group import joining
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import Evaluated, FinalMeanTried, StepMeasured, TrainingEnded

@@ -273,7 +273,7 @@ def _check_workers(config: NodeConfig, plan: SitePlan, *, is_running: bool) -> t
     because finding out would take memory that they need.) Raises UserError if they could not start, or if the disk or
     the memory is too small."""
     from p2pcodistill.assembly.joining import capacity_of
-    from p2pcodistill.core.teachers.part import ModelPart
+    from p2pcodistill.core.models.part import ModelPart
     from p2pcodistill.training.tasks.base import make_model
     from p2pcodistill.training.tasks.device import choose_device, choose_precision
     from p2pcodistill.training.tasks.offers import Offers

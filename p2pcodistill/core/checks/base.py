@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from p2pcodistill.core.teachers.batch import Batch
+from p2pcodistill.core.models.batch import Batch
 
 
 class Check:

@@ -16,12 +16,13 @@ from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.checks.inference import WHERE
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.losses import LOSSES
+from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like
+from p2pcodistill.core.losses.outputs import Outputs, are_probabilities
+from p2pcodistill.core.models.forward import all_tensors
+from p2pcodistill.core.models.trial_runs import functions_behind, in_one_line, may_pass
 from p2pcodistill.core.strategies.base import Batch, Context
 from p2pcodistill.core.strategies.distillation import Distillation
-from p2pcodistill.core.teachers.bank import TeacherBank, all_tensors
-from p2pcodistill.core.teachers.head_logits import HeadLogits, gather_like
-from p2pcodistill.core.teachers.outputs import Outputs, are_probabilities
-from p2pcodistill.core.teachers.trial_runs import functions_behind, in_one_line, may_pass
+from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import ConfigError
 
 _MIN_GRAPHS = 32

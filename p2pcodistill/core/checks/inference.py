@@ -17,9 +17,9 @@ from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.checks.loss_gradient import LossGradient
 from p2pcodistill.core.config.losses import LOSSES
 from p2pcodistill.core.distributed.shards import full_tensor
+from p2pcodistill.core.losses.head_logits import as_head_logits
+from p2pcodistill.core.losses.outputs import CHOICES, Outputs
 from p2pcodistill.core.strategies.base import Batch, Context
-from p2pcodistill.core.teachers.head_logits import as_head_logits
-from p2pcodistill.core.teachers.outputs import CHOICES, Outputs
 from p2pcodistill.errors import ConfigError
 
 MAX_DOUBTFUL_BATCHES = 100

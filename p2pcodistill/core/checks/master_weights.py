@@ -11,8 +11,8 @@ from torch import Tensor
 from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.optimizers import Optimizers, watch_optimizers
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError
 
 MAX_WATCHED_UPDATES = 8

@@ -17,10 +17,10 @@ from p2pcodistill.core.checks.same_batch import SameBatch
 from p2pcodistill.core.checks.unused_loss import UnusedLoss
 from p2pcodistill.core.diagnostics import Warner, warn
 from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Context, Teaching
 from p2pcodistill.core.strategies.distillation import Distillation
 from p2pcodistill.core.strategies.optimizers import Optimizers
-from p2pcodistill.core.teachers.part import ModelPart
 
 
 def checks_of_weights(

@@ -14,8 +14,8 @@ from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.distributed.devices import is_capturing
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded
-from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.core.teachers.sharding import replicated_by_ddp
+from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.models.sharding import replicated_by_ddp
 from p2pcodistill.errors import ConfigError
 
 MAX_UNMOVED_UPDATES = 100

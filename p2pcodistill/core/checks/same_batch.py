@@ -13,13 +13,13 @@ from torch import Tensor
 
 from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.models.batch import KeptBatch
+from p2pcodistill.core.models.copying import leaving_no_trace, same_random_numbers
+from p2pcodistill.core.models.forward import own_containers
+from p2pcodistill.core.models.sharding import reshard
+from p2pcodistill.core.models.trial_runs import may_pass
 from p2pcodistill.core.strategies.base import Batch, Context
 from p2pcodistill.core.strategies.offers import TakesShare
-from p2pcodistill.core.teachers.bank import own_containers
-from p2pcodistill.core.teachers.batch import KeptBatch
-from p2pcodistill.core.teachers.copying import leaving_no_trace, same_random_numbers
-from p2pcodistill.core.teachers.sharding import reshard
-from p2pcodistill.core.teachers.trial_runs import may_pass
 
 _NUM_MISMATCHES = 8
 """So many updates have to show a mismatch before any shows a match, among the first `_MAX_UPDATES`."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from torch import Tensor
 
 from p2pcodistill.core.checks.base import Check
-from p2pcodistill.core.teachers.batch import Batch
+from p2pcodistill.core.models.batch import Batch
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import LossUseChanged
 

@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.core.teachers.bank import forward_stateless
-from p2pcodistill.core.teachers.copying import in_eval_mode
-from p2pcodistill.core.teachers.sharding import has_shards
+from p2pcodistill.core.models.copying import in_eval_mode
+from p2pcodistill.core.models.forward import forward_stateless
+from p2pcodistill.core.models.sharding import has_shards
 
 _NAMES_OF_TARGETS = ("targets", "target", "labels", "y")
 

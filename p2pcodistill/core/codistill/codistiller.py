@@ -45,23 +45,24 @@ from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.distributed.stopping import StopVote
+from p2pcodistill.core.losses.criterion import Criterion
+from p2pcodistill.core.losses.head_logits import HeadLogits, gather_logits
+from p2pcodistill.core.losses.outputs import OutputKind, Outputs
+from p2pcodistill.core.models.forward import Forward, forward_stateless
+from p2pcodistill.core.models.part import ModelPart, Published
+from p2pcodistill.core.models.sharding import has_shards
+from p2pcodistill.core.models.subclasses import call_plainly, plain
 from p2pcodistill.core.strategies.base import Batch, Context, Evaluate, Strategy, Teaching, unmeasured
 from p2pcodistill.core.strategies.offers import TakesShare
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
-from p2pcodistill.core.teachers.bank import Forward, TeacherBank, forward_stateless
-from p2pcodistill.core.teachers.criterion import Criterion
+from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
-from p2pcodistill.core.teachers.head_logits import HeadLogits, gather_logits
-from p2pcodistill.core.teachers.judge import Judge, Validate, check_validate
-from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
-from p2pcodistill.core.teachers.part import ModelPart, Published
+from p2pcodistill.core.teachers.generation import Write
 from p2pcodistill.core.teachers.schedule import agreement_is_due
-from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.core.teachers.staleness import Limits
-from p2pcodistill.core.teachers.subclasses import call_plainly, plain
-from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import Evaluated, StateKept
+from p2pcodistill.core.validation.judge import Judge, Validate, check_validate
 from p2pcodistill.errors import ConfigError, GroupError
 
 POLL_S = 0.01

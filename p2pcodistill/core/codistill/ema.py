@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, own_names
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 
 
 class MovingAverage:

@@ -15,9 +15,9 @@ from typing import Any, Literal, TypeAlias
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.validations import Validations
 from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy, unmeasured
-from p2pcodistill.core.teachers.direction import SAME_FIGURE
 from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
 from p2pcodistill.core.telemetry.training_events import Evaluated, FinalMeanTried
+from p2pcodistill.core.validation.metric_mode import SAME_FIGURE
 
 Gives: TypeAlias = Literal["loss", "score", "nothing"]
 

@@ -17,7 +17,7 @@ from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.whole import Whole, gathered, require_room
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import RefusedError
 
 MIN_WEIGHTS = 1 << 16

@@ -23,8 +23,8 @@ from torch.optim.optimizer import (
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.distributed.devices import is_capturing
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Context
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError
 
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}

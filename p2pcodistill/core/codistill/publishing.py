@@ -22,15 +22,15 @@ from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.distributed.transfers import Transfers
+from p2pcodistill.core.models.changed_tensors import describe_change
+from p2pcodistill.core.models.copying import in_training_mode
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.series.teachers import (
     OwnFragments,
     TeacherEncoder,
     TeacherLayout,
     TeacherSeries,
 )
-from p2pcodistill.core.teachers.changed_tensors import describe_change
-from p2pcodistill.core.teachers.copying import in_training_mode
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.schedule import averaging_is_due
 from p2pcodistill.core.telemetry.training_events import SnapshotSkipped
 from p2pcodistill.errors import MachineError, SchemaMismatchError

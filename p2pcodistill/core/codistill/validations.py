@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.weight_sample import Sample, Sampler, are_alike
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.models.copying import on_host
 from p2pcodistill.core.strategies.base import Context
-from p2pcodistill.core.teachers.copying import on_host
 from p2pcodistill.core.telemetry.training_events import Evaluated
 
 TIME_SHARE = 0.03

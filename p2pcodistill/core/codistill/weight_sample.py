@@ -7,7 +7,7 @@ from typing import TypeAlias
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.core.teachers.sharding import has_shards
+from p2pcodistill.core.models.sharding import has_shards
 
 Sample: TypeAlias = dict[str, Tensor]
 """A few numbers of some trained tensors and running statistics, by name. It is empty for a sharded model."""

@@ -26,12 +26,13 @@ from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
 from p2pcodistill.core.codistill.waiting import Waiting
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
+from p2pcodistill.core.models.forward import forward_stateless
+from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.series.teachers import TeacherFragments, TeacherLayout
 from p2pcodistill.core.strategies.base import Context, Strategy
 from p2pcodistill.core.strategies.optimizers import Optimizers, watch_optimizers
-from p2pcodistill.core.teachers.bank import TeacherBank, forward_stateless
+from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
-from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.schedule import agreement_is_due
 from p2pcodistill.core.telemetry.training_events import EndedAhead, StartTaken

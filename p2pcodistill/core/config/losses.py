@@ -1,7 +1,7 @@
 """The distillation losses that `codistillation.loss` can name, and what each of them needs.
 
 To add a loss, add a row to `LOSSES`. The site's file then accepts its name, and the gate, the fit of the distillation
-weights and the checks of a script go by its row. `core/teachers/losses.py` adds masks, temperature and several teachers.
+weights and the checks of a script go by its row. `core/losses/distillation.py` adds masks, temperature and several teachers.
 
 The node reads this table too, and never imports PyTorch. So write a loss with the methods of its tensors.
 """

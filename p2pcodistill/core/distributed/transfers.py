@@ -30,7 +30,7 @@ from p2pcodistill.core.distributed.shards import (
 )
 
 if TYPE_CHECKING:
-    from p2pcodistill.core.teachers.part import ModelPart
+    from p2pcodistill.core.models.part import ModelPart
 
 _MIN_LENT_BYTES, _MAX_KEPT_BYTES = 1 << 16, 1 << 26
 _MAX_IDLE_BUFFERS = 2

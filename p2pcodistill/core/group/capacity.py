@@ -17,10 +17,10 @@ from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.group.host_memory import require_memory, teacher_bytes, why_memory_may_run_out
+from p2pcodistill.core.models import device_memory
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.series.teachers import TeacherLayout
 from p2pcodistill.core.strategies.averaging.owners import Owners
-from p2pcodistill.core.teachers import device_memory
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError
 
 _OVERHEAD = 1.01

@@ -34,13 +34,13 @@ from p2pcodistill.core.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
 from p2pcodistill.core.group.job.attach import Attachment, attach, told_in_one_line
 from p2pcodistill.core.group.job.key import is_in_job
 from p2pcodistill.core.group.orphans import die_with_parent
+from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.models.local import patterns_of
+from p2pcodistill.core.models.part import ModelPart, feature_names
+from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.strategies.counts import steps_of, tokens_of
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
-from p2pcodistill.core.teachers.local import patterns_of
-from p2pcodistill.core.teachers.outputs import Outputs
-from p2pcodistill.core.teachers.part import ModelPart, feature_names
-from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.core.telemetry.training_events import StepsCounted
 from p2pcodistill.errors import BeginAgainError, ConfigError, GroupError, UserError, may_pass
 

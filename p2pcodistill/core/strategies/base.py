@@ -28,17 +28,18 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.ranks import Ranks as Ranks
+from p2pcodistill.core.models.batch import Batch as Batch
+from p2pcodistill.core.models.forward import Forward
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.optimizers import Optimizers
-from p2pcodistill.core.teachers.bank import Forward, TeacherBank
-from p2pcodistill.core.teachers.batch import Batch as Batch
-from p2pcodistill.core.teachers.fit import TeacherFit
+from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
-from p2pcodistill.core.teachers.judge import Judge
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.teachers.generation import Write
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.staleness import Limits
-from p2pcodistill.core.teachers.writing import Write
 from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.validation.fit import TeacherFit
+from p2pcodistill.core.validation.judge import Judge
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import Exchange

@@ -15,15 +15,15 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.core.losses.batch_checks import keep_sound
+from p2pcodistill.core.losses.head_logits import computed, gather_like
+from p2pcodistill.core.models.forward import State, map_tensors
 from p2pcodistill.core.strategies.base import Batch, Context, TeacherLoss, Teaching
 from p2pcodistill.core.strategies.offers import TakesShare
-from p2pcodistill.core.teachers.bank import State, map_tensors
-from p2pcodistill.core.teachers.batch_checks import keep_sound
-from p2pcodistill.core.teachers.fit import TeacherFit
-from p2pcodistill.core.teachers.head_logits import computed, gather_like
 from p2pcodistill.core.teachers.schedule import distillation_weight, in_turn, teachers_due
 from p2pcodistill.core.teachers.staleness import weigh_by_age
 from p2pcodistill.core.telemetry.training_events import BurnInPlanned, TeachersUnmeasured, TeachersWeighed
+from p2pcodistill.core.validation.fit import TeacherFit
 from p2pcodistill.errors import ConfigError
 
 

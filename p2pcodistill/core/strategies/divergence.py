@@ -6,8 +6,8 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.models.sharding import reshard
 from p2pcodistill.core.strategies.base import Context
-from p2pcodistill.core.teachers.sharding import reshard
 
 
 def norm_statistics(model: nn.Module) -> list[Tensor]:

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from p2pcodistill.core.distributed.shards import to_local
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import ConfigError
 
 GivenOptimizers: TypeAlias = Optimizer | Sequence[Optimizer] | Mapping[str, Optimizer]

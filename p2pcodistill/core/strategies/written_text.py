@@ -23,13 +23,13 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
+from p2pcodistill.core.losses.batch_checks import are_finite_classes
+from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like, gather_logits
+from p2pcodistill.core.models.sharding import has_shards, replicated_by_ddp, sharded_root, with_own_backward
+from p2pcodistill.core.models.trial_runs import functions_behind, may_pass
 from p2pcodistill.core.strategies.base import Batch, Context, Teaching
-from p2pcodistill.core.teachers.batch_checks import are_finite_classes
-from p2pcodistill.core.teachers.head_logits import HeadLogits, gather_like, gather_logits
+from p2pcodistill.core.teachers.generation import TextRunner, tokens_in
 from p2pcodistill.core.teachers.schedule import distillation_weight, teachers_due
-from p2pcodistill.core.teachers.sharding import has_shards, replicated_by_ddp, sharded_root, with_own_backward
-from p2pcodistill.core.teachers.trial_runs import functions_behind, may_pass
-from p2pcodistill.core.teachers.writing import TextRunner, tokens_in
 from p2pcodistill.core.telemetry.training_events import TeacherWrites
 from p2pcodistill.errors import ConfigError
 

@@ -8,11 +8,10 @@ that was saved. Its weights may take fewer bytes than the student's (see `precis
 from __future__ import annotations
 
 import contextlib
-import copy
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -20,61 +19,18 @@ from torch.nn.modules.loss import _Loss
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.snapshot import START, Schema, own_names
+from p2pcodistill.core.checkpoint.snapshot import START, Schema
 from p2pcodistill.core.distributed.shards import full_tensor, to_local
-from p2pcodistill.core.teachers.changed_tensors import describe_change
-from p2pcodistill.core.teachers.copying import in_training_mode
+from p2pcodistill.core.models.changed_tensors import describe_change
+from p2pcodistill.core.models.copying import buffers_of, device_of, in_training_mode
+from p2pcodistill.core.models.forward import Forward as Forward
+from p2pcodistill.core.models.forward import State, map_tensors, own_containers
+from p2pcodistill.core.models.local import LentTensors
+from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.models.precision import PackedTensor, Precision, copy_packed
 from p2pcodistill.core.teachers.gate import MEAN, Verdict
-from p2pcodistill.core.teachers.local import LentTensors
-from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.core.teachers.precision import PackedTensor, Precision, copy_packed
-from p2pcodistill.core.teachers.subclasses import plain
 from p2pcodistill.core.telemetry.training_events import TeacherGated, TeacherReadmitted
 from p2pcodistill.errors import ConfigError, MalformedError
-
-State: TypeAlias = Any
-"""What a model carries from one batch to the next: tensors in (named) tuples, lists and dicts, or None."""
-
-Forward: TypeAlias = Callable[[nn.Module, Any, State], tuple[Tensor, State]]
-"""(model, inputs, state) -> (logits, next state). The first state is None."""
-
-
-def forward_stateless(model: nn.Module, inputs: Any, state: State) -> tuple[Tensor, State]:
-    """The default `Forward`: returns the logits of `model(*inputs)` for a tuple, otherwise of `model(inputs)`, and no
-    state. The model may also return them beside a loss, or under the key `logits`."""
-    output: Any = model(*inputs) if isinstance(inputs, tuple) else model(inputs)
-    if isinstance(output, Mapping):
-        return plain(output.get("logits", output)), None
-    if isinstance(output, tuple | list):
-        others = [
-            part for part in output if not (part is None or (isinstance(part, Tensor) and not part.ndim))
-        ]
-        if len(others) == 1:  # anything more may be a state, which only the script's own `forward` can carry
-            return plain(others[0]), None
-    return plain(output), None
-
-
-def map_tensors(function: Callable[[Tensor], Tensor], state: State) -> State:
-    """Apply `function` to every tensor in `state`."""
-    if isinstance(state, Tensor):
-        return function(state)
-    if isinstance(state, Mapping):
-        return {key: map_tensors(function, value) for key, value in state.items()}
-    if isinstance(state, tuple | list):
-        values = [map_tensors(function, value) for value in state]
-        return type(state)(*values) if hasattr(state, "_fields") else type(state)(values)
-    return state
-
-
-def all_tensors(state: State) -> list[Tensor]:
-    """The tensors that `map_tensors` would visit."""
-    if isinstance(state, Tensor):
-        return [state]
-    if isinstance(state, Mapping):
-        state = list(state.values())
-    if isinstance(state, tuple | list):
-        return [tensor for value in state for tensor in all_tensors(value)]
-    return []
 
 
 @dataclass(frozen=True)
@@ -351,29 +307,6 @@ class TeacherBank:
         for name, teacher in self.teachers.items():
             if name in saved:
                 teacher.state = map_tensors(lambda tensor: tensor.to(self.device), saved[name]["state"])
-
-
-def own_containers(inputs: Any) -> Any:
-    """`inputs` for one run of a teacher, whose `Forward` may take entries out of a batch or replace them."""
-    if type(inputs) is tuple:
-        return tuple(own_containers(part) for part in inputs)
-    return copy.copy(inputs) if isinstance(inputs, MutableMapping | list) else inputs
-
-
-def buffers_of(model: nn.Module, kind: type[nn.Module]) -> frozenset[str]:
-    """The names of the buffers that its modules of this `kind` hold themselves."""
-    own_name = own_names(model)
-    return frozenset(
-        own_name(f"{path}.{name}".lstrip("."))
-        for path, module in model.named_modules(remove_duplicate=False)
-        if isinstance(module, kind)
-        for name in module._buffers
-    )
-
-
-def device_of(model: nn.Module) -> torch.device:
-    """That of its first parameter."""
-    return next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
 
 
 def _tensors_of(model: nn.Module) -> list[Tensor]:

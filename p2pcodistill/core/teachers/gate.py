@@ -40,11 +40,11 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.config.losses import DistillationLoss
-from p2pcodistill.core.teachers.batch_checks import STEP_MARGINS, Watched, compare_losses
-from p2pcodistill.core.teachers.criterion import Criterion
+from p2pcodistill.core.losses.batch_checks import STEP_MARGINS, Watched, compare_losses
+from p2pcodistill.core.losses.criterion import Criterion
+from p2pcodistill.core.losses.head_logits import gather_logits
+from p2pcodistill.core.losses.outputs import Baseline, Outputs
 from p2pcodistill.core.teachers.gate_stats import NUM_COLUMNS, Counts, Tally, count_as_earlier, read_counts
-from p2pcodistill.core.teachers.head_logits import gather_logits
-from p2pcodistill.core.teachers.outputs import Baseline, Outputs
 
 MIN_PREDICTIONS = 256
 """Mean losses over fewer predictions are not compared."""

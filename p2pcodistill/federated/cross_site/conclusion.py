@@ -13,12 +13,12 @@ from torch.nn.modules.loss import _Loss
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
 from p2pcodistill.core.codistill.ending import Conclusion
 from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
+from p2pcodistill.core.models.copying import buffers_of
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.averaging.batch_norm import share_statistics
 from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.divergence import has_diverged
-from p2pcodistill.core.teachers.bank import buffers_of
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.training_events import EvaluatingStarted
 from p2pcodistill.federated.cross_site import events
 from p2pcodistill.federated.cross_site.evaluation import DIVERGED, CrossSite

@@ -20,9 +20,9 @@ from p2pcodistill.core.checkpoint.near_starts import NearStarts
 from p2pcodistill.core.checkpoint.snapshot import Schema
 from p2pcodistill.core.distributed.whole import Whole
 from p2pcodistill.core.files.atomic import sync
+from p2pcodistill.core.models.copying import copy_into
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Context
-from p2pcodistill.core.teachers.copying import copy_into
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import MalformedError, NonFiniteError, RefusedError, SchemaMismatchError
 from p2pcodistill.federated.cross_site import events

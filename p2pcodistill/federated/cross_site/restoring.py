@@ -25,8 +25,8 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded, to_local
 from p2pcodistill.core.distributed.whole import Whole, bytes_of, fill, require_room, spread, stored
 from p2pcodistill.core.group.host_memory import spare_bytes
-from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.core.teachers.sharding import reshard
+from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.models.sharding import reshard
 from p2pcodistill.federated.results.changes import checksum_of, is_plain
 
 _SMALL_BYTES = 1 << 24

@@ -14,9 +14,9 @@ import torch
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.meeting import has_any_failed
 from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.models.copying import in_eval_mode, same_random_numbers
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Context
-from p2pcodistill.core.teachers.copying import in_eval_mode, same_random_numbers
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.federated.cross_site.dependence import scramble, watching

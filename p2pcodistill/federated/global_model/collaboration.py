@@ -36,10 +36,10 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.meeting import await_all_ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
+from p2pcodistill.core.models.local import has_local_head
 from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy, unmeasured
 from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS, steps_of
 from p2pcodistill.core.strategies.optimizers import Optimizers
-from p2pcodistill.core.teachers.local import has_local_head
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.background import Background, background_for
 from p2pcodistill.federated.global_model.checkpoints.keeper import Keeper

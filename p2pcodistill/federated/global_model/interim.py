@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.pace import FAR_AHEAD_INTERVALS, intervals_ahead

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.distributed.calls import remote
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.correction import Correction

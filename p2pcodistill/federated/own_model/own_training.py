@@ -16,9 +16,9 @@ import torch
 
 from p2pcodistill.core.diagnostics import Warner, note
 from p2pcodistill.core.files.atomic import sync
+from p2pcodistill.core.models.copying import copy_into, on_host
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.divergence import has_diverged
-from p2pcodistill.core.teachers.copying import copy_into, on_host
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.events import OwnModelAdvanced

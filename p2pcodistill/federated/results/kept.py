@@ -22,11 +22,11 @@ from p2pcodistill.core.checkpoint.snapshot import own_tensors
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.whole import Whole, gathered, require_room
 from p2pcodistill.core.group.host_memory import spare_bytes
+from p2pcodistill.core.models.copying import in_training_mode
+from p2pcodistill.core.models.local import SMALL_BUFFER_BYTES
+from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
 from p2pcodistill.core.strategies.base import Context
-from p2pcodistill.core.teachers.copying import in_training_mode
-from p2pcodistill.core.teachers.local import SMALL_BUFFER_BYTES
-from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import MalformedError, NonFiniteError
 from p2pcodistill.federated.results import weights

@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint.snapshot import own_state, own_tensors, unwrap
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.whole import fill
-from p2pcodistill.core.teachers.copying import in_training_mode
-from p2pcodistill.core.teachers.sharding import reshard
+from p2pcodistill.core.models.copying import in_training_mode
+from p2pcodistill.core.models.sharding import reshard
 from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import ConfigError, MalformedError, RunFolderError
 from p2pcodistill.federated.results.changes import is_plain, is_writable, transient_buffers

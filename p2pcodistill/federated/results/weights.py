@@ -26,8 +26,8 @@ from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.whole import Whole, bytes_of, spread, stored
 from p2pcodistill.core.files.atomic import sync
-from p2pcodistill.core.teachers.copying import in_training_mode
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.copying import in_training_mode
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.results.events import DIGEST_CHARS
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core.distributed.shards import full_tensor
-from p2pcodistill.core.teachers.copying import in_eval_mode
+from p2pcodistill.core.models.copying import in_eval_mode
 from p2pcodistill.errors import ConfigError
 
 MAX_FEATURES = 4096

@@ -11,8 +11,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.core.models.part import Published
 from p2pcodistill.core.strategies.shared_examples import Shared
-from p2pcodistill.core.teachers.part import Published
 from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.training.tasks.base import FineTuning, SaveFolder, Task
 

@@ -10,8 +10,8 @@ from safetensors.torch import save_file
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
 from p2pcodistill.federated.global_model.checkpoints.tensors import read_tensors, require_fit
 from p2pcodistill.training.tasks.model_folder import read_json

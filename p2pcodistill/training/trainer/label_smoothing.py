@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.assembly.config import TrainingConfig
-from p2pcodistill.core.teachers.criterion import are_classes
+from p2pcodistill.core.losses.criterion import are_classes
 from p2pcodistill.errors import ConfigError
 
 

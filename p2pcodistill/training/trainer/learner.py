@@ -11,7 +11,7 @@ from torch import nn
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.checkpoint.snapshot import schema_of
-from p2pcodistill.core.teachers.copying import in_eval_mode
+from p2pcodistill.core.models.copying import in_eval_mode
 from p2pcodistill.training.tasks.base import Evaluation, Predictions, load_task
 from p2pcodistill.training.tasks.device import choose_precision
 from p2pcodistill.training.tasks.offers import Offers

@@ -28,8 +28,8 @@ from p2pcodistill.assembly.joining import Join as Join
 from p2pcodistill.assembly.joining import join
 from p2pcodistill.core.codistill.ema import MovingAverage
 from p2pcodistill.core.diagnostics import Warner
+from p2pcodistill.core.models.forward import State, map_tensors
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
-from p2pcodistill.core.teachers.bank import State, map_tensors
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     Evaluated,

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.assembly.config.tasks import TaskConfig
-from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
+from p2pcodistill.core.losses.criterion import IGNORED_CLASS
 from p2pcodistill.federated.privacy.config import PrivacySpec
 from p2pcodistill.federated.privacy.training import PrivateTraining
 from p2pcodistill.training.tasks.base import Task

@@ -13,7 +13,8 @@ from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checks.dry_run import _is_sigmoid_of
-from p2pcodistill.core.teachers.bank import Forward, TeacherBank
+from p2pcodistill.core.models.forward import Forward
+from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from tests.core.teachers.test_teachers_under_faults import EACH_STEP, Teachers

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from core.teachers.test_fit import Site
+from core.validation.test_fit import Site
 from torch import nn
 from torch.nn import functional
 

@@ -18,7 +18,7 @@ from p2pcodistill.assembly.config import CodistillationConfig, ExchangeSpec, Fra
 from p2pcodistill.assembly.joining import capacity_of, make_codistiller
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group import host_memory
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig

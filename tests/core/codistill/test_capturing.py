@@ -8,7 +8,7 @@ import torch
 from p2pcodistill.core.checks.replicas import _FirstGradients
 from p2pcodistill.core.codistill.late_weights import LateWeights
 from p2pcodistill.core.distributed import devices
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 
 
 @pytest.mark.parametrize("is_capturing", [False, True])

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from core.teachers import test_fit
-from core.teachers.test_fit import Site, model
-from core.teachers.test_own_validation import LOSSES
+from core.validation import test_fit
+from core.validation.test_fit import Site, model
+from core.validation.test_own_validation import LOSSES
 
 from p2pcodistill.assembly.simulated import SimulatedCodistiller
 from p2pcodistill.assembly.this_site import Simulation

@@ -27,7 +27,7 @@ from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
 from p2pcodistill.core.codistill.kept_start import KeptStart
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import RefusedError
 
 MAX_BYTES = 1 << 20

@@ -15,7 +15,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import cut_like, to_local
 from p2pcodistill.core.distributed.transfers import Transfers, _HostBuffers
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 
 
 def test_memory_is_used_again_only_when_no_view_of_it_is_left() -> None:

@@ -21,9 +21,9 @@ from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group import capacity, host_memory
+from p2pcodistill.core.models import device_memory
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.averaging import owners
-from p2pcodistill.core.teachers import device_memory
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata

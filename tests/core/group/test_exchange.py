@@ -35,8 +35,8 @@ from p2pcodistill.core.group.link_messages import (
     TrustChanged,
     VersionKnown,
 )
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.teachers.gate import MIN_PREDICTIONS
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     TeacherGated,

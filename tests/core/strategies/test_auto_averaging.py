@@ -15,11 +15,11 @@ from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.saved_state import pack, unpack
+from p2pcodistill.core.models.batch import Batch
 from p2pcodistill.core.strategies.averaging.batch_norm import FreshStatistics
 from p2pcodistill.core.strategies.averaging.moves import Move
 from p2pcodistill.core.strategies.averaging.origins import Origins
 from p2pcodistill.core.strategies.averaging.rule import Action, decide
-from p2pcodistill.core.teachers.batch import Batch
 from p2pcodistill.core.teachers.schedule import in_turn
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (

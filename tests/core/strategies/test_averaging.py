@@ -16,10 +16,10 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import START, Snapshot
+from p2pcodistill.core.losses.criterion import Criterion
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.averaging.moves import Move, Origin, floats_of
 from p2pcodistill.core.strategies.averaging.trials import shares_of
-from p2pcodistill.core.teachers.criterion import Criterion
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     Evaluated,

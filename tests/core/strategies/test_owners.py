@@ -27,9 +27,9 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.series.teachers import TeacherLayout
 from p2pcodistill.core.strategies.averaging import moves, origins, owners, trials, validation
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.training_events import FinalMeanTried, WeightsAveraged
 from p2pcodistill.federated.codistiller import Codistiller
 

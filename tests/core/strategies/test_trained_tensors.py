@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.averaging.trained import TrainedTensors
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     FinalMeanTried,

@@ -15,8 +15,8 @@ from torch.nn.utils import prune
 from p2pcodistill import CodistillationConfig
 from p2pcodistill.core.checkpoint.position import WITHDRAWN, Pace
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
-from p2pcodistill.core.teachers.changed_tensors import describe_change
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.changed_tensors import describe_change
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     FinalMeanTried,

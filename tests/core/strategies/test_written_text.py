@@ -18,8 +18,8 @@ from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.distributed.shards import full_tensor
-from p2pcodistill.core.teachers.bank import forward_stateless
-from p2pcodistill.core.teachers.writing import TEMPERATURE, TextRunner
+from p2pcodistill.core.models.forward import forward_stateless
+from p2pcodistill.core.teachers.generation import TEMPERATURE, TextRunner
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.core.checkpoint.initial_weights import Start
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard

@@ -21,9 +21,10 @@ from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot, unwrap
-from p2pcodistill.core.teachers.bank import TeacherBank, forward_stateless, map_tensors
-from p2pcodistill.core.teachers.copying import in_training_mode
-from p2pcodistill.core.teachers.precision import Precision
+from p2pcodistill.core.models.copying import in_training_mode
+from p2pcodistill.core.models.forward import forward_stateless, map_tensors
+from p2pcodistill.core.models.precision import Precision
+from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import MalformedError, SchemaMismatchError
 from p2pcodistill.training.tasks.device import has_bfloat16_layers
 

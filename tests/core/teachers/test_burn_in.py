@@ -16,9 +16,9 @@ from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.strict import parse_model
-from p2pcodistill.core.teachers.judge import Judge
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import BurnInPlanned, TeachersWeighed
+from p2pcodistill.core.validation.judge import Judge
 from p2pcodistill.simulation.board import MemoryBoard
 
 

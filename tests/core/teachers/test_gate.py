@@ -12,9 +12,10 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.nn import functional
 
-from p2pcodistill.core.teachers import losses
-from p2pcodistill.core.teachers.batch_checks import MAX_DISTANCE, MAX_LOGIT, keep_sound
-from p2pcodistill.core.teachers.criterion import IGNORED_CLASS, cross_entropy
+from p2pcodistill.core.losses import distillation as losses
+from p2pcodistill.core.losses.batch_checks import MAX_DISTANCE, MAX_LOGIT, keep_sound
+from p2pcodistill.core.losses.criterion import IGNORED_CLASS, cross_entropy
+from p2pcodistill.core.losses.distillation import distillation_loss
 from p2pcodistill.core.teachers.gate import (
     MIN_PREDICTIONS,
     PROBE_INTERVAL_ROUNDS,
@@ -23,8 +24,7 @@ from p2pcodistill.core.teachers.gate import (
     Verdict,
 )
 from p2pcodistill.core.teachers.gate_stats import NUM_COLUMNS, read_counts
-from p2pcodistill.core.teachers.losses import distillation_loss
-from tests.core.teachers.test_losses import AGGREGATIONS, LOSSES, Operations
+from tests.core.losses.test_losses import AGGREGATIONS, LOSSES, Operations
 
 CPU = torch.device("cpu")
 MARGIN = 1.0

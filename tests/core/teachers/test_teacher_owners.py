@@ -22,8 +22,8 @@ from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.core.codistill import kept_start
 from p2pcodistill.core.distributed import transfers
 from p2pcodistill.core.distributed.shards import cut_like, full_tensor, to_local
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.series.teachers import SeriesReader, SpreadTeacher
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import MachineError
 from p2pcodistill.federated.codistiller import Codistiller
 

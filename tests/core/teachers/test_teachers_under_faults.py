@@ -26,8 +26,8 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.codistill.exchange import NO_VERSION, Inbox
+from p2pcodistill.core.losses.distillation import distillation_loss
 from p2pcodistill.core.teachers.gate import MIN_PREDICTIONS, PROBE_INTERVAL_ROUNDS
-from p2pcodistill.core.teachers.losses import distillation_loss
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     TeacherExpired,
@@ -38,7 +38,7 @@ from p2pcodistill.core.telemetry.training_events import (
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
-from tests.core.teachers.test_losses import AGGREGATIONS, LOSSES
+from tests.core.losses.test_losses import AGGREGATIONS, LOSSES
 from tests.core.teachers.test_staleness import Clock
 
 EACH_STEP = CodistillationConfig(

@@ -22,7 +22,7 @@ from torch.nn.utils import prune
 import p2pcodistill
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.distributed.whole import Whole
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, RefusedError
 from p2pcodistill.federated.cross_site import restoring, testing

@@ -8,7 +8,7 @@ import torch
 from federated.results.test_kept_model import Site
 
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.federated.cross_site import restoring
 from p2pcodistill.federated.cross_site.events import MEMBER, ModelNotTested, ModelTested
 

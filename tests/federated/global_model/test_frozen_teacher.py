@@ -18,7 +18,7 @@ from torch.nn import functional
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.distributed import meeting
-from p2pcodistill.core.teachers import device_memory
+from p2pcodistill.core.models import device_memory
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.training.frozen_teacher import TRIAL_UPDATE

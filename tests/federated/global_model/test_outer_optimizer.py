@@ -10,7 +10,7 @@ from federated.global_model.labs import INTERVAL_STEPS, NAMES, STEP_S, Run, make
 from torch import Tensor
 
 from p2pcodistill.core.codistill.saved_state import unpack
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout, Metadata

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pcodistill.core.teachers.part import ModelPart, Published
+from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.training.weights import Weights
 

@@ -8,7 +8,7 @@ from simulation.test_virtual_scenario import scenario
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.strict import parse_model
-from p2pcodistill.core.teachers.repeats import Repeats, tensors_in
+from p2pcodistill.core.validation.repeats import Repeats, tensors_in
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.files import write_scenario
@@ -88,7 +88,7 @@ def test_the_first_pass_over_a_text_is_known_although_its_short_windows_recur(tm
 
 
 def test_a_site_whose_teacher_rests_ends_with_the_bits_of_a_lone_site(tmp_path, monkeypatch):
-    monkeypatch.setattr("p2pcodistill.core.teachers.weighing.ODDS", (1e-9,))
+    monkeypatch.setattr("p2pcodistill.core.validation.weighing.ODDS", (1e-9,))
     monkeypatch.setattr(torch, "set_num_threads", lambda _: None)
     task = {
         "name": "text-classification",

@@ -15,12 +15,12 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.distributed.meeting import has_any_failed
 from p2pcodistill.core.distributed.shards import is_sharded
+from p2pcodistill.core.models.batch import Batch, KeptBatch
+from p2pcodistill.core.models.compilation import compiler_stance
+from p2pcodistill.core.models.copying import leaving_no_trace, same_random_numbers
+from p2pcodistill.core.models.sharding import reshard
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.divergence import norm_statistics
-from p2pcodistill.core.teachers.batch import Batch, KeptBatch
-from p2pcodistill.core.teachers.copying import leaving_no_trace, same_random_numbers
-from p2pcodistill.core.teachers.sharding import reshard
-from p2pcodistill.core.teachers.stance import compiler_stance
 
 _MIN_ROWS = 128
 """The noise of fewer rows can raise the loss of the student above that of a worse mean."""

@@ -18,13 +18,13 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import tells_last
+from p2pcodistill.core.models.copying import in_training_mode, on_host
 from p2pcodistill.core.strategies.averaging.batch_norm import share_statistics
 from p2pcodistill.core.strategies.averaging.moves import Move, Origin, floats_of, running_statistics
 from p2pcodistill.core.strategies.averaging.owners import Owners
 from p2pcodistill.core.strategies.averaging.trials import MeanTrials
 from p2pcodistill.core.strategies.base import Context, Evaluate
 from p2pcodistill.core.strategies.divergence import has_diverged
-from p2pcodistill.core.teachers.copying import in_training_mode, on_host
 from p2pcodistill.core.teachers.gate import MEAN
 from p2pcodistill.core.telemetry.training_events import (
     FinalMeanAwaited,

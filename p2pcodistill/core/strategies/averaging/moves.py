@@ -17,9 +17,9 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.models.copying import buffers_of
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.averaging.owners import Owners, buckets
-from p2pcodistill.core.teachers.bank import buffers_of
-from p2pcodistill.core.teachers.part import ModelPart
 
 _HOST_NUMBERS, _DEVICE_NUMBERS = 1 << 16, 1 << 24
 """Are computed at a time. On the host, intermediate results then stay in the cache; a device needs few, large calls."""

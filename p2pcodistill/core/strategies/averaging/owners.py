@@ -15,8 +15,8 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.fragments import owners_of
 from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.series.teachers import TeacherLayout
-from p2pcodistill.core.teachers.part import ModelPart
 
 _BUCKET_NUMBERS = 1 << 18
 """Smaller tensors travel together."""

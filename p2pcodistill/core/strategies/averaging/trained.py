@@ -14,12 +14,12 @@ from torch import Tensor
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.models.copying import in_training_mode
+from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.models.updates import Turns, Updates, checksum
 from p2pcodistill.core.strategies.averaging.moves import floats_of, on_host_at_once
 from p2pcodistill.core.strategies.averaging.owners import Owners
 from p2pcodistill.core.strategies.optimizers import Optimizers
-from p2pcodistill.core.teachers.copying import in_training_mode
-from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.core.teachers.updates import Turns, Updates, checksum
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TensorsLeftOut
 from p2pcodistill.core.words import some_of

@@ -17,6 +17,7 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.initial_weights import tells_last
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import DRAFT_ROUNDING
+from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.strategies.averaging.moves import (
     Move,
     Origin,
@@ -30,7 +31,6 @@ from p2pcodistill.core.strategies.averaging.rule import YOUNG_UNTIL, Action, dec
 from p2pcodistill.core.strategies.averaging.trained import TrainedTensors
 from p2pcodistill.core.strategies.averaging.validation import MoveValidation
 from p2pcodistill.core.strategies.base import Context
-from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.gate import MEAN
 from p2pcodistill.core.telemetry.training_events import WeightsAdopted, WeightsAveraged, WeightsKept
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import math
 
+from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.strategies.averaging.batch_norm import FreshStatistics
 from p2pcodistill.core.strategies.averaging.moves import Move, floats_of
 from p2pcodistill.core.strategies.base import Context
-from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.gate import MEAN
 
 TIME_SHARE = 0.2

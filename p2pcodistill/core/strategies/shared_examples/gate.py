@@ -16,9 +16,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from p2pcodistill.core.losses.criterion import IGNORED_CLASS, are_classes
 from p2pcodistill.core.strategies.shared_examples.predictions import SharedPredictions
 from p2pcodistill.core.teachers.bank import TeacherBank
-from p2pcodistill.core.teachers.criterion import IGNORED_CLASS, are_classes
 from p2pcodistill.core.teachers.gate import Verdict
 
 MIN_CORRELATION = 0.05

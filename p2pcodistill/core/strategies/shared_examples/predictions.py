@@ -22,12 +22,12 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
 from p2pcodistill.core.checkpoint.snapshot import PREDICTIONS, unwrap
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.teachers.bank import Forward, device_of, forward_stateless, map_tensors
-from p2pcodistill.core.teachers.copying import in_eval_mode, to_device
-from p2pcodistill.core.teachers.outputs import are_probabilities
-from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.core.teachers.subclasses import call_plainly, plain
-from p2pcodistill.core.teachers.trial_runs import in_one_line
+from p2pcodistill.core.losses.outputs import are_probabilities
+from p2pcodistill.core.models.copying import device_of, in_eval_mode, to_device
+from p2pcodistill.core.models.forward import Forward, forward_stateless, map_tensors
+from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.models.subclasses import call_plainly, plain
+from p2pcodistill.core.models.trial_runs import in_one_line
 from p2pcodistill.errors import ConfigError
 
 Read: TypeAlias = Callable[[Tensor], Any]

@@ -10,7 +10,7 @@ from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group.capacity import Capacity
 from p2pcodistill.core.group.host_memory import member_bytes
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.sparse.coding import MAX_BODY_BYTES

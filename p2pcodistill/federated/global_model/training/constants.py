@@ -18,10 +18,10 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded, to_local
+from p2pcodistill.core.models.copying import sample_of
+from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.models.updates import Updates
 from p2pcodistill.core.strategies.offers import PoolsBuffers
-from p2pcodistill.core.teachers.copying import sample_of
-from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.core.teachers.updates import Updates
 from p2pcodistill.core.words import some_of
 from p2pcodistill.federated.global_model.member import Member
 

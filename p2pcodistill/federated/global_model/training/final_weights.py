@@ -6,8 +6,8 @@ from torch import Tensor
 
 from p2pcodistill.core.checks.replicas import sample_of
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.optimizers import Optimizers, watch_optimizers
-from p2pcodistill.core.teachers.part import ModelPart
 
 
 class FinalWeights:

@@ -10,14 +10,14 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.meeting import have_all_met
+from p2pcodistill.core.models.copying import in_training_mode
+from p2pcodistill.core.models.device_memory import require_device_memory
+from p2pcodistill.core.models.forward import State
+from p2pcodistill.core.models.local import LentTensors
+from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.models.precision import PackedTensor, copy_packed
 from p2pcodistill.core.strategies.base import Batch, Context, Teaching
 from p2pcodistill.core.strategies.distillation import distil_from
-from p2pcodistill.core.teachers.bank import State
-from p2pcodistill.core.teachers.copying import in_training_mode
-from p2pcodistill.core.teachers.device_memory import require_device_memory
-from p2pcodistill.core.teachers.local import LentTensors
-from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.core.teachers.precision import PackedTensor, copy_packed
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout

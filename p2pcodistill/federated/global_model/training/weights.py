@@ -23,9 +23,9 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import MAX_SILENCE_S
 from p2pcodistill.core.distributed.shards import cut_like, full_tensor, is_sharded, to_local
 from p2pcodistill.core.distributed.transfers import Transfers, split_like
+from p2pcodistill.core.models.copying import copy_into, on_host
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.optimizers import Optimizers
-from p2pcodistill.core.teachers.copying import copy_into, on_host
-from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.contribution import Layout

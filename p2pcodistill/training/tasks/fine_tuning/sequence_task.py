@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.length import budget_of, steps_in_words
 from p2pcodistill.assembly.config.tasks.fine_tuning import SequenceTaskConfig
-from p2pcodistill.core.teachers.criterion import IGNORED_CLASS, cross_entropy
+from p2pcodistill.core.losses.criterion import IGNORED_CLASS, cross_entropy
 from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.training.data.examples import ExampleOrder, spread_evenly
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Predictions

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
+from p2pcodistill.core.losses.criterion import IGNORED_CLASS
 from p2pcodistill.training.tasks.device import to_device
 
 Inputs: TypeAlias = tuple[Tensor, Tensor, Tensor]

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
-from p2pcodistill.core.teachers.criterion import cross_entropy
+from p2pcodistill.core.losses.criterion import cross_entropy
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.training.tasks.device import to_device

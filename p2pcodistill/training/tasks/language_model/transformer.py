@@ -48,7 +48,7 @@ class TransformerModel(nn.Module):
             nn.init.normal_(parameter, std=_INITIAL_STD / math.sqrt(2 * num_layers) if adds else _INITIAL_STD)
 
     def empty_writing_state(self) -> list[Cache]:
-        """The state with which `core.teachers.writing` passes one token after another."""
+        """The state with which `core.teachers.generation` passes one token after another."""
         return [[] for _ in self.blocks]
 
     def forward(

@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 
 from p2pcodistill.assembly.config.tasks import TextClassificationConfig
-from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
+from p2pcodistill.core.losses.criterion import IGNORED_CLASS
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.examples import ExampleSplit, half_of, split_examples
 from p2pcodistill.training.data.labelled_texts import LabelledTexts, RowKeys, read_labelled_texts, read_texts

@@ -16,7 +16,7 @@ from safetensors.torch import load, save
 from torch import Tensor, nn
 
 from p2pcodistill.core.files.atomic import write_durably
-from p2pcodistill.core.teachers.copying import copy_into, on_host
+from p2pcodistill.core.models.copying import copy_into, on_host
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.sums.asking import BRIEFLY
 from p2pcodistill.federated.sums.events import StepsJudged

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.sums import takes_head
 from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.models.forward import State, map_tensors
 from p2pcodistill.core.runfolder import OWN_MODEL_FILE
-from p2pcodistill.core.teachers.bank import State, map_tensors
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.own_model.own_model import OwnModel
 from p2pcodistill.federated.own_model.own_training import Measured, student_of

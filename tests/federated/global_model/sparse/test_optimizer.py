@@ -9,7 +9,7 @@ from federated.global_model.test_outer_optimizer import saved_outer
 from torch import Tensor, nn
 
 from benchmarks.sites.as_if_large import in_fragments
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig

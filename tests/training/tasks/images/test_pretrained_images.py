@@ -21,7 +21,7 @@ from helpers.tiny_models import (
 )
 from PIL import Image
 
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.tasks.base import load_task
 from p2pcodistill.training.tasks.images import data as image_data

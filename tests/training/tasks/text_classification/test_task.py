@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.strict import parse_model
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import ConfigError, DataError, SchemaMismatchError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.virtual.specs import spec_of

@@ -13,7 +13,7 @@ import pytest
 import torch
 from helpers.tiny_models import CPU, columns_of, run_card, save_encoder, spec_of, train_and_load, write_rows
 
-from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import ConfigError, DataError, SchemaMismatchError
 from p2pcodistill.training.tasks.base import load_task
 from p2pcodistill.training.tasks.fine_tuning.split import split_site

@@ -1,0 +1,1 @@
+"""What a model's outputs mean, and the losses between the outputs of two models."""

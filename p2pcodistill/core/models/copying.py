@@ -1,0 +1,270 @@
+"""Copies of the student's module, for its teachers and for the average of its weights."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import random
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from types import MappingProxyType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.dropout import _DropoutNd
+
+from p2pcodistill.core.checkpoint.codec.rate import NUM_SAMPLES, sample_places
+from p2pcodistill.core.checkpoint.snapshot import own_names
+from p2pcodistill.core.models.subclasses import has_metadata, plain
+from p2pcodistill.errors import ConfigError
+
+_HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+
+
+def copy_frozen(
+    model: nn.Module, *, shared: Iterable[Tensor] = (), replaced: Mapping[int, Tensor] = MappingProxyType({})
+) -> nn.Module:
+    """A copy of `model` whose parameters need no gradient, and that has only the `shared` tensors in common with it. It has
+    other tensors in the place of those whose ids are in `replaced`.
+
+    Hooks that the user's script has registered are not copied: they are not meant to log, steer or clip the copy. Raises
+    ConfigError if the model holds something that cannot be copied.
+    """
+    # The older weight and spectral norms store what they compute in the module, with an autograd history that cannot be
+    # copied.
+    memo: dict[int, Any] = {
+        id(value): value.detach().clone()
+        for part in model.modules()
+        for value in vars(part).values()
+        if isinstance(value, Tensor) and not value.is_leaf
+    }
+    # Nor can the objects that hooks belong to, such as an open log.
+    # PyTorch cannot deep-copy all of these.
+    memo |= {
+        id(buffer): plain(buffer).clone()
+        for buffer in model.buffers()
+        if has_metadata(buffer) or buffer.layout != torch.strided
+    }
+    foreign = {id(hook): hook for _, _, hook in _hooks(model) if not _is_part_of(model, hook)}
+    common: dict[int, Any] = {id(tensor): tensor for tensor in shared}
+    if common:
+        common |= _packed_state(model, common)
+        for parameter in merged_by_eval(model):
+            common.pop(id(parameter), None)
+    try:
+        copied = copy.deepcopy(model, memo=memo | common | foreign | dict(replaced)).requires_grad_(False)
+    except TypeError as error:  # "cannot pickle '_io.TextIOWrapper' object"
+        raise ConfigError(
+            f"the model cannot be copied for its teachers ({error}): keep files, loggers and locks out of it"
+        ) from error
+    for table, key, hook in list(_hooks(copied)):
+        if id(hook) in foreign:
+            del table[key]
+    for part in copied.modules():
+        # `transformers` adds hooks with the first pass, to return hidden states or router logits: let it do so again.
+        vars(part).pop("_output_capturing_hooks_installed", None)
+        # After copying, the weights are no longer in the single chunk that cuDNN asks for.
+        if isinstance(part, nn.RNNBase):
+            part.flatten_parameters()
+    return copied
+
+
+def _packed_state(model: nn.Module, shared: Mapping[int, Any]) -> dict[int, Tensor]:
+    """The tensors that 8-bit layers of bitsandbytes keep in an object of their own, by id, if their weights are shared."""
+    found: dict[int, Tensor] = {}
+    for part in model.modules():
+        weight, state = getattr(part, "weight", None), vars(part).get("state")
+        if id(weight) not in shared or not hasattr(part, "init_8bit_state"):
+            continue
+        if getattr(weight, "CB", None) is not None:
+            part.init_8bit_state()  # type: ignore[operator] # otherwise, only the first to run would get them
+        found |= {id(value): value for value in vars(state).values() if isinstance(value, Tensor)}
+    return found
+
+
+def merged_by_eval(model: nn.Module) -> list[nn.Parameter]:
+    """The parameters that eval mode changes: some modules merge others into them (LoRA, LeViT)."""
+    suspects = [
+        parameter
+        for part in model.modules()
+        if type(part).train is not nn.Module.train
+        for owner in (part, *part.children())
+        for parameter in owner._parameters.values()
+        if parameter is not None and type(parameter.data) is Tensor and not parameter.is_meta
+    ]
+    if not suspects:
+        return []
+    modes = {module: module.training for module in model.modules()}
+    model.train()
+    before = [sample_of(parameter) for parameter in suspects]
+    model.eval()
+    after = [sample_of(parameter) for parameter in suspects]
+    restore_modes(modes)
+    return [
+        parameter for parameter, *both in zip(suspects, before, after, strict=True) if not torch.equal(*both)
+    ]
+
+
+def sample_of(tensor: Tensor) -> Tensor:
+    """A copy of some of its numbers, always from the same places."""
+    flat = tensor.detach().reshape(-1)
+    return flat[sample_places(len(flat), NUM_SAMPLES).to(flat.device)]
+
+
+@contextlib.contextmanager
+def in_training_mode(model: nn.Module) -> Iterator[None]:
+    """Use this where weights are read or written: in eval mode, some modules have merged or cached theirs (LoRA, LeViT).
+
+    Afterwards, each module returns to its previous mode.
+    """
+    modes = {module: module.training for module in model.modules()}
+    if not all(modes.values()):
+        model.train()
+    try:
+        yield
+    finally:
+        restore_modes(modes)
+
+
+@contextlib.contextmanager
+def in_eval_mode(model: nn.Module) -> Iterator[None]:
+    """Put `model` into eval mode. Afterwards, each of its modules returns to its previous mode, as some may be frozen."""
+    modes = {module: module.training for module in model.modules()}
+    model.eval()
+    try:
+        yield
+    finally:
+        restore_modes(modes)
+
+
+@contextlib.contextmanager
+def leaving_no_trace(model: nn.Module, *, keeps_hooks: bool, keeps_mode: bool = False) -> Iterator[None]:
+    """Let `model` run as its copies do: in eval mode, without gradients and without the script's hooks.
+
+    The modules get copies of their attributes meanwhile, as they may keep auxiliary losses or caches there. `eval` is not
+    called, because some adapters then merge their weights."""
+    attributes = {module: vars(module) for module in model.modules()}
+    try:
+        for module, own in attributes.items():
+            copies = {
+                name: value.copy()
+                for name, value in own.items()
+                if (type(value) in (dict, list) and name != "_parameters")
+                or (name in _HOOKS and not keeps_hooks)
+            }
+            module.__dict__ = (
+                own | copies | {"training": keeps_mode and module.training, "_compiled_call_impl": None}
+            )
+            if module.training:  # it may update its statistics
+                module._buffers.update(
+                    {name: each.clone() for name, each in module.named_buffers(recurse=False)}
+                )
+            if not keeps_hooks:
+                vars(module).pop("_output_capturing_hooks_installed", None)  # see `copy_frozen`
+        for table, key, hook in [] if keeps_hooks else list(_hooks(model)):
+            if not _is_part_of(model, hook):
+                del table[key]
+        with torch.no_grad():
+            yield
+    finally:
+        for module, own in attributes.items():
+            module.__dict__ = own
+        torch.clear_autocast_cache()  # a later pass would get no gradient through weights that were cast here
+
+
+@contextlib.contextmanager
+def same_random_numbers(device: torch.device) -> Iterator[Callable[[], None]]:
+    """Rewind the global generators afterwards, so that training draws the numbers that it would have drawn. This yields
+    the function that does so."""
+    of_python, of_numpy, of_host = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    backend: Any = getattr(torch, device.type, None)  # such as `torch.cuda` or `torch.mps`
+    of_gpu = backend.get_rng_state(device) if hasattr(backend, "get_rng_state") else None
+
+    def rewind() -> None:
+        random.setstate(of_python)
+        np.random.set_state(of_numpy)
+        torch.set_rng_state(of_host)
+        if of_gpu is not None:
+            backend.set_rng_state(of_gpu, device)
+
+    try:
+        yield rewind
+    finally:
+        rewind()
+
+
+def has_dropout(model: nn.Module) -> bool:
+    """Whether a layer drops something in its present mode. Attention and recurrent layers only keep the rate."""
+    return any(
+        ("dropout" in name or isinstance(module, _DropoutNd)) and type(rate) is float and rate > 0
+        for module in model.modules()
+        if module.training
+        for name, rate in vars(module).items()
+    )
+
+
+def restore_modes(modes: Mapping[nn.Module, bool]) -> None:
+    """Put each module into its mode. `train` is called first, because some modules need the call."""
+    for module, is_training in modes.items():
+        if module.training != is_training:
+            module.train(is_training)
+    # `train` also changes submodules, which two modules may share.
+    for module, is_training in modes.items():
+        if module.training != is_training:
+            module.training = is_training
+
+
+def _hooks(model: nn.Module) -> Iterator[tuple[dict[int, Any], int, Any]]:
+    """Yield (table, key, hook) for each hook of the model's modules."""
+    for part in model.modules():
+        for table in (getattr(part, name) for name in _HOOKS):
+            for key, hook in table.items():
+                yield table, key, hook
+
+
+def _is_part_of(model: nn.Module, hook: Any) -> bool:
+    """Whether teachers need the hook: methods of the model's modules, and PyTorch's older weight and spectral norms, which
+    compute the weight before each pass."""
+    owner = getattr(hook, "__self__", None)
+    if isinstance(owner, nn.Module):
+        return owner in set(model.modules())
+    return type(hook).__module__.startswith("torch.")
+
+
+def to_device(tensor: Tensor, device: torch.device) -> Tensor:
+    """Copy a batch to `device`. Training goes on meanwhile: from pageable memory, the copy would wait for all work that has
+    been queued on a GPU."""
+    if device.type != "cuda" or tensor.device.type != "cpu":
+        return tensor.to(device)
+    # Strided copies are not asynchronous.
+    return tensor.contiguous().pin_memory().to(device, non_blocking=True)
+
+
+def on_host(tensors: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Copies of these `tensors`, where there is more room than on a GPU. This waits for their devices."""
+    return {
+        name: each.detach().to("cpu", copy=True) for name, each in tensors.items() if isinstance(each, Tensor)
+    }
+
+
+def copy_into(tensors: Mapping[str, Tensor], values: Mapping[str, Tensor]) -> None:
+    """Write each of the `values` into the tensor of its name."""
+    for name, each in values.items():
+        tensors[name].detach().copy_(each)
+
+
+def buffers_of(model: nn.Module, kind: type[nn.Module]) -> frozenset[str]:
+    """The names of the buffers that its modules of this `kind` hold themselves."""
+    own_name = own_names(model)
+    return frozenset(
+        own_name(f"{path}.{name}".lstrip("."))
+        for path, module in model.named_modules(remove_duplicate=False)
+        if isinstance(module, kind)
+        for name in module._buffers
+    )
+
+
+def device_of(model: nn.Module) -> torch.device:
+    """That of its first parameter."""
+    return next((parameter.device for parameter in model.parameters()), torch.device("cpu"))

@@ -1,0 +1,159 @@
+"""The rule for what a site trains, which averaging and the global model share.
+
+A change counts as training if the tensor has had a gradient, if it is a running statistic, or if it changes in two updates
+in a row, as a codebook or a momentum encoder does. Any other change is the script's setting, such as a threshold for each
+epoch, and so are all buffers of a loss function. `requires_grad` does not tell, since a GAN switches it in every update.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.modules.loss import _Loss
+from torch.utils.hooks import RemovableHandle
+
+from p2pcodistill.core.models.copying import buffers_of
+from p2pcodistill.core.models.part import ModelPart
+
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+_WATCHED_UPDATES = 3
+"""Two changes in a row lie between the ends of so many."""
+
+
+class Turns:
+    """When each tensor has had its turn. A generator may only have one in every fifth update."""
+
+    def __init__(self) -> None:
+        self._last: dict[str, int] = {}
+        self._longest_gap: dict[str, int] = {}
+        self._now = 0
+
+    def note(self, names: Iterable[str], now: int) -> None:
+        """These have had a turn since the last call."""
+        for name in names:
+            gap = now - self._last.get(name, self._now)
+            self._last[name], self._longest_gap[name] = now, max(gap, self._longest_gap.get(name, 1))
+        self._now = now
+
+    def ongoing(self) -> set[str]:
+        """Those that have not paused for longer than they did before."""
+        return {name for name, last in self._last.items() if self._now - last < self._longest_gap[name]}
+
+
+@dataclass(slots=True)
+class _Window:
+    """Some updates in a row. The tensors have an element for each name, and stay on the device."""
+
+    names: list[str]
+    num_updates: int = 0
+    checksums: Tensor | None = None
+    always_changed: Tensor | bool = True
+
+
+class Updates:
+    """What the updates of one rank do to `part`. Only `take_steady` waits for the device."""
+
+    def __init__(self, part: ModelPart) -> None:
+        self._part, state = part, part.read()
+        self.statistics = buffers_of(part.module, _NormBase)
+        """The names of running statistics."""
+        self.of_losses = buffers_of(part.module, _Loss) & state.buffers
+        """The names of buffers that are settings, however they change."""
+        self.with_gradient: set[str] = set()
+        """The weights that have had one."""
+        self.count = 0
+        """The updates of this launch."""
+        self._watchable = {
+            name for name, each in state.tensors.items() if each.numel() and not each.is_complex()
+        }
+        self._watchable -= self.statistics | self.of_losses
+        self._weights = {
+            name: weight
+            for name, weight in part.parameters().items()
+            if (name in state.tensors or weight.requires_grad)
+            and weight.is_floating_point()
+            and not weight.is_inference()
+        }
+        self._in_this_update: set[str] = set()
+        self._hooks = {name: self._await_gradient(name) for name in self._weights}
+        self._switched_on = Turns()
+        self._window: _Window | None = None
+        self._complete: list[_Window] = []
+
+    def _await_gradient(self, name: str) -> RemovableHandle:
+        """PyTorch refuses a hook for a frozen weight, but keeps one that it has."""
+        weight, found = self._weights[name], self._in_this_update
+        was_on, weight.requires_grad = weight.requires_grad, True
+        hook: RemovableHandle = weight.register_post_accumulate_grad_hook(lambda _: found.add(name))  # type: ignore[no-untyped-call]
+        weight.requires_grad = was_on
+        return hook
+
+    def after_update(self) -> None:
+        """Call this after every update. Weights that are trained as usual lose their hooks after the first."""
+        self.count += 1
+        self.with_gradient |= self._in_this_update
+        on = {name for name in self.with_gradient if self._weights[name].requires_grad}
+        self._switched_on.note(on | self._in_this_update, self.count)
+        self._in_this_update.clear()
+        for name in on & self._hooks.keys():
+            self._hooks.pop(name).remove()
+        for name in self.with_gradient - on - self._hooks.keys():
+            self._hooks[name] = self._await_gradient(name)
+        if (window := self._window) is None:
+            return
+        if not window.num_updates:
+            window.names = [name for name in window.names if name not in self.with_gradient]
+        before, window.checksums = window.checksums, self._checksums(window.names)
+        if before is not None and window.checksums is not None:
+            window.always_changed = (before != window.checksums) & window.always_changed
+        window.num_updates += 1
+        if window.num_updates == _WATCHED_UPDATES:
+            self._complete.append(window)
+            self._window = None
+
+    def after_write(self) -> None:
+        """Other sites' work has just been written into the model, which is no update."""
+        if self._window is not None and self._window.num_updates:
+            self._window.checksums = self._checksums(self._window.names)
+
+    def switched_on(self) -> set[str]:
+        """Those `with_gradient` that still need one, or that the script only lets rest as it has done before."""
+        return self._switched_on.ongoing()
+
+    def watch(self, names: Collection[str] | None = None) -> None:
+        """Find out in the next updates which of these tensors, or of all, change steadily without a gradient. It does
+        nothing while that is under way."""
+        if self._window is None:
+            self._window = _Window(sorted(self._watchable if names is None else self._watchable & {*names}))
+
+    def take_steady(self) -> set[str] | None:
+        """What `watch` has found since the last call; None if it has no new result."""
+        windows, self._complete = self._complete, []
+        if not windows:
+            return None
+        return {
+            name
+            for window in windows
+            if isinstance(window.always_changed, Tensor)
+            for name, is_steady in zip(window.names, window.always_changed.tolist(), strict=True)
+            if is_steady
+        }
+
+    def _checksums(self, names: list[str]) -> Tensor | None:
+        if not names:
+            return None
+        state = self._part.state()
+        sums = [checksum(state[name]) for name in names]
+        return torch.stack([each.to(sums[0].device) for each in sums])
+
+
+def checksum(tensor: Tensor) -> Tensor:
+    """The sum of the bits, which is exact and needs no memory. The halves count differently, since the rows for two classes
+    move by opposite amounts."""
+    bits = (tensor if tensor.ndim else tensor[None]).view(_INTEGERS[tensor.itemsize])
+    first, second = (half.sum(dtype=bits.dtype).long() for half in bits.tensor_split(2))
+    return first + 3 * second

@@ -1,0 +1,331 @@
+"""Fits each teacher's distillation weight: its odds against the student in the mixture with the site's lowest loss.
+
+A teacher that is as good as the student gets the paper's weight of 1, a better one more, and one that adds nothing 0. Such
+a teacher *rests*: it only runs when the weights are fitted again. `fit_schedule` says when that is, the `judge` gives the
+loss of a mixture, and `weighing` searches. A site without a validation measures (*probes*) some training batches instead.
+Early in a run, all teachers *wait*, whatever their weights, until the student's own validation loss has risen.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.losses.head_logits import gather_like
+from p2pcodistill.core.losses.mixture import MixtureLoss
+from p2pcodistill.core.models.batch import Batch
+from p2pcodistill.core.models.copying import has_dropout, leaving_no_trace
+from p2pcodistill.core.models.forward import own_containers
+from p2pcodistill.core.teachers.run_clock import RunClock
+from p2pcodistill.core.teachers.staleness import Limits
+from p2pcodistill.core.telemetry.training_events import TeachersWeighed
+from p2pcodistill.core.validation.fit_schedule import INTERVAL_STEPS, MAX_REST_STEPS, FitSchedule
+from p2pcodistill.core.validation.judge import TIME_SHARE, Judge, UnusableError
+from p2pcodistill.core.validation.predictions import Predictions, mean_of_ranks
+from p2pcodistill.core.validation.repeats import Repeats
+from p2pcodistill.core.validation.weighing import (
+    MAX_AVERAGING_WEIGHT,
+    MAX_WEIGHT,
+    capped,
+    weigh,
+    with_generalisation_gap,
+)
+
+MIN_LABELS = 256
+"""A fit on a sample should have so many."""
+_OUTDATED_TIME_SHARE = 1 / 3
+"""An outdated fit is worth more time, or else the first would decide a short run. That happens ever more rarely."""
+
+
+class TeacherFit:
+    """One rank's part in fitting the weights of the teachers in `tables`, which take turns."""
+
+    def __init__(
+        self,
+        judge: Judge,
+        config: CodistillationConfig,
+        tables: Sequence[Collection[str]],
+        limits: Limits,
+        clock: RunClock,
+    ) -> None:
+        self._judge, self._config, self._tables, self._limits = judge, config, tables, limits
+        self._bank, self._gate, self._ranks = judge.bank, judge.gate, judge.ranks
+        self._clock = clock
+        self.weights: dict[str, float] = {}
+        """Of the teachers that have been measured; the same on every rank."""
+        self.is_waiting = clock.teachers_wait(0)
+        """Whether the `weights` are not used yet; the same on every rank."""
+        self.repeats = Repeats(self._ranks)
+        self._num_classes: int | None = None
+        self._logged_loss: float | None = None
+        self._probe_failure = ""
+        # These are the same on every rank.
+        self._schedule = FitSchedule()
+        self._last: tuple[str, float] = (
+            "",
+            math.inf,
+        )  # the source of the last fit, and the student's loss in it
+        self._told_waiting: set[str] = set()
+        self._probe: tuple[int, dict[str, int], Predictions] | None = None  # since when, and of whom
+        self._broken: set[str] = set()  # not finite, which the gate has to see and report
+        self._has_repeated = self._is_from_validation = self._is_from_function = self._has_tried = False
+
+    @property
+    def is_reliable(self) -> bool:
+        """Whether the weights have been fitted on labels that were new to the student."""
+        return bool(self.weights) and (self._is_from_validation or not self._has_repeated)
+
+    @property
+    def probed(self) -> Collection[str]:
+        """The teachers that have to run on the next training batches, to be measured."""
+        return self._broken - self._gate.gated if self._probe is None else self._probe[1]
+
+    def note_batch(self, batch: Batch) -> None:
+        """Call this for every training batch."""
+        if not self._has_repeated:
+            self.repeats.add(batch.inputs)
+        if self._gate.outputs.are_classes and batch.logits.ndim:
+            self._num_classes = batch.logits.shape[self._gate.outputs.class_axis]
+            self._judge.classes.add(batch.logits, batch.targets)
+
+    def note_logged_loss(self, loss: float | None, step: int) -> None:
+        """The script has logged this validation loss; None stands for a figure that may be a score."""
+        if loss is None:
+            self._logged_loss = None
+        elif math.isfinite(loss):
+            self._logged_loss = loss
+            self._judge.check_logged_loss(loss, step)
+
+    def after_step(self, step: int) -> None:
+        """On every rank, once teachers have been swapped: fit the weights, or begin to probe, if that is due."""
+        self._fit_if_due(step)
+        self.is_waiting = self._clock.teachers_wait(step)
+        if self._waiting() != self._told_waiting:
+            self._tell(step)
+
+    def _fit_if_due(self, step: int) -> None:
+        if self._is_from_function and self._judge.has_score:
+            self.weights, self._schedule, self._gate.accepted_losses = {}, FitSchedule(), {}
+            self._is_from_validation = self._is_from_function = False
+        judge, schedule, outputs = self._judge, self._schedule, self._gate.outputs
+        if outputs.kind == "none":
+            return
+        if outputs.kind is None and outputs.are_numbers(self._config.loss):
+            self._warn_unfitted("these outputs (join was given no outputs=)")
+            return
+        teachers = {
+            name: each.step for name, each in self._bank.versions.items() if name not in self._limits.expired
+        }
+        is_first, self._has_tried = not self._has_tried, True
+        if is_first and judge.has_function:
+            self._try_mixing()
+        if not teachers or step < self._clock.burn_in_steps(step):
+            return
+        is_outdated = schedule.is_outdated(step, teachers) or (judge.can_mix and not self._is_from_validation)
+        is_due = is_outdated or step >= schedule.due_step
+        judge.expect(teachers if is_due or not self._is_from_validation else ())
+        if not is_due:
+            return
+        if judge.can_mix and self._has_time(step, is_outdated=is_outdated):
+            self._fit_by_judge(step, teachers)
+        if not judge.can_mix and self._probe is None:
+            # Even after a restart, the next validation is better than batches that the student may know by heart.
+            is_better = judge.awaits_batches or (self._has_repeated and step < 2 * schedule.fit_step)
+            may_wait = self._is_from_validation and is_better
+            self._probe = None if may_wait else (step, teachers, judge.new_predictions())
+
+    # --- by the site's validation ----------------------------------------------------------------------------------------
+
+    def _try_mixing(self) -> None:
+        """Whatever the teachers' weights are: what fails, or needs too much memory, should not do so after burn-in.
+        And what only takes time once, such as an import or the tuning of kernels, should not count as the cost of a fit."""
+        with self._judge.asking("trial"), contextlib.suppress(UnusableError):
+            loss_of, _ = self._judge.mixtures(self._bank.teachers, self._num_classes, is_trial=True)
+            most = max(self._tables, key=len)
+            loss_of(dict.fromkeys(most, 1.0))
+
+    def _has_time(self, step: int, *, is_outdated: bool) -> bool:
+        """What batches cost is known, so their fits do not depend on the clock."""
+        judge, last_step = self._judge, self._schedule.fit_step
+        if not judge.has_function:
+            return is_outdated or judge.shown_step >= last_step or step >= last_step + MAX_REST_STEPS
+        next_step = judge.time.next_step(
+            step, "mixtures", _OUTDATED_TIME_SHARE if is_outdated else TIME_SHARE
+        )
+        return step >= next_step
+
+    def _fit_by_judge(self, step: int, teachers: dict[str, int]) -> None:
+        with self._judge.asking("mixtures"), contextlib.suppress(UnusableError):  # which the judge has told
+            loss_of, source = self._judge.mixtures(teachers, self._num_classes)
+            self._fit(loss_of, step, teachers, source)
+            rest_steps = INTERVAL_STEPS + self._ranks.min_max(len(self._judge.shown.kept))[1]
+            if not any(self.weights.values()):
+                rest_steps = max(rest_steps, step // 4)
+            self._schedule.note_fit(step, teachers, rest_steps=rest_steps)
+            self._probe = None
+
+    # --- on training batches ---------------------------------------------------------------------------------------------
+
+    def probe(self, batch: Batch, predicted: Mapping[str, Tensor], step: int) -> None:
+        """Measure a training batch, if teachers are `probed`. Its mask has the axes of the logits."""
+        # A teacher that has rested lacks its carried state in the first batch.
+        if self._probe is None or (self._bank.carries_state and step == self._probe[0]):
+            return
+        _, teachers, predictions = self._probe
+        try:
+            if batch.targets is None:
+                raise ValueError("loss got no targets")
+            batch = batch._replace(logits=self._without_dropout(batch))
+            predictions.add(batch, {name: predicted[name] for name in teachers})
+        except ValueError as error:  # single batches may lack labels
+            self._probe_failure = str(error)
+
+    def _without_dropout(self, batch: Batch) -> Tensor:
+        """The student's logits as a teacher would give them: dropout would make any teacher look better than it is."""
+        model = self._bank.student.module
+        if has_dropout(model) and self._bank.student.can_run_before_backward and not self._bank.carries_state:
+            # The script's `forward` need only work on teachers.
+            with contextlib.suppress(Exception), leaving_no_trace(model, keeps_hooks=False):
+                predicted, _ = self._judge.forward(model, own_containers(batch.inputs), None)
+                logits: Tensor = gather_like(predicted, batch.logits)
+                if logits.shape == batch.logits.shape:
+                    return logits
+        return batch.logits
+
+    def after_sync(self, step: int) -> None:
+        """On every rank: fit the weights if enough training batches have been probed."""
+        if not self._has_repeated:
+            self.repeats.share_marks()
+        if self._probe is None:
+            return
+        first_step, teachers, predictions = self._probe
+        num_labels = mean_of_ranks(self._ranks, predictions.num_positions) * self._ranks.world_size
+        if num_labels < MIN_LABELS and step < first_step + INTERVAL_STEPS:
+            return
+        self._probe = None
+        if self._judge.check_criterion(predictions):
+            self._fit_on_training(predictions, step, teachers)
+            all_run = self.weights and all(self.weights.values())
+            rest_steps = 0 if all_run else max(10 * (step - first_step), step // 4)
+            self._schedule.note_fit(step, teachers, rest_steps=rest_steps)
+
+    def _fit_on_training(self, predictions: Predictions, step: int, teachers: Collection[str]) -> None:
+        if math.isnan(own_loss := predictions.loss({})):
+            if self._probe_failure:
+                self._warn_unfitted(f"a training batch ({self._probe_failure})")
+            return
+        if self._are_fresh():
+            self._fit(predictions.loss, step, teachers, "training")
+        else:
+            held_out_loss = self._gate.held_out_loss
+            if held_out_loss is None:
+                held_out_loss = self._ranks.broadcast_object(self._logged_loss)
+            loss_of = with_generalisation_gap(
+                predictions.loss, own_loss - predictions.entropy(), held_out_loss
+            )
+            guessing = self._guessing(predictions, teachers)
+            self.weights |= dict.fromkeys(guessing, 0.0)
+            self._fit(loss_of, step, {*teachers} - guessing, "repeated training")
+        if not self._judge.has_been_served:
+            self._judge.warn(
+                f"no validation batch had come by step {step}, so the distillation weights were fitted on training "
+                f"batches, which cannot show whether a teacher helps once the data repeat: {self._judge.advice}",
+                topic="advice",
+            )
+
+    def _guessing(self, predictions: Predictions, teachers: Collection[str]) -> set[str]:
+        """The teachers that are no better than that, and would only win because the student's loss cannot be trusted."""
+        num_classes = self._ranks.min_max(self._num_classes or 0)[1]
+        if not num_classes or not predictions.has_default_loss():
+            return set()
+        return {name for name in teachers if predictions.loss({name: 1e3}) > 0.98 * math.log(num_classes)}
+
+    def _warn_unfitted(self, data: str) -> None:
+        why = (
+            f"the distillation weights cannot be fitted on {data}: correct that, or set codistillation.weight"
+        )
+        self._judge.warn(why, topic="unfitted")
+
+    # --- the result ------------------------------------------------------------------------------------------------------
+
+    def _are_fresh(self) -> bool:
+        self._has_repeated = self._has_repeated or not self.repeats.are_fresh()
+        return not self._has_repeated
+
+    def _fit(self, loss_of: MixtureLoss, step: int, teachers: Collection[str], source: str) -> None:
+        """`source` is what `TeachersWeighed` tells."""
+        is_memorised = source == "repeated training"
+        max_weight = 1.0 if is_memorised else MAX_WEIGHT
+        if self._config.averaging_share not in (0, "auto"):
+            max_weight = MAX_AVERAGING_WEIGHT
+        groups = [[name for name in table if name in teachers] for table in self._tables]
+        turn = step // self._config.exchange_interval_steps % len(groups)
+        own_loss = loss_of({}) if self.is_waiting else math.inf
+        weights = weigh(
+            loss_of,
+            groups[turn:] + groups[:turn],
+            max_weight=max_weight,
+            is_data_fresh=self._are_fresh(),
+            may_be_linear=source == "own validation"
+            or (self._gate.criterion is not None and not is_memorised),
+        )
+        weights |= capped(
+            {
+                name: each
+                for name, each in weights.items()
+                if each > 0 and self._bank.teachers[name].is_averaged
+            },
+            MAX_AVERAGING_WEIGHT,
+        )
+        self._broken = {name for name, weight in weights.items() if math.isnan(weight)}
+        self.weights |= weights | dict.fromkeys(self._broken, 0.0)
+        self._gate.accept([name for name in weights if self.weights[name] and not is_memorised])
+        self._is_from_validation = source.endswith("validation")
+        self._is_from_function = source == "own validation"
+        if self.is_reliable:
+            self._gate.outdated = frozenset()
+        if self.is_waiting and self._is_from_validation and source == self._last[0]:
+            self._clock.has_stalled |= own_loss > self._last[1]
+        self._last, self.is_waiting = (source, own_loss), self._clock.teachers_wait(step)
+        self._tell(step)
+
+    def _waiting(self) -> set[str]:
+        return {*self._bank.versions} if self.is_waiting else set()
+
+    def _tell(self, step: int) -> None:
+        self._told_waiting = self._waiting()
+        weights = self.weights | dict.fromkeys(sorted(self._told_waiting), 0.0)
+        self._judge.report(TeachersWeighed(step, weights, self._last[0], is_waiting=self.is_waiting))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Plain data. Measurements that are under way are left out."""
+        return {
+            "weights": list(self.weights.items()),
+            "accepted_losses": list(self._gate.accepted_losses.items()),
+            "class_counts": self._judge.classes.counts_C.tolist(),
+            "is_from_validation": self._is_from_validation,
+            "is_waiting": self.is_waiting,
+            "last_fit": self._last,
+            "has_repeated": self._has_repeated,
+            "repeats": self.repeats.state_dict(),
+            **self._schedule.state_dict(),
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from `state`, ignoring former teachers."""
+        self.weights = {name: weight for name, weight in state["weights"] if name in self._bank.teachers}
+        self._gate.accepted_losses = dict(state["accepted_losses"])
+        self._is_from_validation, self._has_repeated = state["is_from_validation"], state["has_repeated"]
+        self._judge.classes.counts_C = torch.tensor(state["class_counts"], dtype=torch.int64, device="cpu")
+        self._judge.has_been_served |= self._is_from_validation
+        self.is_waiting = state.get("is_waiting", False)
+        self._last = state.get("last_fit", self._last)
+        self.repeats.load_state_dict(state["repeats"])
+        self._schedule.load_state_dict(state)
+        self._probe = None

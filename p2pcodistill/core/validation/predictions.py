@@ -1,0 +1,178 @@
+"""What student and teachers have predicted on some batches, from which the loss of any mixture of them follows.
+
+Axes of tensors: P positions, C classes.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.losses.criterion import Criterion, have_labels, label_losses
+from p2pcodistill.core.losses.head_logits import computed, gather_like
+from p2pcodistill.core.losses.mixture import MAX_KEPT_BYTES, mix
+from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.models.batch import Batch
+from p2pcodistill.core.models.forward import map_tensors
+
+ROUNDING = 1e-3
+"""Losses that differ by a larger share are of different kinds. Class weights may change a loss by very little."""
+
+
+def mean_of_ranks(ranks: Ranks, total: float, count: float = 1) -> float:
+    """The sum of all ranks' totals over that of their counts; NaN if these are 0."""
+    sums = torch.tensor([total, count], dtype=torch.float64, device="cpu")
+    ranks.all_reduce(sums)
+    return float(sums[0] / sums[1])
+
+
+class _Predicted(NamedTuple):
+    """One batch. `loss_of` takes the student's tensor, and those of some teachers with their odds."""
+
+    own: Tensor
+    theirs: dict[str, Tensor]
+    loss_of: Callable[[Tensor, list[tuple[Tensor, float]]], Tensor]
+    student_loss: Tensor
+    num_labels: Tensor | int
+
+
+class Predictions:
+    """One rank's batches, up to `MAX_KEPT_BYTES`. Without a `criterion`, the default loss of the `outputs` counts."""
+
+    def __init__(
+        self, outputs: Outputs, criterion: Criterion | None, ranks: Ranks, shift_C: Tensor | None = None
+    ) -> None:
+        self._outputs, self._criterion, self._ranks = outputs, criterion, ranks
+        self._batches: list[_Predicted] = []
+        self._entropies: list[Tensor] = []
+        self._uses_criterion = False
+        self.num_positions = 0
+        self.shift_C = shift_C
+        """What the log loss adds to the logits: see `label_shift`."""
+
+    @torch.no_grad()
+    def add(self, batch: Batch, predicted: Mapping[str, Tensor]) -> None:
+        """Add a batch whose mask has the axes of its logits. Only a criterion makes this wait for the device.
+
+        Raises ValueError, or what the criterion raises."""
+        outputs, own = self._outputs, batch.logits.detach()
+        theirs = {name: gather_like(each, own) for name, each in predicted.items()}
+        if any(each.shape != own.shape for each in theirs.values()):
+            raise ValueError("a teacher's logits have another shape than the student's")
+        num_positions = max(len(own), outputs.positions(own).numel())
+        if sum(each.own.nbytes * (1 + len(each.theirs)) for each in self._batches) > MAX_KEPT_BYTES:
+            return
+        labels = self._default_labels(batch)
+        is_log_loss = labels is not None and outputs.are_classes
+
+        def keep(logits: Tensor) -> Tensor:
+            if is_log_loss and self.shift_C is not None and logits.shape[1:] == self.shift_C.shape:
+                logits = computed(logits) + self.shift_C.to(logits.device)
+            if is_log_loss:  # a large vocabulary would leave no room for whole logits
+                return label_losses(outputs.classes_last(logits), labels)
+            logits = computed(logits)
+            logits = logits if batch.mask is None else logits.where(batch.mask, computed(own))
+            return logits.to("cpu" if labels is None else own.device, copy=True)
+
+        if labels is None:
+            self._uses_criterion = True
+            targets = map_tensors(torch.clone, batch.targets)
+            loss_of = functools.partial(_loss, outputs, self._criterion, targets, own.device)
+        elif is_log_loss:
+            loss_of = functools.partial(_log_loss, have_labels(labels, outputs.classes_last(own)).flatten())
+        else:
+            loss_of = functools.partial(_loss, outputs, outputs.label_loss, labels.clone(), own.device)
+        if labels is not None and labels.is_floating_point() and outputs.kind != "numbers":
+            best = (
+                labels.clamp_min(1e-30).log().movedim(-1, outputs.class_axis)
+                if is_log_loss
+                else labels.logit(1e-6)
+            )
+            self._entropies.append(outputs.label_loss(best, labels).nan_to_num())
+        count = outputs.count(own, labels) if self._criterion is None else num_positions
+        kept, theirs = keep(own), {name: keep(each) for name, each in theirs.items()}
+        self._batches.append(_Predicted(kept, theirs, loss_of, loss_of(kept, []), count))
+        self.num_positions += num_positions
+
+    def thin_out(self) -> None:
+        """Forget every other batch."""
+        del self._batches[1::2]
+
+    def _default_labels(self, batch: Batch) -> Any:
+        """The labels for the default loss; None if the criterion is another one."""
+        try:
+            labels = self._outputs.labels(batch.targets, batch.logits, batch.mask).to(batch.logits.device)
+        except ValueError:
+            if self._criterion is None:
+                raise
+            return None
+        if self._criterion is None:
+            return labels
+        own = float(self._criterion(batch.logits, batch.targets))
+        default = float(self._outputs.label_loss(batch.logits, labels))
+        tolerance = max(ROUNDING, 2 * torch.finfo(batch.logits.dtype).eps)
+        return labels if math.isclose(own, default, rel_tol=tolerance) else None
+
+    # --- on all ranks together; these wait for the device ----------------------------------------------------------------
+
+    @functools.cached_property
+    def _labelled(self) -> list[_Predicted]:
+        return [each for each in self._batches if each.student_loss.isfinite()]
+
+    def is_repeatable(self) -> bool:
+        """Whether the criterion still gives the batches their losses. It may read variables of the loop, such as a mask."""
+        try:
+            is_same = all(
+                math.isclose(each.loss_of(each.own, []), each.student_loss, rel_tol=0.02)
+                for each in self._labelled
+            )
+        except Exception:
+            is_same = False
+        return mean_of_ranks(self._ranks, is_same) == 1
+
+    def has_default_loss(self) -> bool:
+        """Whether the criterion, if any, has given the same values."""
+        return mean_of_ranks(self._ranks, self._uses_criterion) == 0
+
+    def entropy(self) -> float:
+        """What mixed or smoothed targets add to the loss of any model."""
+        return mean_of_ranks(self._ranks, float(sum(self._entropies)), len(self._batches))
+
+    def loss(self, odds: Mapping[str, float]) -> float:
+        """A `MixtureLoss`. It is NaN without any labels."""
+        total = count = 0.0
+        for batch in self._labelled:
+            theirs = [(batch.theirs[name], each) for name, each in odds.items()]
+            total += float(batch.loss_of(batch.own, theirs)) * float(batch.num_labels)
+            count += float(batch.num_labels)
+        return mean_of_ranks(self._ranks, total, count)
+
+
+def _log_loss(is_given_P: Tensor, own_P: Tensor, theirs: list[tuple[Tensor, float]]) -> Tensor:
+    """That of a mixture follows from each model's own on each label. A soft label counts as one observation."""
+    total = 1 + sum(odds for _, odds in theirs)
+    terms = (math.log(odds / total) - losses_P for losses_P, odds in ((own_P, 1.0), *theirs))
+    return -functools.reduce(torch.logaddexp, terms).where(is_given_P, 0.0).sum() / is_given_P.sum()
+
+
+@torch.no_grad()
+def _loss(
+    outputs: Outputs,
+    criterion: Any,
+    targets: Any,
+    device: torch.device,
+    own: Tensor,
+    theirs: list[tuple[Tensor, float]],
+) -> Tensor:
+    mixed, is_broken = mix(outputs, own.to(device), [(each.to(device), odds) for each, odds in theirs])
+    # Such logits come from the script's autocast, without which a criterion's weights in float32 would not fit them.
+    is_half = mixed.dtype in (torch.float16, torch.bfloat16)
+    with torch.autocast(device.type, mixed.dtype if is_half else None, enabled=is_half):
+        loss: Tensor = criterion(mixed, targets)
+    return loss * math.nan if is_broken else loss

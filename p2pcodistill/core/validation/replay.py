@@ -1,0 +1,63 @@
+"""Whether kept batches still give what they gave in the loop. A `forward` may read the loop's variables, such as a mask.
+
+A teacher runs on each batch at once, and again when the loop has moved on. Unlike the student, it stays the same meanwhile.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, MutableMapping
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.distributed.shards import full_tensor
+from p2pcodistill.core.models.batch import KeptBatch
+from p2pcodistill.core.models.copying import same_random_numbers, sample_of
+from p2pcodistill.core.teachers.bank import TeacherBank
+from p2pcodistill.core.validation.predictions import ROUNDING
+
+
+class Replay(enum.IntEnum):
+    """What a later run gives. Of several findings, the highest counts."""
+
+    SAME = 0
+    UNKNOWN = 1
+    OTHER = 2
+
+
+class ReplayCheck:
+    """Call both methods without gradients. They raise what `forward` raises."""
+
+    def __init__(self, bank: TeacherBank) -> None:
+        self._bank = bank
+        self._name = next(iter(bank.versions or bank.teachers))
+        self._version = bank.versions.get(self._name)
+        self.seen: MutableMapping[KeptBatch, tuple[Tensor, Callable[[], None]]] = WeakKeyDictionary()
+
+    def note(self, batch: KeptBatch) -> None:
+        """The loop is at this batch."""
+        with same_random_numbers(self._bank.device) as rewind:
+            self.seen[batch] = self._some_logits(batch), rewind
+
+    def compare(self) -> Replay:
+        """Run the batches that are still kept. A last layer of zeros tells nothing."""
+        seen = [*self.seen.items()]
+        if self._bank.versions.get(self._name) != self._version:
+            return Replay.UNKNOWN
+        differs = tells = False
+        for batch, (before, rewind) in seen:
+            with same_random_numbers(self._bank.device):
+                rewind()
+                now = self._some_logits(batch)
+            share = max(ROUNDING, 2 * torch.finfo(before.dtype).eps)
+            noise = share * float(before.abs().median().clamp_max(1))
+            differs |= now.shape != before.shape or not torch.allclose(now, before, share, noise)
+            tells |= bool(before.any())
+        return Replay.OTHER if differs else Replay.SAME if tells else Replay.UNKNOWN
+
+    def _some_logits(self, batch: KeptBatch) -> Tensor:
+        with batch.opened() as (inputs, _, _):
+            logits = self._bank.dry_run(inputs, self._name)
+        return sample_of(full_tensor(getattr(logits, "hidden", logits))).nan_to_num(0, 0, 0)

@@ -1,0 +1,91 @@
+"""From losses to distillation weights: a teacher's weight is its odds against the student in the best mixture."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Collection, Iterable, Mapping
+
+from p2pcodistill.core.losses.mixture import MixtureLoss
+
+MAX_WEIGHT = 2.0
+"""Of all teachers together. With SGD, the distillation loss acts like a higher learning rate."""
+MAX_AVERAGING_WEIGHT = 0.3
+"""Of teachers whose weights are averaged in, too. They resemble the student, so that the labels hardly tell them apart."""
+ODDS = (0.25, 1.0, 2.0)
+"""What is tried for each teacher, besides 0."""
+_TIE = 1e-5
+"""Losses that only differ by rounding go to the lower weight."""
+_CLEAR_GAIN = 0.05
+"""A share of the student's loss."""
+_UNKNOWN_GAP = 1e3
+
+
+def weigh(
+    loss_of: MixtureLoss,
+    groups: Iterable[Collection[str]],
+    *,
+    max_weight: float,
+    is_data_fresh: bool,
+    may_be_linear: bool = False,
+) -> dict[str, float]:
+    """Forward selection: teachers join the mixture from the best to the worst, each with the best of the `ODDS`.
+
+    The `groups` teach in turn, and a teacher is weighed in the first that it is part of. Its weight is NaN if it makes
+    the loss NaN."""
+    measured = functools.cache(lambda pairs: loss_of(dict(pairs)))
+
+    def score(odds: Mapping[str, float]) -> float:
+        loss = measured(tuple(odds.items()))
+        return loss + _TIE * abs(loss) * sum(odds.values())
+
+    weights: dict[str, float] = {}
+    for names in groups:
+        if weights.keys() >= set(names):
+            continue
+        sound = [name for name in names if not math.isnan(score({name: 1.0}))]
+        odds: dict[str, float] = {}
+        for name in sorted(sound, key=lambda name: score({name: 1.0})):
+            odds = min(odds, *(capped(odds | {name: each}, MAX_WEIGHT) for each in ODDS), key=score)
+        most = max_weight
+        if may_be_linear and odds:
+            best = next(iter(odds))
+            if _wins_narrowly(score({}), score({best: 1.0}), score({best: 2.0})):
+                most = min(most, MAX_AVERAGING_WEIGHT)
+        odds = capped(discount_weaker(odds) if is_data_fresh else odds, most)
+        weights = {
+            name: round(odds.get(name, 0.0), 3) if name in sound else math.nan for name in names
+        } | weights
+    return weights
+
+
+def _wins_narrowly(own: float, at_half: float, at_two_thirds: float) -> bool:
+    """Whether the loss falls in a straight line with a teacher's share, as a soft Dice loss does, and only a little.
+
+    The slightest lead then earns the highest weight, which ties the student to a teacher that it would soon have passed."""
+    return 1.3 * (own - at_half) < own - at_two_thirds < _CLEAR_GAIN * abs(own)
+
+
+def discount_weaker(odds: Mapping[str, float]) -> dict[str, float]:
+    """This squares the odds of a single teacher, if they are below 1. A weaker teacher helps against overfitting, but holds
+    back a student whose data are new."""
+    return {name: each**2 / max(odds.values()) * min(1, sum(odds.values())) for name, each in odds.items()}
+
+
+def with_generalisation_gap(
+    loss_of: MixtureLoss, training_loss: float, held_out_loss: float | None
+) -> MixtureLoss:
+    """For batches that the student may know by heart: its share of a mixture is charged what it does worse on others.
+    If that is unknown, it is so much that only the teachers compete."""
+    gap = (
+        _UNKNOWN_GAP * (1 + abs(training_loss))
+        if held_out_loss is None
+        else max(0.0, held_out_loss - training_loss)
+    )
+    return lambda odds: loss_of(odds) + gap / (1 + sum(odds.values()))
+
+
+def capped(odds: Mapping[str, float], max_total: float) -> dict[str, float]:
+    """The `odds`, scaled down to this total if they exceed it."""
+    excess = max(1.0, sum(odds.values()) / max_total)
+    return {name: each / excess for name, each in odds.items()}
