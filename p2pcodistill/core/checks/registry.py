@@ -31,7 +31,7 @@ def checks_of_weights(
         yield MasterWeights(part, ranks, optimizers)
         yield ErasedWrites(part.parameters, warn if ranks.rank else of_site)  # each rank watches its own
     if ranks.world_size > 1:
-        yield Replicas(part, ranks)
+        yield Replicas(part, ranks, of_site)
 
 
 def checks_of_training(

@@ -1,5 +1,6 @@
 """Refuses ranks that hold different parts of a model as plain tensors, as in Megatron. They would all be taken for copies
-of rank 0, and yield a wrong model without an error."""
+of rank 0, and yield a wrong model without an error. Ranks may have their own values of a weight that DDP ignores, if it is
+local or a table of embeddings."""
 
 from __future__ import annotations
 
@@ -7,15 +8,17 @@ import functools
 import hashlib
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.codec.rate import sample_places
 from p2pcodistill.core.checks.base import Check
+from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.distributed.devices import is_capturing
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.core.models.sharding import replicated_by_ddp
+from p2pcodistill.core.models.sharding import ignored_by_ddp, replicated_by_ddp
+from p2pcodistill.core.models.updates import checksum
 from p2pcodistill.errors import ConfigError
 
 MAX_UNMOVED_UPDATES = 100
@@ -29,13 +32,16 @@ _USE_DTENSORS = (
     "each rank has to hold the whole model and share its gradients (DistributedDataParallel), or shards as DTensors "
     "(fully_shard, parallelize_module); pipelines and Megatron's layers are not supported"
 )
+_KEEP_LOCAL = "to keep it at each rank, name it in join(local=[...]) at all sites, and save it yourself"
 
 
 class Replicas(Check):
     """Compares the student `part` between several `ranks` when it joins, and in its first updates."""
 
-    def __init__(self, part: ModelPart, ranks: Ranks) -> None:
-        self._part, self._ranks = part, ranks
+    def __init__(self, part: ModelPart, ranks: Ranks, warn: Warner) -> None:
+        self._part, self._ranks, self._warn = part, ranks, warn
+        self._ignored: set[str] = set()
+        """The weights that DDP ignores, as of the first update."""
         self._num_updates = 0
         self._is_done = False
         self._before: Tensor | None = None
@@ -53,8 +59,12 @@ class Replicas(Check):
         self._num_updates += 1
         if self._gradients is not None:
             gradients, self._gradients = self._gradients.take(), None
+            self._ignored = ignored_by_ddp(self._part.module, self._part.parameters(), self._ranks)
             self._refuse_unmarked_shards(gradients)
-        self._is_done = self._is_done or self._have_moved_alike() or self._num_updates == MAX_UNMOVED_UPDATES
+        if not self._is_done:
+            self._is_done = self._have_moved_alike() or self._num_updates == MAX_UNMOVED_UPDATES
+            if self._is_done:
+                self._warn_of_own_weights()
 
     def before_poll(self) -> None:
         if self._gradients is not None and self._replaced is None:
@@ -101,9 +111,33 @@ class Replicas(Check):
 
     def _refuse_as_shards(self, names: set[str]) -> None:
         """Raise ConfigError if any rank has such `names`."""
-        if found := self._at_any_rank([name in names for name in self._plain_weights()]):
-            raise ConfigError(
-                f"the ranks hold different parts of {found[0]!r} as plain tensors: {_USE_DTENSORS}"
+        found = self._at_any_rank([name in names for name in self._plain_weights()])
+        self._refuse(found, "the ranks hold different parts of {!r} as plain tensors")
+
+    def _refuse(self, differing: list[str], why: str) -> None:
+        """Raise ConfigError unless each rank may have its own values of all these weights."""
+        weights, kinds = self._plain_weights(), nn.Embedding | nn.EmbeddingBag
+        tables = {id(each.weight) for each in self._part.module.modules() if isinstance(each, kinds)}
+        for name in differing:
+            if name not in self._ignored:
+                raise ConfigError(f"{why.format(name)}: {_USE_DTENSORS}")
+            if name not in self._part.local and id(weights[name]) not in tables:
+                raise ConfigError(
+                    f"{why.format(name)}, which DDP ignores: {_KEEP_LOCAL}. Otherwise, {_USE_DTENSORS}"
+                )
+
+    def _warn_of_own_weights(self) -> None:
+        """A sample would miss the few rows of a table that a rank trains."""
+        if not (travelling := self._ignored - self._part.local):
+            return
+        weights = self._plain_weights().items()
+        own = [int(checksum(weight.detach())) if name in travelling else 0 for name, weight in weights]
+        pairs = zip(own, self._ranks.broadcast_object(own), strict=True)
+        if differing := self._at_any_rank([one != other for one, other in pairs]):
+            self._warn(
+                f"each rank trains its own {differing[0]!r}, which DDP ignores, but other sites and the saved model only "
+                f"get the values of one rank, and what other sites send goes to all ranks: {_KEEP_LOCAL}",
+                topic="ignored by DDP",
             )
 
     def _differing(self, sample: Tensor, tolerance: float = 0.0) -> list[str]:
@@ -139,10 +173,8 @@ class Replicas(Check):
         moved = (now - before).norm(dim=1)
         rounding = _FIRST_DRIFT if self._before is None else _ROUNDING
         is_apart = (own - now).norm(dim=1) > _MAX_DRIFT * moved + rounding * now.norm(dim=1)
-        if differing := self._at_any_rank((is_apart & self._has_left_start(own)).tolist()):
-            raise ConfigError(
-                f"after an update, the ranks hold different values of {differing[0]!r}: {_USE_DTENSORS}"
-            )
+        differing = self._at_any_rank((is_apart & self._has_left_start(own)).tolist())
+        self._refuse(differing, "after an update, the ranks hold different values of {!r}")
         return bool(moved.any())
 
     def _has_left_start(self, sample: Tensor) -> Tensor:

@@ -20,7 +20,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from p2pcodistill.core.checkpoint.snapshot import own_state, unwrap
+from p2pcodistill.core.checkpoint.snapshot import own_state, own_tensors, unwrap
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded, to_local
 from p2pcodistill.core.models.copying import copy_frozen, same_random_numbers
 from p2pcodistill.errors import ConfigError
@@ -42,10 +43,35 @@ def reshard(model: nn.Module) -> None:
 
 
 def replicated_by_ddp(weights: dict[str, Tensor]) -> set[str]:
-    """Those whose gradients DDP shares. Nothing leads from a model to its wrapper, so all objects are searched."""
-    wrappers = (each for each in gc.get_objects() if issubclass(type(each), DistributedDataParallel))
-    wrapped = {id(weight) for wrapper in wrappers for weight in wrapper.parameters()}
+    """Those that are within a wrapper of DDP."""
+    wrapped = {id(weight) for wrapper in _ddp_wrappers() for weight in wrapper.parameters()}
     return {name for name, weight in weights.items() if id(weight) in wrapped}
+
+
+def ignored_by_ddp(model: nn.Module, names: Collection[str], ranks: Ranks) -> set[str]:
+    """On all ranks, with the same `names`: those of these weights of which each rank may train its own. DDP has been told
+    to ignore them at some rank, or only wraps other parts of `model`. A script may arrange both after `join`."""
+    weights = dict(own_tensors(model))
+    wrappers = _ddp_wrappers()
+    ids = {id(weight) for weight in model.parameters()}
+    wrapped = {id(weight) for wrapper in wrappers for weight in wrapper.parameters()}
+    ignored = ids - wrapped if ids & wrapped else set()
+    for module in (*model.modules(), *(wrapper.module for wrapper in wrappers)):
+        # DDP's reducer calls the weights of the outermost module ".weight".
+        if listed := {name.lstrip(".") for name in getattr(module, "_ddp_params_and_buffers_to_ignore", ())}:
+            ignored |= {
+                id(each) for name, each in module.named_parameters(remove_duplicate=False) if name in listed
+            }
+    flags = [id(each) in ignored or getattr(each, "_ddp_ignored", False) for each in map(weights.get, names)]
+    counts = torch.tensor(flags, dtype=torch.int64, device="cpu")
+    ranks.all_reduce(counts)
+    return {name for name, count in zip(names, counts.tolist(), strict=True) if count}
+
+
+def _ddp_wrappers() -> list[DistributedDataParallel]:
+    """Nothing leads from a model to its wrapper, so all objects are searched."""
+    found = (each for each in gc.get_objects() if issubclass(type(each), DistributedDataParallel))
+    return [each for each in found if "module" in vars(each).get("_modules", ())]
 
 
 def sharded_root(model: nn.Module) -> nn.Module:

@@ -1,7 +1,8 @@
 """Under DDP, each weight has one rank that keeps its snapshots and computes its moves. The others take the result.
 
 So a site holds averaging's copies on the host once, however many ranks it has, and its replicas stay identical to the bit.
-Results go from device to device, in the job's own process group, as the gradients do.
+Results go from device to device, in the job's own process group, as the gradients do. A weight that DDP ignores may differ
+between the ranks, so it has no owner.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.fragments import owners_of
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.models.sharding import ignored_by_ddp
 from p2pcodistill.core.series.teachers import TeacherLayout
 
 _BUCKET_NUMBERS = 1 << 18
@@ -26,12 +28,16 @@ _BUCKET_NUMBERS = 1 << 18
 class Owners:
     """The owning one of the `ranks`, by tensor. Every rank works on its own values of a tensor that is not listed."""
 
-    rank_of: Mapping[str, int] = field(default_factory=dict)
+    rank_of: dict[str, int] = field(default_factory=dict)
     ranks: Ranks = field(default_factory=Ranks)
+    ignored: set[str] = field(default_factory=set)
+    """The weights that DDP is known to ignore."""
 
     @classmethod
-    def of(cls, part: ModelPart, ranks: Ranks) -> Owners:
-        """On all ranks. Whoever publishes a fragment also owns its weights, so that one snapshot serves for both."""
+    def of(cls, part: ModelPart, ranks: Ranks, ignored: Iterable[str] = ()) -> Owners:
+        """On all ranks. Whoever publishes a fragment also owns its weights, so that one snapshot serves for both.
+
+        Some weights may be known as `ignored` from a wrapper that no longer exists."""
         if ranks.world_size == 1 or not ranks.min_max(_can_broadcast(part, ranks))[0]:
             return cls()
         state = part.read()
@@ -46,8 +52,21 @@ class Owners:
         }
         layout = TeacherLayout(state.schema, ranks.world_size)
         if layout.is_cut or not sizes:
-            return cls({name: layout.owners[name] for name in sizes}, ranks)
-        return cls(dict(zip(sizes, owners_of([*sizes.values()], ranks.world_size), strict=True)), ranks)
+            rank_of = {name: layout.owners[name] for name in sizes}
+        else:
+            rank_of = dict(zip(sizes, owners_of([*sizes.values()], ranks.world_size), strict=True))
+        owners = cls(rank_of, ranks, {*ignored})
+        owners.release_ignored(part)
+        return owners
+
+    def release_ignored(self, part: ModelPart) -> bool:
+        """On all ranks: take the owners from the weights that DDP ignores by now. Returns whether any had one."""
+        if self.rank_of:
+            self.ignored.update(ignored_by_ddp(part.module, self.rank_of, self.ranks))
+        released = self.ignored & self.rank_of.keys()
+        for name in released:
+            del self.rank_of[name]
+        return bool(released)
 
     def own(self, names: Iterable[str]) -> list[str]:
         """Those of `names` on which this rank works."""
