@@ -106,7 +106,9 @@ class MeanTrials:
         """While this is set, the gate's model for trials holds the student from before that mean."""
 
     def after_first_update(self, step: int) -> None:
-        """Until then, a script may still be loading its weights and its validation."""
+        """Until then, a script may still be loading its weights and its validation, or wrapping its model."""
+        if self.owners.release_ignored(self._student):
+            self.origins.forget_snapshots()
         if self.is_auto and self._clock.progress(step) <= YOUNG_UNTIL:
             self._first_loss = self.validation.own_loss()
 
