@@ -50,7 +50,8 @@ class FinalMean:
         self._deadline_s = context.clock() + context.config.final_average_wait_s
         self._has_reported = False
         self._names = trials.trained.last_names()
-        self._owners = Owners.of(self._student, self._ranks)  # anew: a script may have moved its model by now
+        # Anew: a script may have moved its model by now.
+        self._owners = Owners.of(self._student, self._ranks, trials.owners.ignored)
         self._statistics = running_statistics(self._student).intersection(self._names)
         self._has_diverged = has_diverged(context)
         self._fresh = trials.validation.statistics
