@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
+import gc
 import io
+import itertools
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,9 +18,11 @@ import torch
 import torch.distributed as dist
 from core.codistill.scripted import EACH_STEP, ScriptedExchange
 from helpers.ranks import fork_ranks, run_ranks
+from helpers.wording import Naming
 from schedulefree import SGDScheduleFree
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
+from torch.nn.parallel import DistributedDataParallel as DDP
 
 from p2pcodistill.core.checkpoint import fragments
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
@@ -31,6 +35,7 @@ from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.series.teachers import TeacherLayout
 from p2pcodistill.core.strategies.averaging import moves, origins, owners, trials, validation
 from p2pcodistill.core.telemetry.training_events import FinalMeanTried, WeightsAveraged
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 
 NUM_RANKS, INTERVAL_STEPS = 3, 4
@@ -186,6 +191,97 @@ def those_who_publish_a_fragment_own_its_weights() -> None:
         assert layout.is_cut and owners.Owners.of(part, Ranks(dist.group.WORLD)).rank_of == layout.owners
 
 
+class Recommender(nn.Module):
+    """Only a few rows of its table are trained, at each rank others."""
+
+    def __init__(self, *, is_sparse: bool) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.users, self.head = nn.Embedding(5000, 4, sparse=is_sparse), nn.Linear(4, 5)
+        self.gain = nn.Parameter(torch.ones(5))
+
+    def forward(self, users: Tensor) -> Tensor:
+        return self.head(self.users(users)) * self.gain
+
+
+def ignoring(*names: str) -> Callable[[nn.Module], Callable[[Tensor], Tensor]]:
+    def wrap(model: nn.Module) -> nn.Module:
+        DDP._set_params_and_buffers_to_ignore_for_model(model, names)
+        return DDP(model)
+
+    return wrap
+
+
+def listing_in_a_parent(model: nn.Module) -> nn.Module:
+    parent = nn.Sequential(model)
+    parent._ddp_params_and_buffers_to_ignore = ["0.users.weight"]
+    return DDP(parent)
+
+
+def wrapping_the_head(model: nn.Module) -> Callable[[Tensor], Tensor]:
+    head = DDP(model.head)
+    return lambda users: head(model.users(users))
+
+
+def train_own_rows(
+    wrap: Callable[[nn.Module], Any], *, is_sparse: bool = False, joins_first: bool = False, local: Any = ()
+) -> list[str]:
+    """Beside a neighbour that stays at the start. Returns the warnings."""
+    model, exchange, rank = Recommender(is_sparse=is_sparse), ScriptedExchange(), dist.get_rank()
+    users, table = torch.arange(5) + 1001 + 10 * rank, model.users.weight
+    first, part = table.detach().clone(), ModelPart.of(model, "all", local)
+    FrameEncoder(FramesConfig(keyframe="fp32")).encode(
+        Start(part.read()).mark(part.take_snapshot(5)), frame := io.BytesIO()
+    )
+    wrapped = None if joins_first else wrap(model)
+    config = {"exchange_interval_steps": INTERVAL_STEPS, "weight": 0.0, "averaging_share": "auto"}
+    codistiller = Codistiller(
+        part,
+        EACH_STEP.model_copy(update=config),
+        exchange=exchange,
+        teachers=[{"tokyo": 1.0}],
+        validate=lambda model: cross_entropy(model(users), users % 5),
+    )
+    wrapped, optimizer = wrapped or wrap(model), torch.optim.SGD(model.parameters(), lr=0.5)
+
+    def assert_own_rows_alone_have_moved() -> None:
+        assert (table != first).any(1).nonzero().flatten().tolist() == users.tolist()
+        assert_same_at_all_ranks(model.head.weight.detach())
+
+    for step in range(10):
+        if step == 5:
+            exchange.ready = decode_frame(frame.getvalue(), None, max_bytes=1 << 20)
+            exchange.announced["tokyo"] = exchange.offer(step).version
+        optimizer.zero_grad()
+        cross_entropy(wrapped(users), users % 5).backward()
+        optimizer.step()
+        codistiller.step()
+    assert rank or any(isinstance(event, WeightsAveraged) for event in exchange.events)
+    assert_own_rows_alone_have_moved()
+    del wrapped
+    gc.collect()
+    exchange.finished = frozenset({"tokyo"})
+    with torch.no_grad():
+        while codistiller.try_final_mean(lambda: float(cross_entropy(model(users), users % 5))) is None:
+            pass
+    assert_own_rows_alone_have_moved()
+    codistiller.close()
+    return [event.why for event in exchange.events if "DDP" in getattr(event, "why", "")]
+
+
+def ranks_keep_what_ddp_ignores() -> None:
+    warning = [Naming("users.weight", "local=")] * (dist.get_rank() == 0)
+    for is_sparse, joins_first in itertools.product([False, True], repeat=2):
+        assert (
+            train_own_rows(ignoring("users.weight"), is_sparse=is_sparse, joins_first=joins_first) == warning
+        )
+    assert train_own_rows(listing_in_a_parent, joins_first=True) == warning
+    assert train_own_rows(wrapping_the_head, is_sparse=True, joins_first=True) == warning
+    assert train_own_rows(ignoring("users.weight", ".gain"), local=["gain"]) == warning
+    with pytest.raises(ConfigError, match=r"'gain'.*DDP ignores.*local="):
+        train_own_rows(ignoring("users.weight", ".gain"))
+
+
 def rank_main(rank: int, folder: Path) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{folder}/ranks", rank=rank, world_size=NUM_RANKS)
@@ -204,6 +300,7 @@ def rank_main(rank: int, folder: Path) -> None:
     dist.barrier()
     all_ranks_resume_from_the_state_of(torch.load(folder / "saved.pt", weights_only=True))
     weights_that_rank_zero_alone_has_loaded_survive_the_last_mean()
+    ranks_keep_what_ddp_ignores()
     those_who_publish_a_fragment_own_its_weights()
     ranks_whose_models_differ_keep_their_own_weights()
     before = site.train(6).numbers()
