@@ -28,6 +28,12 @@ _VISIBLE = "CUDA_VISIBLE_DEVICES"
 _DRIVERS = ("/dev/nvidiactl", "/proc/driver/nvidia", "/dev/nvgpu", "/dev/kfd", "/dev/dxg")
 """A machine with a GPU has one of these: NVIDIA's (also of a Jetson), that of ROCm, or that of WSL."""
 _COUNTING_S = 300
+_COUNT = "import torch; print(torch.cuda.device_count(), torch.cuda.is_available())"
+"""The first asks NVML, which also lists GPUs whose driver is too old for this PyTorch."""
+
+
+class UnusableGpusError(DeviceError):
+    """The machine has GPUs, but a script would take the CPU."""
 
 
 def add_ranks(group: argparse._ArgumentGroup) -> None:
@@ -102,6 +108,8 @@ def ranks_in_words(config: NodeConfig) -> str:
     is_hidden = os.environ.get(_VISIBLE) == "" or (config.uses_task and config.group.device == "cpu")
     try:
         num_gpus = 0 if is_hidden or not any(map(os.path.exists, _DRIVERS)) else count_gpus()
+    except UnusableGpusError:
+        return f"{ranks} on the CPU, as PyTorch cannot use the GPUs"
     except DeviceError:  # the workers will say what is wrong
         return f"{ranks} on unknown devices"
     if not num_gpus:
@@ -115,18 +123,28 @@ def ranks_in_words(config: NodeConfig) -> str:
 
 @functools.cache
 def count_gpus() -> int:
-    """The GPUs that the workers will see. Another process counts, since a node never imports PyTorch. Raises DeviceError."""
-    command = [sys.executable, "-P", "-c", "import torch; print(torch.cuda.device_count())"]
+    """The GPUs that the workers will see. Another process counts, since a node never imports PyTorch. Raises DeviceError,
+    which is an UnusableGpusError if PyTorch lists some that it cannot use."""
+    command = [sys.executable, "-P", "-c", _COUNT]
+    variables = os.environ | {"PYTORCH_NVML_BASED_CUDA_CHECK": "0"}  # or else both would ask NVML
     try:
-        told = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=_COUNTING_S)
+        told = subprocess.run(
+            command, capture_output=True, text=True, errors="replace", timeout=_COUNTING_S, env=variables
+        )
     except subprocess.TimeoutExpired:
         raise DeviceError(
             f"PyTorch has not counted the GPUs within {_COUNTING_S} s: check their driver"
         ) from None
     last = (told.stderr if told.returncode else told.stdout).strip().rpartition("\n")[2]
-    if told.returncode or not last.isdecimal():
+    count, _, is_available = last.partition(" ")
+    if told.returncode or not count.isdecimal():
         raise DeviceError(f"PyTorch cannot count the GPUs ({last}): check its installation")
-    return int(last)
+    if int(count) and is_available != "True":
+        raise UnusableGpusError(
+            f"PyTorch sees {counted(int(count), 'GPU')}, but cannot use CUDA, as with a driver that is too old: update the "
+            "driver, or install a PyTorch that fits it. To train on the CPU, give --device cpu and a number of --ranks"
+        )
+    return int(count)
 
 
 def _limit() -> str:

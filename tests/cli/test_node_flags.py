@@ -20,7 +20,7 @@ FLAGS_OF_0_9_0 = {
     **dict.fromkeys(("run-folder", "wait", "set", "evaluate", "job-key", "die-with-parent"), "7"),
     **dict.fromkeys(("average", "baseline", "cross-site", "follow", "check", "check-peers", "describe"), ""),
 }
-Gpus = Callable[[int | str], None]
+Gpus = Callable[..., None]
 
 
 def config_of(line: str) -> NodeConfig:
@@ -38,9 +38,12 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gpus]:
     """Gives the machine a driver, and other processes a PyTorch that counts so many GPUs."""
 
-    def install(count: int | str) -> None:
+    def install(count: int | str, is_available: str = "True") -> None:
         (tmp_path / "site-packages").mkdir()
-        (tmp_path / "site-packages/torch.py").write_text(f"class cuda:\n    device_count = lambda: {count}\n")
+        (tmp_path / "site-packages/torch.py").write_text(
+            f"import os\nclass cuda:\n    device_count = lambda: {count}\n"
+            f"    is_available = lambda: {is_available}\n"
+        )
 
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site-packages"))
     for name in ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"):
@@ -151,3 +154,15 @@ def test_the_first_example_of_the_help_runs_a_script_on_eight_gpus(
     options = _parser().parse_args(shlex.split(example)[1:])
     assert (options.script, options.ranks, options.arguments) == ("train.py", 8, ["--lr", "3e-4"])
     assert (len(options.peers), options.file) == (2, None)
+
+
+@pytest.mark.parametrize("line", ["--ranks gpu", "--device cuda"])
+def test_gpus_whose_driver_is_too_old_are_refused(
+    line: str, gpus: Gpus, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
+    gpus(2, "os.environ.get('PYTORCH_NVML_BASED_CUDA_CHECK') == '1'")
+    assert main(["node", "--name", "berlin", *line.split()]) == 2
+    (error,) = capsys.readouterr().err.splitlines()
+    assert "2 GPUs" in error and "driver" in error and not Path("runs").exists()
+    assert "on the CPU" in node_ranks.ranks_in_words(config_of("--script a.py"))
