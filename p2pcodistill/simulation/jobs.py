@@ -92,7 +92,9 @@ def make_jobs(scenario: ScenarioConfig) -> list[Job]:
                     seed,
                     part,
                     scenario.group.num_ranks,
-                    scenario.group.num_threads,
+                    (
+                        scenario.group.with_exported_threads() if scenario.has_script else scenario.group
+                    ).num_threads,
                     cost,
                     is_one_process=scenario.mode == "virtual",
                 )

@@ -6,6 +6,7 @@ Subclasses add the tables of features, and override the properties by which a fe
 from __future__ import annotations
 
 import itertools
+import os
 import re
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
@@ -46,7 +47,7 @@ class GroupConfig(StrictModel):
     device: Literal["auto", "cpu", "cuda"] = "auto"
     """`auto`: one GPU for each rank, or the CPU if there are none."""
     num_threads: PositiveInt = 1
-    """CPU threads of each rank."""
+    """CPU threads of each rank. If this is not set, an exported `OMP_NUM_THREADS` counts, as under torchrun."""
     script: Path | None = None
     """Your own training script, which calls `p2pcodistill.join`, in place of the reference loop; torchrun runs several
     ranks. It starts in the folder in which the node was started, and finds the run folder in `P2PCODISTILL_RUN_FOLDER`."""
@@ -91,6 +92,17 @@ class GroupConfig(StrictModel):
     def program(self) -> Path | None:
         """The user's script, or the name of the user's module; None if the node launches neither."""
         return self.script if self.module is None else Path(self.module)
+
+    def exported_threads(self) -> str:
+        """The `OMP_NUM_THREADS` that the ranks keep; empty if `num_threads` counts."""
+        return "" if "num_threads" in self.model_fields_set else os.environ.get("OMP_NUM_THREADS", "").strip()
+
+    def with_exported_threads(self) -> Self:
+        """The same, with that as its `num_threads`. The variable may list a number for each level of nesting."""
+        first = self.exported_threads().partition(",")[0]
+        return (
+            self.model_copy(update={"num_threads": int(first)}) if first.isdecimal() and int(first) else self
+        )
 
 
 class JobConfig(StrictModel):

@@ -81,6 +81,8 @@ class Group:
         """
         require_script(spec.group.script, spec_path)
         require_module(spec.group.module)
+        exported = spec.group.exported_threads()
+        spec = spec.model_copy(update={"group": spec.group.with_exported_threads()})
         spec_path.write_text(spec.model_dump_json(indent=2), encoding="utf-8")
         for path in (
             spec.error_path,
@@ -97,7 +99,7 @@ class Group:
             **os.environ,
             GROUP_SPEC_VARIABLE: str(spec_path),
             RUN_FOLDER_VARIABLE: str(spec.model_path.parent.absolute()),
-            "OMP_NUM_THREADS": str(spec.group.num_threads),
+            "OMP_NUM_THREADS": exported or str(spec.group.num_threads),
             "PYTHONUNBUFFERED": "1",
         }
         if (

@@ -261,6 +261,24 @@ async def test_the_port_of_a_single_rank_is_none_that_the_kernel_gives_to_others
     assert int(log.read_text().splitlines()[-1]) < 32_768, "where Linux begins by default"
 
 
+@pytest.mark.parametrize(
+    ("exported", "keys", "variable", "num_threads"),
+    [("3", {}, "3", 3), ("4,2", {}, "4,2", 4), ("3", {"num_threads": 1}, "1", 1), ("", {}, "1", 1)],
+)
+async def test_ranks_keep_exported_threads_unless_the_file_has_its_own(
+    tmp_path, monkeypatch, exported, keys, variable, num_threads
+):
+    from helpers.lone_sites import spec_of
+
+    script, log, file = tmp_path / "train.py", tmp_path / "group.log", tmp_path / "group.json"
+    script.write_text("import os; print(os.environ['OMP_NUM_THREADS'])")
+    monkeypatch.setenv("OMP_NUM_THREADS", exported)
+    spec = spec_of({}, tmp_path).model_copy(update={"group": GroupConfig(script=script, **keys)})
+    assert await (await Group.start(spec, file, log)).wait() == 0
+    assert log.read_text().splitlines()[-1] == variable
+    assert type(spec).model_validate_json(file.read_text()).group.num_threads == num_threads
+
+
 async def test_accelerate_takes_a_model_on_several_devices_from_a_single_rank(tmp_path):
     """It sees `LOCAL_RANK`, and refuses `device_map="auto"` in what it then takes for distributed training."""
     import torch
