@@ -24,6 +24,7 @@ from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.diagnostics import note, warn
+from p2pcodistill.core.distributed.devices import on_gpu_of
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group import joining as core
 from p2pcodistill.core.group.arguments import common_function
@@ -184,27 +185,28 @@ def join(
         num_tokens = simulation.budget(tokens_of(num_tokens))
     check_test(test)
     training = LocalTraining(optimizer, weight, class_counts, num_steps, num_tokens)
-    joined = core.join(
-        model,
-        extension=_Features(model, training, strategies, private, test),
-        optimizer=optimizer,
-        outputs=outputs,
-        class_axis=class_axis,
-        forward=forward,
-        criterion=criterion,
-        validate=validate,
-        published=published,
-        local=local,
-        shared=shared,
-        teacher_models=teacher_models,
-        make_teacher=make_teacher,
-        write=write,
-        classes=classes,
-        features=features,
-        vocabulary=vocabulary,
-        num_steps=num_steps,
-        num_tokens=num_tokens,
-    )
+    with on_gpu_of(model):
+        joined = core.join(
+            model,
+            extension=_Features(model, training, strategies, private, test),
+            optimizer=optimizer,
+            outputs=outputs,
+            class_axis=class_axis,
+            forward=forward,
+            criterion=criterion,
+            validate=validate,
+            published=published,
+            local=local,
+            shared=shared,
+            teacher_models=teacher_models,
+            make_teacher=make_teacher,
+            write=write,
+            classes=classes,
+            features=features,
+            vocabulary=vocabulary,
+            num_steps=num_steps,
+            num_tokens=num_tokens,
+        )
     codistiller = cast("Codistiller", joined)  # `_Features.make` has made it
     if codistiller.is_connected and (num_rows := counted_rows(weight)) is not None:
         codistiller.report(RowsCounted(num_rows))

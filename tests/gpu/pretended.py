@@ -362,7 +362,17 @@ def _cuda_functions(machine: Machine) -> dict[str, Any]:
     def set_device(device: Any) -> None:
         machine.thread.index = machine.resolve(device).index
 
+    @contextlib.contextmanager
+    def device(chosen: Any) -> Iterator[None]:
+        before = machine.thread.index
+        set_device(chosen)
+        try:
+            yield
+        finally:
+            machine.thread.index = before
+
     return {
+        "device": device,
         "is_available": lambda: False,  # a CUDA build may answer from `device_count`
         "Event": of_machine(Event),
         "Stream": of_machine(Stream),

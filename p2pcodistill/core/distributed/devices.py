@@ -2,9 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 
 import torch
+from torch import nn
+
+
+def gpu_of(model: nn.Module) -> torch.device | None:
+    """The first that has weights of `model`. It need not be the current one: a script may never call `set_device`."""
+    return next((weight.device for weight in model.parameters() if weight.is_cuda), None)
+
+
+def on_gpu_of(model: nn.Module) -> contextlib.AbstractContextManager[object]:
+    """Make that the current device for a while, and so that of the threads which are made meanwhile."""
+    return contextlib.nullcontext() if (gpu := gpu_of(model)) is None else torch.cuda.device(gpu)
+
+
+@contextlib.contextmanager
+def on_stream(stream: torch.cuda.Stream) -> Iterator[None]:
+    """`torch.cuda.stream` alone ends by setting a stream of the current device, which makes a context there."""
+    with torch.cuda.device(stream.device), torch.cuda.stream(stream):
+        yield
 
 
 def thread_initializer() -> Callable[[], None]:

@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import (
     chunk,
@@ -183,13 +184,11 @@ class Transfers:
 
     @functools.cached_property
     def _device(self) -> torch.device:
-        """The GPU if the group has NCCL, unless it also serves the host and the weights are there."""
-        backends, is_on_gpu = (
-            dist.get_backend_config(),
-            any(each.is_cuda for each in self._part.module.parameters()),
-        )
-        if "cuda:nccl" in backends and (is_on_gpu or "cpu:" not in backends):
-            return torch.device("cuda", torch.cuda.current_device())
+        """The weights' GPU if the group has NCCL. Weights on the host stay there if the group serves that, too. Otherwise
+        they are offloaded, and FSDP2 itself takes the current device."""
+        backends, gpu = dist.get_backend_config(), gpu_of(self._part.module)
+        if "cuda:nccl" in backends and (gpu or "cpu:" not in backends):
+            return gpu or torch.device("cuda", torch.cuda.current_device())
         return torch.device("cpu")
 
     def _empty(self, size: int, dtype: torch.dtype = torch.float32) -> Tensor:

@@ -25,6 +25,7 @@ from torch import Tensor
 
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.core.distributed.devices import on_stream
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.matrices import as_matrices
@@ -79,7 +80,7 @@ class Devices:
         if gpu not in self._streams:
             self._streams[gpu] = torch.cuda.Stream(gpu)  # type: ignore[no-untyped-call]
         try:
-            with torch.cuda.stream(self._streams[gpu]):
+            with on_stream(self._streams[gpu]):
                 return function(values.to(gpu)).cpu()
         except torch.OutOfMemoryError:
             warn(

@@ -68,6 +68,7 @@ from p2pcodistill.core.checkpoint.codec.scan import (
 from p2pcodistill.core.checkpoint.codec.threads import Threads
 from p2pcodistill.core.checkpoint.snapshot import DRAFT_ROUNDING, Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.distributed.devices import on_stream
 
 _KEYFRAME_DTYPES = {
     "fp16": torch.float16,
@@ -445,7 +446,7 @@ class SideStream:
             yield
             return
         self._stream = self._stream or torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-        with torch.cuda.stream(self._stream):
+        with on_stream(self._stream):
             yield
 
 

@@ -20,7 +20,7 @@ from typing import Generic, TypeAlias, TypeVar
 import torch
 
 from p2pcodistill.core.checkpoint.cores import usable_cores
-from p2pcodistill.core.distributed.devices import thread_initializer
+from p2pcodistill.core.distributed.devices import on_stream, thread_initializer
 
 MAX_THREADS = 8
 """Between two calls of a library, a job holds the GIL, which training needs too."""
@@ -145,7 +145,7 @@ def _help(
     initialize()
     with contextlib.ExitStack() as stack:
         for stream in streams:
-            stack.enter_context(torch.cuda.stream(stream))
+            stack.enter_context(on_stream(stream))
         with torch.inference_mode(is_inference), torch.set_grad_enabled(has_grad), _without_openmp():
             work()
 

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, own_names
 from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.core.distributed.devices import on_stream
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import MAX_SILENCE_S
 from p2pcodistill.core.distributed.shards import cut_like, full_tensor, is_sharded, to_local
@@ -337,7 +338,7 @@ class Weights:
         """Copies on a stream of their own, after the updates that are queued and before later ones. Those of a sharded
         model stay on the stream that gathers it."""
         gpus = self._gpus()
-        if self._part.is_sharded and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        if self._part.is_sharded and not gpus and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             gpus.add(torch.device("cuda", torch.cuda.current_device()))  # offloaded parts are gathered there
         training = {gpu: torch.cuda.current_stream(gpu) for gpu in gpus}
         with contextlib.ExitStack() as stack:
@@ -345,7 +346,7 @@ class Weights:
                 if gpu not in self._streams:
                     self._streams[gpu] = torch.cuda.Stream(gpu)  # type: ignore[no-untyped-call]
                 self._streams[gpu].wait_stream(training[gpu])
-                stack.enter_context(torch.cuda.stream(self._streams[gpu]))
+                stack.enter_context(on_stream(self._streams[gpu]))
             yield
         for gpu, stream in training.items():
             used = self._streams.get(gpu, stream)
