@@ -14,9 +14,15 @@ from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.checkpoint.store import room
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.diagnostics import warn
+from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
-from p2pcodistill.core.group.host_memory import require_memory, teacher_bytes, why_memory_may_run_out
+from p2pcodistill.core.group.host_memory import (
+    pinned_size,
+    require_memory,
+    teacher_bytes,
+    why_memory_may_run_out,
+)
 from p2pcodistill.core.models import device_memory
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.series.teachers import TeacherLayout
@@ -32,6 +38,8 @@ _RANK_BYTES, _THREAD_BYTES = 10e6, 55e6
 _MOVE_BYTES = 4
 _FRAME_BYTES = 2
 """For each weight of the largest frame, while that is on its way."""
+_ARRIVAL_BYTES = 2
+"""For each weight of a small teacher, which is copied into pinned memory on its way to a GPU."""
 
 
 class Capacity:
@@ -98,6 +106,8 @@ class Capacity:
         local_ranks = _local_ranks(ranks)
         num_bytes = self._host_bytes(part, ranks, local_ranks)
         num_bytes += self._passing_bytes(part, ranks, local_ranks, validates=validates)
+        if gpu_of(part.module) is not None:
+            num_bytes += self._pinned_bytes(part, ranks, local_ranks, validates=validates)
         return _HEAP_FACTOR * num_bytes + _RANK_BYTES * len(local_ranks)
 
     def require_store_room(self, unlike: Mapping[str, Snapshot]) -> None:
@@ -167,6 +177,30 @@ class Capacity:
             num_coded = layout.num_owned(range(rank, rank + 1)) if layout.is_cut else sum(layout.sizes)
             num_bytes += choose_num_threads(num_coded) * _THREAD_BYTES
         return num_bytes + _FRAME_BYTES * max(layout.sizes)
+
+    def _pinned_bytes(self, part: ModelPart, ranks: Ranks, local_ranks: range, *, validates: bool) -> float:
+        """On all ranks: what a GPU adds to both. Copies from there and for there are pinned. PyTorch rounds their blocks up
+        and never frees them, so they serve none of the ordinary copies of `finish`."""
+        if not self._others:
+            return 0.0
+        config, layout = self._spec.codistillation, TeacherLayout(self._state.schema, ranks.world_size)
+        sizes = [to_local(self._state.tensors[name]).numel() for name in self._sizes]
+        factor = sum(map(pinned_size, sizes)) / max(1, sum(sizes))
+        snapshot_bytes = self._itemsize * factor
+        move_bytes = 0 if validates and config.averaging_share == "auto" else _MOVE_BYTES
+        num_published = (
+            layout.num_owned(local_ranks) if layout.is_cut else sum(layout.sizes) * (0 in local_ranks)
+        )
+        num_bytes = 0.0
+        for size, is_published in self._kept_weights(part, ranks, local_ranks):
+            counted_bytes = max(move_bytes, self._itemsize * is_published)
+            num_bytes += size * (2 * snapshot_bytes + move_bytes * factor - counted_bytes)
+            num_published -= size * is_published
+        if self._spec.frames.device != "model":
+            num_bytes += max(0, num_published) * (snapshot_bytes - self._itemsize)
+        if not layout.is_cut:
+            num_bytes += len(local_ranks) * len(self._others) * sum(sizes) * factor * _ARRIVAL_BYTES
+        return num_bytes
 
     @property
     def _averages(self) -> bool:

@@ -9,7 +9,7 @@ from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group.capacity import Capacity
-from p2pcodistill.core.group.host_memory import member_bytes
+from p2pcodistill.core.group.host_memory import member_bytes, pinned_size
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -64,6 +64,11 @@ class MemberCapacity(Capacity):
     def _passing_bytes(self, part: ModelPart, ranks: Ranks, local_ranks: range, *, validates: bool) -> float:
         """The least has been measured as a peak."""
         return 0.0
+
+    def _pinned_bytes(self, part: ModelPart, ranks: Ranks, local_ranks: range, *, validates: bool) -> float:
+        """Each rank's correction is one block of float32, which is rounded up."""
+        sizes = owned_weights(self._sizes, ranks.world_size)[local_ranks.start : local_ranks.stop]
+        return 4 * sum(pinned_size(size) - size for size in sizes)
 
     def _require_device_memory(self, part: ModelPart) -> None:
         """The other members' contributions stay on the host."""
