@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from p2pcodistill.core.telemetry.event import Event
 
@@ -20,6 +20,8 @@ class ScriptCompared(Event):
     why: str | None = None
     together: dict[str, float] = field(default_factory=dict)
     alone: dict[str, float] = field(default_factory=dict)
+    sample: dict[str, Any] | None = None
+    """What these rest on, as in an entry of `against_alone`; None if that is not known."""
 
 
 @dataclass(frozen=True, slots=True)

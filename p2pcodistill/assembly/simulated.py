@@ -7,20 +7,24 @@ import atexit
 import hashlib
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from p2pcodistill.assembly.held_out import HeldOut
 from p2pcodistill.assembly.this_site import Simulation, read_simulation
 from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.codistill.codistiller import POLL_S
 from p2pcodistill.core.codistill.training_log import Number
 from p2pcodistill.core.codistill.validations import Validations
 from p2pcodistill.core.diagnostics import note
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded
 from p2pcodistill.core.losses.head_logits import HeadLogits
 from p2pcodistill.core.models.forward import map_tensors
+from p2pcodistill.core.strategies.base import Evaluate, unmeasured
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.own_model.events import (
@@ -29,6 +33,7 @@ from p2pcodistill.federated.own_model.events import (
     RESTORED_LATE_CODE,
     UNSEEDED,
     ComparisonSpoilt,
+    HeldOutCounted,
     StartFingerprinted,
 )
 from p2pcodistill.federated.results.changes import is_plain
@@ -39,7 +44,8 @@ _MAX_CHOSEN_SEED = 1 << 40
 
 
 class SimulatedCodistiller(Codistiller):
-    """Begins together with the other sites, and reports fingerprints of its first weights and batch.
+    """Begins together with the other sites, and reports fingerprints of its first weights and batch, and the size of
+    its validations.
 
     On one machine, a short script could otherwise finish while its neighbours still import their libraries.
     """
@@ -50,6 +56,10 @@ class SimulatedCodistiller(Codistiller):
         while simulation.start_file is not None and not simulation.start_file.exists():
             time.sleep(POLL_S)
         self._is_at_real_site = simulation.start_file is None
+        self.held_out = HeldOut()
+        """The validation batches since the last update or logged loss."""
+        self.counts_shown = True
+        """False if a trainer adds them itself."""
         super().__init__(*arguments, **options)
         self._joined_weights = self._fingerprint_weights()
         self._first_weights: str | None = None
@@ -83,6 +93,8 @@ class SimulatedCodistiller(Codistiller):
         if not self._has_stepped and self._first_batch is None and torch.is_grad_enabled():
             self._first_batch = _fingerprint((inputs, targets))
             self._note_weights()
+        if self.counts_shown and not (torch.is_grad_enabled() or self.context.judge.is_asking):
+            self.held_out.add(inputs, targets, mask)
         return super().loss(logits, inputs, targets, mask=mask)
 
     def step(self, *, is_last: bool = False, num_tokens: int | None = None) -> None:
@@ -90,12 +102,49 @@ class SimulatedCodistiller(Codistiller):
         if not self._has_stepped:
             self._report_start()
             self._has_stepped = True
+        self.held_out.clear()
         super().step(is_last=is_last, num_tokens=num_tokens)
+
+    def finish(self, evaluate: Evaluate = unmeasured, *, has_trainer: bool = False) -> None:
+        """See `Codistiller`."""
+        self._report_held_out()
+        super().finish(evaluate, has_trainer=has_trainer)
+
+    def _report_held_out(self) -> None:
+        """A script may only log at rank 0, so the ranks cannot add their counts."""
+        count, unit = self.held_out.count(Ranks())
+        self.held_out.clear()
+        if count:
+            self.report(HeldOutCounted(count, unit, True, self.context.ranks.world_size > 1))
+
+    def _count_validate(self) -> None:
+        """On every rank: run `validate`. Inputs count once, also if it passes them again, or all ranks have the same."""
+        held_out, seen = HeldOut(), dict[str | None, None]()
+
+        def note_call(arguments: Any, keywords: dict[str, Any], output: Any) -> None:
+            if (mark := _fingerprint((arguments, [*keywords.values()]))) is None or mark not in seen:
+                seen[mark] = None
+                held_out.add_call(arguments, keywords, output)
+
+        model, ranks, judge = self.context.model, self.context.ranks, self.context.judge
+        with ExitStack() as hooks:
+            if self._hook is not None:
+                hooks.enter_context(model.register_forward_hook(_Hook(note_call), with_kwargs=True))
+            self.ending.validation_loss()
+        if not judge.gives_figure:  # the loss is that of a sample of the batches that it shows
+            held_out.clear()
+            for batch in judge.shown.kept:
+                with batch.opened() as opened:
+                    held_out.add(*opened)
+        lowest, highest = ranks.min_max(int.from_bytes(hashlib.sha256(repr(seen).encode()).digest()[:7]))
+        count, unit = held_out.count(Ranks() if lowest == highest else ranks)
+        if count:
+            self.report(HeldOutCounted(count, unit, is_logged=False))
 
     def _report_start(self) -> None:
         self._inputs.pop(False, None)
         if self.context.judge.is_scripts:
-            self.ending.validation_loss()
+            self._count_validate()
         if self._hook is not None:
             self._hook.remove()
         is_seeded = torch.initial_seed() <= _MAX_CHOSEN_SEED
@@ -119,6 +168,8 @@ class SimulatedCodistiller(Codistiller):
         if is_of_global and self.validations.has_left_result():
             self.context.warn(OTHER_MODEL_LOGGED)
             self.report(ComparisonSpoilt(OTHER_MODEL_LOGGED))
+        if val_loss is not None and not self.context.judge.is_asking:
+            self._report_held_out()
         super().log(loss=loss, val_loss=val_loss, **metrics)
 
     def close(self) -> None:
@@ -141,17 +192,25 @@ def _tell_late_restoring(validations: Validations) -> None:
 
 
 class _Hook:
-    """A forward pre-hook that does nothing in compiled code, and in copies of the model."""
+    """A hook around `forward` that does nothing in compiled code, and in copies of the model."""
 
-    def __init__(self, note: Callable[[Any, dict[str, Any]], None] | None = None) -> None:
+    def __init__(self, note: Callable[..., None] | None = None) -> None:
         self._note = note
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _Hook, ()
 
-    def __call__(self, _: torch.nn.Module, arguments: Any, keywords: dict[str, Any]) -> None:
+    def __call__(self, _: torch.nn.Module, *call: Any) -> None:
         if not torch.compiler.is_compiling() and self._note is not None:
-            self._note(arguments, keywords)
+            self._note(*call)
+
+
+def held_out_of(codistiller: Codistiller) -> HeldOut | None:
+    """For a trainer, which adds its validation batches to it from now on. None unless the run will get a verdict."""
+    if not isinstance(codistiller, SimulatedCodistiller):
+        return None
+    codistiller.counts_shown = False
+    return codistiller.held_out
 
 
 def check_trial(codistiller: Codistiller, num_steps: float, lacking: str | None) -> None:

@@ -62,7 +62,7 @@ def _verdict_and_files(config: NodeConfig, folder: Path, state: SiteState) -> It
     if config.uses_task:
         yield from task_model_lines(folder, state, config.task.name)
     else:
-        yield from model_lines(folder, state, entry["verdict"] if entry else None)
+        yield from model_lines(folder, state, entry)
 
 
 def _could_compare(config: NodeConfig) -> bool:

@@ -17,13 +17,14 @@ from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.fairness import obstacles
 from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.sample import CONFIDENCE, rows_needed, sample_in_words
 
 _Pairs: TypeAlias = list[tuple[ArmResult, ArmResult]]
 """An arm and its baseline, for each seed."""
 _MIN_CHANGE_RATIO = 0.001
 _LARGE_CHANGE_RATIO = 0.05
 """Under a single seed, a smaller change may well reverse on other held-out rows."""
-_CONFIDENCE = 0.95
+_UNCOUNTED = "The size of the validation is not known: log num_rows= with val_loss."
 _OUTCOMES = {
     "worse": "ended worse than alone",
     "probably worse": "probably ended worse than alone",
@@ -64,6 +65,10 @@ def _losses(site: str, pairs: _Pairs) -> list[tuple[float, float]]:
 
 def _like_losses(one: SiteHistory, other: SiteHistory) -> tuple[float, float]:
     """The last losses of two runs. If only one is the script's own, which may be of another kind, those of `validate`."""
+    return _losses_of_validate(one, other) or (one.evaluations[-1][1], other.evaluations[-1][1])
+
+
+def _losses_of_validate(one: SiteHistory, other: SiteHistory) -> tuple[float, float] | None:
     ours, theirs = one.last_evaluation, other.last_evaluation
     if (
         ours
@@ -73,13 +78,23 @@ def _like_losses(one: SiteHistory, other: SiteHistory) -> tuple[float, float]:
         and theirs.validate_loss is not None
     ):
         return ours.validate_loss, theirs.validate_loss
-    return one.evaluations[-1][1], other.evaluations[-1][1]
+    return None
+
+
+def _sample(runs: Sequence[tuple[SiteHistory, SiteHistory]]) -> dict[str, Any] | None:
+    """The smallest validation of these `runs`. Seeds do not add up, as they draw from the same data."""
+    counts = [run.held_out(of_validate=bool(_losses_of_validate(*both))) for both in runs for run in both]
+    least = min(filter(None, counts), key=lambda each: each.count, default=None)
+    return (
+        None if least is None else {"count": least.count, "unit": least.unit, "is_partial": least.is_partial}
+    )
 
 
 def _compare(site: str, pairs: _Pairs) -> dict[str, Any]:
     runs = [(together.sites[site], alone.sites[site]) for together, alone in pairs]
     losses = _losses(site, pairs)
-    outcome, why = verdict(losses), None
+    sample = _sample(runs)
+    outcome, why = verdict(losses, sample["count"] if sample else None), None
     has_diverged = any(not (ours.is_undefined or math.isfinite(ours.evaluations[-1][1])) for ours, _ in runs)
     if not has_diverged and any(run.is_undefined for both in runs for run in both):
         why = (
@@ -95,6 +110,7 @@ def _compare(site: str, pairs: _Pairs) -> dict[str, Any]:
         "verdict": "unknown" if why else outcome,
         "why": why,
         "num_seeds": len(runs),
+        "sample": sample,
         "together": _means([ours for ours, _ in runs], [ours for ours, _ in losses]),
         "alone": _means([alone for _, alone in runs], [alone for _, alone in losses]),
         **_tests(runs),
@@ -117,11 +133,12 @@ def _tests(runs: Sequence[tuple[SiteHistory, SiteHistory]]) -> dict[str, Any]:
     return {"test": tests} if tests else {}
 
 
-def verdict(losses: Sequence[tuple[float, float]]) -> str:
+def verdict(losses: Sequence[tuple[float, float]], count: int | None = None) -> str:
     """One of `_OUTCOMES` or `unknown`, given a site's loss together and alone under each seed.
 
     It is a tie if the mean difference is tiny, or if a paired, one-sided t-test cannot tell it from the spread of the seeds.
     With few seeds, that test also misses large differences. These are probable if no seed speaks against them.
+    Harm is also only probable if the losses rest on a `count` of rows or tokens that leaves it to chance.
     """
     from scipy.special import stdtrit  # late: most reports do without
 
@@ -135,12 +152,13 @@ def verdict(losses: Sequence[tuple[float, float]]) -> str:
     tiny = _MIN_CHANGE_RATIO * scale
     margin = 0.0
     if len(losses) > 1:
-        margin = stdtrit(len(losses) - 1, _CONFIDENCE) * stdev(differences) / math.sqrt(len(losses))
+        margin = stdtrit(len(losses) - 1, CONFIDENCE) * stdev(differences) / math.sqrt(len(losses))
     direction = "better" if mean < 0 else "worse"
     if len(losses) == 1 and tiny < abs(mean) < _LARGE_CHANGE_RATIO * scale:
         return f"probably {direction}"
     if abs(mean) > max(tiny, margin):
-        return direction
+        is_unsure = mean > 0 and count and count < rows_needed(*map(fmean, zip(*losses, strict=True)))
+        return f"probably {direction}" if is_unsure else direction
     is_contradicted = any(difference * mean < 0 and abs(difference) > tiny for difference in differences)
     if abs(mean) > _LARGE_CHANGE_RATIO * scale and not is_contradicted:
         return f"probably {direction}"
@@ -173,13 +191,45 @@ def verdict_lines(entries: Sequence[Mapping[str, Any]], judge: str = "simulation
                 f"The {judge} cannot tell whether {named} ended better than alone{where}, because {why}."
             )
         lines.append(" ".join(sentences))
-    if judge == "node" and any(map(_may_be_chance, entries)):  # a simulation says so below its table
-        lines[-1] += f" With one seed, a change of under {_LARGE_CHANGE_RATIO:.0%} may be chance."
+    if judge == "node":  # a simulation has a table for the rest
+        lines += filter(None, map(_basis, entries))
+    elif sites := [
+        *dict.fromkeys(of["site"] for of in entries if "worse" in of["verdict"] and _has_too_few(of))
+    ]:
+        lines.append(
+            f"At {sites_in_words(sites)}, the validation is so small that chance may explain the harm."
+        )
     return lines
 
 
-def _may_be_chance(entry: Mapping[str, Any]) -> bool:
-    return "probably" in entry["verdict"] and entry["num_seeds"] == 1
+def _basis(entry: Mapping[str, Any]) -> str:
+    """What a real site's verdict rests on."""
+    if entry["verdict"] in ("unknown", "diverged"):
+        return ""
+    if entry["sample"] is None:
+        told = _UNCOUNTED
+    else:
+        told = f"That rests on {sample_in_words(entry['sample'])}"
+        if _has_too_few(entry):
+            return f"{told}, so few that chance may explain the gap."
+        told += "."
+    seeds = f" With one seed, a change of under {_LARGE_CHANGE_RATIO:.0%} may be chance."
+    return told + seeds * ("probably" in entry["verdict"])
+
+
+def _has_too_few(entry: Mapping[str, Any]) -> bool:
+    """Whether the sample is known to be too small for the gap. Summaries of earlier releases have none."""
+    if not (entry.get("sample") and entry["verdict"].endswith(("better", "worse"))):
+        return False
+    return bool(
+        entry["sample"]["count"] < rows_needed(entry["together"]["val_loss"], entry["alone"]["val_loss"])
+    )
+
+
+def is_harmed(entry: Mapping[str, Any]) -> bool:
+    """Whether the site has ended worse than alone, and neither its one seed nor its few rows may explain that."""
+    is_of_one_seed = "probably" in entry["verdict"] and entry["num_seeds"] == 1
+    return entry["verdict"].endswith(("worse", "diverged")) and not (is_of_one_seed or _has_too_few(entry))
 
 
 def best_arm(entries: Sequence[Mapping[str, Any]]) -> str | None:
@@ -194,7 +244,7 @@ def best_arm(entries: Sequence[Mapping[str, Any]]) -> str | None:
             if of["verdict"].endswith(("better", "worse"))
         ]
         ranks[arm] = (
-            sum(of["verdict"].endswith(("worse", "diverged")) and not _may_be_chance(of) for of in own),
+            sum(map(is_harmed, own)),
             sum((ours - alone) / max(abs(ours), abs(alone)) for ours, alone in losses) / len(own),
         )
     return min(ranks, key=ranks.__getitem__, default=None)
@@ -238,4 +288,9 @@ def verdict_table(entries: Sequence[Mapping[str, Any]]) -> FittedTable:
     caption = "One seed cannot tell a small difference from chance: add --seeds 0 1 2."
     if (num_seeds := max(entry["num_seeds"] for entry in entries)) > 1:
         caption = f"Means of {num_seeds} seeds. Their spread could explain a tie or a probable difference."
+    if any(of.get("sample") for of in entries):
+        samples = [sample_in_words(of["sample"]) if of.get("sample") else ABSENT for of in entries]
+        columns.insert(len(keys), Column("rests on", samples, is_text=True))
+    else:
+        caption += f" {_UNCOUNTED}"
     return FittedTable("", columns, caption=caption)

@@ -37,6 +37,7 @@ from p2pcodistill.core.telemetry.node_events import (
 )
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.fetched import Fetched
+from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.telemetry.state.totals import Elapsed
 from p2pcodistill.core.telemetry.training_events import (
@@ -52,7 +53,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingRefused,
     TrainingStarted,
 )
-from p2pcodistill.federated.own_model.events import ComparisonSpoilt, StartFingerprinted
+from p2pcodistill.federated.own_model.events import ComparisonSpoilt, HeldOutCounted, StartFingerprinted
 from p2pcodistill.report.earlier_logs import migrated
 from p2pcodistill.report.peers import PeerHistory, note_peers
 
@@ -149,6 +150,10 @@ class SiteHistory:
     has_evaluated_global_model: bool = False
     """Whether the last evaluation came after the site had taken the final global model."""
     _unlogged_steps: set[int] = field(default_factory=set)
+    _counted: dict[bool, HeldOutCounted] = field(default_factory=dict)
+    """The last count of a logged validation, and that of `validate`."""
+    _logs_other_loss: bool = False
+    """Whether the script is known to log another figure than that of `validate`."""
 
     @classmethod
     def read(cls, path: Path) -> SiteHistory:
@@ -212,6 +217,8 @@ class SiteHistory:
                     history.has_evaluated_global_model = bool(
                         state.global_model and state.global_model.finished
                     )
+                case HeldOutCounted():
+                    history._counted[event.is_logged] = event
                 case StartFingerprinted():
                     history.start = history.start or event
                 case ComparisonSpoilt():
@@ -270,6 +277,8 @@ class SiteHistory:
                 step == event.step and math.isclose(last, loss, rel_tol=1e-4)
                 for step, last in self.evaluations[-1:]
             )
+            if event.step in self._unlogged_steps:
+                self._logs_other_loss = not is_same
             if not is_same:
                 self.evaluations = [
                     point for point in self.evaluations if point[0] not in self._unlogged_steps
@@ -331,6 +340,17 @@ class SiteHistory:
         """Whether there is an evaluation besides the points that the codistiller measures on the way."""
         last = self.last_evaluation
         return last is not None and (last.is_logged or last.step >= self.num_steps)
+
+    def held_out(self, *, of_validate: bool = False) -> HeldOutCounted | None:
+        """What the last evaluation rests on, or else its figure `of_validate`. The script's `num_rows` comes first."""
+        last, logged, validated = self.last_evaluation, self._counted.get(True), self._counted.get(False)
+        if last is None or of_validate:
+            return validated
+        if 1 <= (told := last.num_rows or last.metrics.get(ROWS_METRIC) or 0) < math.inf:
+            return HeldOutCounted(int(told), "row", last.is_logged)
+        if not last.is_logged:
+            return validated if last.validate_loss is not None else logged or validated
+        return logged or (None if self._logs_other_loss or last.validate_loss is not None else validated)
 
     @property
     def is_undefined(self) -> bool:

@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, RunPaths
 from p2pcodistill.core.telemetry.state.site import whole
 from p2pcodistill.core.words import next_run_name
 from p2pcodistill.federated.results.events import EARLIER_MODEL_FILE
+from p2pcodistill.report.sample import lone_advice
 
 
-def model_lines(folder: Path, state: SiteState, verdict: str | None) -> Iterator[str]:
-    """Of a script's site with this run `folder`. With the `verdict` of a baseline, the model to use comes first."""
+def model_lines(folder: Path, state: SiteState, entry: Mapping[str, Any] | None) -> Iterator[str]:
+    """Of a script's site with this run `folder`. With the `entry` of a baseline, the model to use comes first."""
+    verdict = entry["verdict"] if entry else None
     lone = read_state(folder / BASELINE_FOLDER / EVENTS_FILE).kept_model if verdict else None
-    has_lost = prefers_lone(verdict)
+    advice = lone_advice(entry)
     has_gained = verdict is not None and verdict.endswith("better")
-    if has_lost and lone is not None:
-        yield from file_lines("Use the lone model:", Path(lone.path), folder, "alone")
-    elif has_lost:
-        yield f"Use the lone model. What the lone script has saved is below {_short(folder / BASELINE_FOLDER)}"
+    if advice and lone is not None:
+        yield from file_lines(f"Use {advice}:", Path(lone.path), folder, "alone")
+    elif advice:
+        yield f"Use {advice}. What the lone script has saved is below {_short(folder / BASELINE_FOLDER)}"
     if (kept := state.kept_model) is not None:
         words = "Use the run's model:" if has_gained else "The run's model is in"
         yield from file_lines(words, Path(kept.path), Path(kept.path).parent)
@@ -29,7 +32,7 @@ def model_lines(folder: Path, state: SiteState, verdict: str | None) -> Iterator
             yield "finish() changed the weights, so any file that the script saved before differs."
     elif has_gained and state.unsaved_model is None:
         yield "Use the run's model."
-    if lone is not None and not (has_lost or has_gained):
+    if lone is not None and not (advice or has_gained):
         yield from file_lines("The lone model is in", Path(lone.path), folder, "alone")
     if state.consensus is not None:
         yield from file_lines("The consensus model is in", Path(state.consensus.path), folder, "consensus")
@@ -50,11 +53,6 @@ def unsaved_lines(folder: Path, state: SiteState, run: str | None) -> Iterator[s
         yield f"Unless the script has saved the model itself, correct that, and {resumes * state.has_checkpoints}{anew}."
     if (earlier := folder / EARLIER_MODEL_FILE).is_file():
         yield f"The model of an earlier ending is in {_short(earlier)}"
-
-
-def prefers_lone(verdict: str | None) -> bool:
-    """Whether a script's site should use its lone model, given this `verdict` of its baseline."""
-    return verdict is not None and verdict.endswith(("worse", "diverged"))
 
 
 def task_model_lines(folder: Path, state: SiteState, task: str) -> list[str]:

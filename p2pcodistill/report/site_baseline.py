@@ -53,7 +53,9 @@ def baseline_events(run_folder: Path, history: SiteHistory, entry: dict[str, Any
     if lone is not None and not entry["why"] and all(cell.kind != LONE for cell in state.tested.values()):
         figures = {name: math.nan if value is None else value for name, value in lone.figures.items()}
         yield ModelTested(LONE, state.site, lone.digest, lone.num_rows, figures)
-    compared = ScriptCompared(state.step, entry["verdict"], entry["why"], entry["together"], entry["alone"])
+    compared = ScriptCompared(
+        state.step, *(entry[key] for key in ("verdict", "why", "together", "alone", "sample"))
+    )
     if compared != state.script_compared:
         yield compared
 

@@ -148,7 +148,7 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     regression = RegressionResults.read(run.folder, history.state) if history.state.is_exact else None
     outgoing = Outgoing.read(run.folder / EVENTS_FILE, run.examples)
     gain = compare_with_baseline(run.folder, history)
-    files = [*model_lines(run.folder, history.state, gain["verdict"] if gain else None)]
+    files = [*model_lines(run.folder, history.state, gain)]
     if gain is not None:
         summary["baseline"] = gain | {"advice": files[:1]}
     lone = [lone_arm(run.folder, history.state.site)] if gain and not gain["why"] else []

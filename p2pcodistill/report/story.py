@@ -6,6 +6,7 @@ import math
 from statistics import mean
 
 from p2pcodistill.consortium.cards.overview import metric_in_words
+from p2pcodistill.core.words import counted
 from p2pcodistill.report.against_alone import sites_in_words, verdict, verdict_lines
 from p2pcodistill.report.arms import KINDS, Kind
 from p2pcodistill.report.figure_words import byte_count, score
@@ -39,12 +40,14 @@ def story(summary: Summary) -> list[str]:
 
 def harmed_sites(summary: Summary) -> list[str]:
     """A line that names the sites of a scenario that a mean would hide: those that ended worse than they did alone."""
-    compared, losses = summary["compared_arms"], {}
+    compared, losses, counts = summary["compared_arms"], {}, {}
     for arm in summary["arms"]:
         for site, of in arm["sites"].items():
             if of["finished"]:  # a loss that is not finite is stored as None
                 loss = of["final_val_loss"]
                 losses[arm["name"], site, arm["seed"]] = math.nan if loss is None else loss
+                if arm["name"] == compared.get("codistilled") and of.get("num_held_out"):
+                    counts[site] = of["num_held_out"]
     pairs: dict[str, list[tuple[float, float]]] = {}
     for (name, site, seed), loss in losses.items():
         alone = losses.get((compared.get("alone"), site, seed))
@@ -57,9 +60,10 @@ def harmed_sites(summary: Summary) -> list[str]:
             ("worse", "ended worse"),
             ("probably worse", "probably ended worse"),
         )
-        if (sites := [site for site, of in pairs.items() if verdict(of) == outcome])
+        if (sites := [site for site, of in pairs.items() if verdict(of, counts.get(site)) == outcome])
     ]
-    return [f"In the arm {compared['codistilled']}, {' and '.join(told)} than alone."] if told else []
+    sample = f" A site has at least {counted(min(counts.values()), 'validation row')}." if counts else ""
+    return [f"In the arm {compared['codistilled']}, {' and '.join(told)} than alone.{sample}"] if told else []
 
 
 def _metric(summary: Summary) -> str | None:

@@ -64,15 +64,16 @@ def test_a_site_that_has_lost_is_told_so_and_how_to_load_the_lone_model() -> Non
     log("averaged", WorkerWarned("the labels differ"))
     *lines, last = screen_of("averaged", SCRIPT).splitlines()
     assert last == "run folder: averaged (for a report: p2pcodistill report averaged)"
-    assert lines[9].startswith("Warning: the link to tokyo is too slow") and lines[:9] == [
+    assert lines[10].startswith("Warning: the link to tokyo is too slow") and lines[:10] == [
         "",
         "berlin: finished, step 60/60, held-out 0.398, sent 36.0 kB, received 34.5 kB",
         "At the end: val_loss 0.3983 (alone 0.3660).",
-        "By the validation loss, site berlin ended worse than alone.",
-        "Use the lone model: averaged/baseline/kept-model.safetensors",
-        "  p2pcodistill.load_weights(model, 'averaged', 'alone')",
+        "By the validation loss, site berlin probably ended worse than alone.",
+        "That rests on 200 rows, so few that chance may explain the gap.",
         "The run's model is in averaged/kept-model.safetensors",
         "  p2pcodistill.load_weights(model, 'averaged')",
+        "The lone model is in averaged/baseline/kept-model.safetensors",
+        "  p2pcodistill.load_weights(model, 'averaged', 'alone')",
         "Warning: the labels differ",
     ]
 

@@ -18,22 +18,24 @@ from p2pcodistill.report.terminal.status import SiteStatus
 
 
 @pytest.mark.parametrize(
-    ("verdict", "advised"),
+    ("verdict", "count", "advised"),
     [
-        ("better", ["run/kept"]),
-        ("probably worse", ["run/baseline/kept"]),
-        ("diverged", ["run/baseline/kept"]),
-        ("unknown", []),
+        ("better", 15, ["run/kept"]),
+        ("probably worse", 1000, []),
+        ("probably worse", 100_000, ["run/baseline/kept"]),
+        ("diverged", 15, ["run/baseline/kept"]),
+        ("unknown", 15, []),
     ],
 )
-def test_the_file_of_the_better_model_is_named(tmp_path, monkeypatch, verdict, advised):
+def test_the_file_of_the_better_model_is_named(tmp_path, monkeypatch, verdict, count, advised):
     monkeypatch.chdir(tmp_path)
     for folder in (tmp_path / "run", tmp_path / "run/baseline"):
         folder.mkdir()
         with contextlib.closing(EventLog(folder / "events.jsonl")) as log:
             log.write(ModelSaved(5, str(folder / "kept"), has_changed=True))
     state = read_state(Path("run/events.jsonl"))
-    lines = [*model_lines(Path("run"), state, verdict)]
+    losses = {"together": {"val_loss": 1.03}, "alone": {"val_loss": 1.0}}
+    lines = [*model_lines(Path("run"), state, {"verdict": verdict, "sample": {"count": count}} | losses)]
     assert [line.partition(": ")[2] for line in lines if line.startswith("Use")] == advised
     assert "  p2pcodistill.load_weights(model, 'run')" in lines and "saved before" in " ".join(lines)
     assert ("  p2pcodistill.load_weights(model, 'run', 'alone')" in lines) == (verdict != "better")
@@ -49,7 +51,7 @@ def test_a_moved_or_copied_folder_names_its_own_files(tmp_path, monkeypatch, rel
             log.write(ConsensusSaved("d", ["a", "b"], [], str(folder / "mean")))
     relocate("former", folder := Path("january"))
     status = SiteStatus.read(folder)
-    report = model_lines(folder, SiteHistory.read(folder / "events.jsonl").state, "unknown")
+    report = model_lines(folder, SiteHistory.read(folder / "events.jsonl").state, {"verdict": "unknown"})
     for told in (" ".join(report), str([*status.lines()]), json.dumps(status.as_json())):
         assert "january/kept" in told and "january/mean" in told and "former" not in told
 

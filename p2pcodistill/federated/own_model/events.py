@@ -73,6 +73,18 @@ class StartFingerprinted(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class HeldOutCounted(Event):
+    """A validation has had `count` of the `unit`, which is `row` or `token`. It `is_logged` by the script, or else is the
+    `validate` of `join`. The count `is_partial` if it is that of one of several ranks."""
+
+    name: ClassVar[str] = "held-out-counted"
+    count: int
+    unit: str
+    is_logged: bool
+    is_partial: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class ComparisonSpoilt(Event):
     """The script has done something after which its last loss cannot be set against that of another run."""
 

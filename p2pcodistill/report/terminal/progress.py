@@ -19,6 +19,7 @@ from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.core.words import counted, named
 from p2pcodistill.metrics.scores import few_rows_caveat, show
 from p2pcodistill.report.figure_words import ABSENT, against_fp16, byte_count, speed
+from p2pcodistill.report.sample import sample_in_words
 from p2pcodistill.report.terminal.averaging import awaited_in_words
 
 _MAX_NAMED_PEERS = 3
@@ -45,7 +46,11 @@ def gain_in_words(progress: SiteState) -> str | None:
     here = Member(progress.site, True, full_card(progress, 0), "", 0)
     if not here.verdict:
         return "one of its models has diverged, so the gain cannot be measured"
-    return f"against training alone: {here.verdict}: {here.evidence}"
+    counted = (
+        None if of_script is None or progress.scores.num_rows else of_script.sample
+    )  # no card tells that
+    sample = f", on {sample_in_words(counted)}" if counted else ""
+    return f"against training alone: {here.verdict}: {here.evidence}{sample}"
 
 
 def advice_in_words(progress: SiteState) -> str | None:

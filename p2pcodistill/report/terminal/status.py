@@ -25,8 +25,8 @@ from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.report.figure_words import byte_count, number
 from p2pcodistill.report.link_words import bottleneck_sentence, link_sentence
-from p2pcodistill.report.model_files import prefers_lone
 from p2pcodistill.report.regression import estimate_lines
+from p2pcodistill.report.sample import lone_advice
 from p2pcodistill.report.teaching import never_averaged, teaching_table
 from p2pcodistill.report.terminal import troubles
 from p2pcodistill.report.terminal.averaging import final_mean_in_words
@@ -217,8 +217,8 @@ class SiteStatus:
         yield from (("result", told) for told in state.tests_in_words())
         if advice := advice_in_words(state):
             yield "use", advice.removeprefix("use ")
-        elif state.script_compared is not None and prefers_lone(state.script_compared.verdict):
-            yield "use", f"the lone model, which is in {BASELINE_FOLDER}/ of the run folder"
+        elif state.script_compared is not None and (advice := lone_advice(asdict(state.script_compared))):
+            yield "use", f"{advice}; it is in {BASELINE_FOLDER}/ of the run folder"
         if state.regression is not None:
             yield "fit", printable(state.regression.summary, max_characters=1000)
             yield from (("", line) for line in estimate_lines(state.regression))

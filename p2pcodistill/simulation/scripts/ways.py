@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterator, Sequence
 
-from p2pcodistill.report.against_alone import is_clearly_ahead
+from p2pcodistill.report.against_alone import is_clearly_ahead, is_harmed
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.simulation.scenario.arms import ArmConfig
@@ -47,7 +47,7 @@ def advice(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult]
     ]:
         best = f"The ways {', '.join(close)} and {arm.name} were too close to tell apart. Just ahead was {arm.name}"
     caveat = ""
-    if any(of["arm"] == arm.name and of["verdict"].endswith(("worse", "diverged")) for of in ways):
+    if any(of["arm"] == arm.name and is_harmed(of) for of in ways):
         caveat = ", though not every site should take part"
     table, flags = scenario.of_arm(arm).codistillation, {}
     if table.averaging_share == "auto":
