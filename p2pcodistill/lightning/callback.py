@@ -14,7 +14,7 @@ from torch.utils.data import SubsetRandomSampler
 
 from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE
 from p2pcodistill.assembly.joining import check_options, join
-from p2pcodistill.assembly.simulated import check_trial
+from p2pcodistill.assembly.simulated import check_trial, held_out_of
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.assembly.updates import Updates, describe_site
 from p2pcodistill.core.checks.replicas import sample_of
@@ -180,6 +180,23 @@ class Codistillation(Callback):  # type: ignore[misc]
             pl_module.log("distillation_loss", codistiller.last_distillation_loss)
         for name, num_steps in codistiller.teacher_staleness_steps.items():
             pl_module.log(f"teacher_staleness_steps/{name}", float(num_steps))
+
+    def on_validation_batch_start(
+        self,
+        trainer: Trainer,
+        pl_module: LightningModule,
+        batch: Any,
+        batch_idx: int,
+        dataloader_idx: int = 0,
+    ) -> None:
+        if (
+            self._codistiller is not None
+            and not dataloader_idx
+            and (held_out := held_out_of(self._codistiller))
+        ):
+            if not batch_idx:
+                held_out.clear()
+            held_out.add_batch(batch)
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         metrics = logged_figures(trainer, "val")

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
 
 from p2pcodistill.assembly.joining import check_options, find_site, join
-from p2pcodistill.assembly.simulated import check_trial
+from p2pcodistill.assembly.simulated import check_trial, held_out_of
 from p2pcodistill.assembly.updates import Updates, describe_site
 from p2pcodistill.assembly.validation_sample import ValidationSample, mean_loss
 from p2pcodistill.core.checkpoint.snapshot import unwrap
@@ -261,6 +261,9 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             is_training = self.model.training and torch.is_grad_enabled()
             if self.is_trying_weights and not is_training and self.corrects_labels:
                 return self._evaluate_corrected(model, inputs, *args, **kwargs)
+            is_evaluating = self.is_in_train and not (torch.is_grad_enabled() or self.is_trying_weights)
+            if is_evaluating and (held_out := held_out_of(self.codistiller)):
+                held_out.add_batch(inputs)
             if not torch.is_grad_enabled() and self._fits_teachers:
                 return self._validate(model, inputs, *args, **kwargs)
             if not (is_training and (self._is_learning or self.corrects_labels)):
@@ -597,3 +600,5 @@ class _Steps(TrainerCallback):  # type: ignore[misc]
                 and "per_second" not in name
             }
             self._trainer.note_evaluation(named["loss"], others)
+        if self._trainer.is_in_train and (held_out := held_out_of(self._codistiller)):
+            held_out.clear()  # of several sets, only the first counts
