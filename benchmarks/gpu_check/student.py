@@ -198,7 +198,9 @@ class Student:
         self.codistiller = Codistiller(
             model,
             # All teachers are to run in every step, however good they are.
-            CodistillationConfig(burn_in_steps=0, exchange_interval_steps=interval_steps, gate_margin=1000.0),
+            CodistillationConfig(
+                burn_in_steps=0, exchange_interval_steps=interval_steps, gate_margin=1000.0, weight=1.0
+            ),
             exchange=exchange,
             teachers=[dict.fromkeys(teachers, 1 / len(teachers))] if teachers else [],
             num_students=int(not is_frozen),

@@ -74,8 +74,8 @@ class Work(NamedTuple):
 class Event:
     """Like `torch.cuda.Event`. The device lags: the first `query` finds it unfinished, and the second finished."""
 
-    def __init__(self, machine: Machine, **_: Any) -> None:
-        self._machine = machine
+    def __init__(self, machine: Machine, *, enable_timing: bool = False, **_: Any) -> None:
+        self._machine, self._is_timed = machine, enable_timing
         self.work: Work | None = None
         self._was_asked = False
 
@@ -89,6 +89,12 @@ class Event:
             self.work.finish()
         self._was_asked = True
         return self.work.is_done_for(None)
+
+    def elapsed_time(self, end: Event) -> float:
+        """A millisecond for each item in between. Both events have to be timed, and finished."""
+        if not (self._is_timed and end._is_timed and end.work.is_done_for(None)):
+            self._machine.fail("the time between two events is asked for, which is not known")
+        return float(end.work.number - self.work.number)
 
     def synchronize(self) -> None:
         if self.work is not None and not self.work.is_done_for(None):

@@ -85,7 +85,8 @@ CASES = {
         0,
     ),
     "frames made on the GPU": ({"tables": {"frames": {"device": "model"}}}, 4 + 2, 4 + 6, 5),
-    "averaging": (distilling(averaging_share=0.5), 4 + 4, 4 + 4, 2),
+    "averaging by a fixed share": (distilling(averaging_share=0.5), 4 + 4, 4 + 4, 2),
+    "averaging": (distilling(averaging_share="auto"), 0, 0, 3),
     "a global model": ({"tables": {"global_model": {"weight": 1, "wait_s": 0.0}}}, 0, 4, 0),
     "one that never distils": (
         {"tables": {"global_model": {"weight": 1, "wait_s": 0.0, "distillation_weight": 0.0}}},
@@ -103,5 +104,5 @@ def test_memory_is_what_the_manual_says(name, sites, gpu):
     kept, peak, pinned = measure(sites, gpu, **case)
     assert kept == pytest.approx(kept_bytes, abs=0.1)
     assert peak_bytes <= peak <= peak_bytes + num_layers * 4 / NUM_LAYERS + 0.1
-    averaging = 3 * 4 * (name == "averaging")
+    averaging = 4 * 4 * name.startswith("averaging")
     assert pinned <= 4 + 2 + averaging, "a snapshot on its way out, and a checkpoint on its way in"

@@ -1,4 +1,4 @@
-"""What the first batches show of a model's outputs, if nobody has said what they mean (see `teachers.outputs`).
+"""What the first batches show of a model's outputs, if nobody has said what they mean (see `losses.outputs`).
 
 Only classes on the last axis are ever inferred. They are certain if the targets are a class for each position, or if the
 script's criterion is that of a softmax there. Whatever speaks against them is refused, be it the gradient of the script's

@@ -12,7 +12,9 @@ decoded checkpoints are swapped in, by every rank of the group at the same step.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
+import math
 import os
 import sys
 import time
@@ -37,7 +39,7 @@ from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.saved_state import pack, unpack
 from p2pcodistill.core.codistill.schedule import PeakRates, Schedule, follower_of
 from p2pcodistill.core.codistill.selection import Predictions, with_added
-from p2pcodistill.core.codistill.training_log import Number, TrainingLog, to_float
+from p2pcodistill.core.codistill.training_log import Number, TimeLog, TrainingLog, to_float
 from p2pcodistill.core.codistill.validations import Validations
 from p2pcodistill.core.codistill.with_teachers import WithTeachers
 from p2pcodistill.core.config.codistillation import CodistillationConfig
@@ -51,6 +53,7 @@ from p2pcodistill.core.losses.outputs import OutputKind, Outputs
 from p2pcodistill.core.models.forward import Forward, forward_stateless
 from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.models.sharding import has_shards
+from p2pcodistill.core.models.stopwatch import Stopwatch
 from p2pcodistill.core.models.subclasses import call_plainly, plain
 from p2pcodistill.core.strategies.base import Batch, Context, Evaluate, Strategy, Teaching, unmeasured
 from p2pcodistill.core.strategies.offers import TakesShare
@@ -126,6 +129,7 @@ class CoreCodistiller:
                 teacher_models,
                 published=published,
                 has_students=num_students > 0,
+                on_host=config.keeps_neighbours_on_host and not strategies,
                 snapshots_on_device=snapshots_on_device,
                 progress=self._progress,
                 optimizers=self._optimizers,
@@ -171,13 +175,16 @@ class CoreCodistiller:
         teachers."""
         no_teachers = TeacherBank(part, (), forward_stateless)
         no_gate = Gate((), config.gate_margin, no_teachers.device, criterion=criterion, loss=config.loss)
+        self._stopwatch = Stopwatch(clock, no_teachers.device)
+        self.time_log: TimeLog | None = None
+        """Tells the node what the time has gone into, once `tell_times` has been called."""
         forward = functools.partial(call_plainly, forward) if forward else forward_stateless
         judge_of = functools.partial(
             Judge,
             ranks=self._ranks,
             forward=forward,
             validate=validate if stand_in is None else None,
-            clock=clock,
+            stopwatch=self._stopwatch,
             report=self.report,
             warn=warn,
             judges_weights=config.averaging_share == "auto",
@@ -242,6 +249,10 @@ class CoreCodistiller:
             is_compared=self._is_compared,
         )
         """For trainers: what `finish` goes through."""
+
+    def tell_times(self) -> None:
+        """For a site whose clock is real: tell the node, until `close`, what the run's time goes into."""
+        self.time_log = TimeLog(self._stopwatch, self.report, self.context.clock)
 
     def _make_conclusion(self) -> Conclusion:
         return Conclusion()
@@ -351,10 +362,11 @@ class CoreCodistiller:
     def teacher_models(self) -> dict[str, nn.Module]:
         """The teachers whose checkpoint has been loaded, as models in eval mode. You may call them, but not change them.
 
-        With shared examples, there are none: only their predictions are here."""
+        With shared examples, there are none: only their predictions are here. A neighbour that is only averaged gets its
+        memory on the device when you first ask. If its model travels in fragments, ask on every rank."""
         if not self._exchanges_weights:
             return {}
-        return {name: self.context.teachers.teachers[name].module for name in self.context.teachers.versions}
+        return self.context.teachers.models(self.context.teachers.versions)
 
     @property
     def teacher_weights(self) -> dict[str, float]:
@@ -369,6 +381,13 @@ class CoreCodistiller:
         """How many teachers' forward passes the next update computes; hardly any during burn-in. The same on every rank."""
         return sum(
             len(each.running(self._num_steps)) for each in self._strategies if isinstance(each, Teaching)
+        )
+
+    @property
+    def wants_batch(self) -> bool:
+        """For trainers: whether `loss` has any use for the next batch; the same on every rank."""
+        return self.num_running_teachers > 0 or any(
+            each.wants_batch(self._num_steps) for each in self._strategies
         )
 
     @property
@@ -458,8 +477,10 @@ class CoreCodistiller:
 
     def _terms(self, batch: Batch) -> list[Tensor | None]:
         self.context.judge.shown.note_training()
+        self.context.judge.time.note_batch(math.prod(batch.logits.shape))
         checked = self._checks.before_loss(batch)
-        terms = {each.name: each.loss(checked, self._num_steps) for each in self._strategies}
+        with self._stopwatch.teaching() if self.num_running_teachers else contextlib.nullcontext():
+            terms = {each.name: each.loss(checked, self._num_steps) for each in self._strategies}
         self._checks.after_loss(batch, terms.get(self._teaching.name))
         return [*terms.values()]
 
@@ -478,6 +499,7 @@ class CoreCodistiller:
             ConfigError: The model has been wrapped with Opacus, or the run has a budget of tokens that cannot be counted.
         """
         self._check_call("step")
+        self._stopwatch.switch("training")
         self._begin_log()
         self._num_steps += 1
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
@@ -490,7 +512,9 @@ class CoreCodistiller:
             strategy.after_update(self._num_steps)
         if self.is_connected:
             self._stop_vote.after_step(self._num_steps)
-        self.exchange_s += self._collaboration.step(self._num_steps, num_tokens, is_last=is_last)
+        with self._stopwatch.doing("exchanges"):
+            self.exchange_s += self._collaboration.step(self._num_steps, num_tokens, is_last=is_last)
+        self._note_state()
         if self.is_held:
             start_s = time.perf_counter()
             self.wait()
@@ -501,6 +525,12 @@ class CoreCodistiller:
             self._tell_progress(is_last=is_last)
         self._stop_vote.before_script()
         self._checks.before_update()
+
+    def _note_state(self) -> None:
+        """Whatever a script does once the training has ended is not the run's time."""
+        self._stopwatch.switch("waiting" if self.is_held else None if self._has_ended else "training")
+        if self.time_log is not None:
+            self.time_log.tell(self._num_steps)
 
     @property
     def _planned_steps(self) -> int:
@@ -571,14 +601,19 @@ class CoreCodistiller:
     def poll(self) -> None:
         """While the site `is_held`, on every rank: look for what it waits for, once."""
         if self.ending.is_running:
-            self.ending.poll()
+            with self._stopwatch.doing("exchanges"):
+                self.ending.poll()
         elif self._collaboration.is_held:
             self._start.before_poll()
             self._checks.before_poll()
-            self._collaboration.poll()
+            with self._stopwatch.doing("exchanges"):
+                self._collaboration.poll()
             self._checks.before_update()
             if not self.is_held:
                 self._start.after_wait()
+        else:
+            return
+        self._note_state()
 
     def wait(self) -> None:
         """On every rank: return when the site is no longer held. Before the first update, this is optional: it gives the
@@ -718,7 +753,8 @@ class CoreCodistiller:
         if not (self._has_ended or self.stop_requested):
             self._checks.after_training(self._num_steps)
         self._has_ended = True
-        self.exchange_s += self._collaboration.publish_last(self._num_steps, has_changed=has_changed)
+        with self._stopwatch.doing("exchanges"):
+            self.exchange_s += self._collaboration.publish_last(self._num_steps, has_changed=has_changed)
 
     @property
     def may_take_final_mean(self) -> bool:
@@ -892,6 +928,9 @@ class CoreCodistiller:
                 self._checks.before_close(self._num_steps)
         self.validations.is_closed = True
         self._collaboration.close()
+        self._stopwatch.switch(None)
+        if self.time_log is not None:
+            self.time_log.tell(self._num_steps, is_last=True)
         if self._exchange is not None:
             is_finished = not self.stop_requested and sys.exception() is None
             self._log.end(self._num_steps, is_finished=is_finished, exchange_s=self.exchange_s)

@@ -221,7 +221,7 @@ class Ending:
 
     def validation_loss(self) -> float:
         """What the site's validation gives the model as it is now."""
-        with self._judge.asking("report"):
+        with self._judge.asking(None):
             return self._judge.loss()
 
     def combine(self, evaluate: Evaluate, step: int) -> bool | None:
@@ -244,7 +244,7 @@ class Ending:
     def _figure_of_validate(self) -> float | None:
         if not (self._judge.is_scripts and self.needs_validate):
             return None
-        with self._judge.asking("report"):
+        with self._judge.asking(None):
             return self._judge.figure()
 
     def _logged_at_end(self, step: int) -> Evaluated | None:
@@ -287,7 +287,7 @@ class Ending:
         judge, is_given = self._judge, evaluate is not unmeasured
         may_try = not (judge.bank.student.is_sharded and (self._collaboration.endings or not is_given))
         if may_try and (is_given or judge.is_scripts) and not self._has_trainer:
-            with judge.asking("report"):
+            with judge.asking(None):
                 figure = judge.try_evaluate(evaluate) if is_given else judge.try_function()
             if figure is not None and not math.isnan(figure):
                 self._validations.add(Evaluated(step, figure, 0.0, is_logged=False))

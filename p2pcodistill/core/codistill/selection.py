@@ -24,13 +24,13 @@ def teacher_strategies(config: CodistillationConfig, shared: Predictions | None)
     if shared is not None:
         config.require_no_weights()
     distillation = (
-        Distillation(fits_weights=config.weight == "fitted") if shared is None else SharedDistillation(shared)
+        Distillation(fits_weights=config.fits_weights) if shared is None else SharedDistillation(shared)
     )
     strategies: list[Strategy] = [distillation]
     if config.written_text_weight > 0:
         strategies.append(WrittenText())
     if config.averaging_share:
-        strategies.append(Averaging())
+        strategies.append(Averaging(replaces_teaching=config.averaged_do_not_teach))
     return strategies
 
 
@@ -53,4 +53,6 @@ def with_added(built_in: Sequence[Strategy], added: Sequence[Strategy]) -> list[
     for strategy in built_in:
         if losses and isinstance(strategy, Distillation):
             strategy.own_loss = losses[0]
+        if losses and isinstance(strategy, Averaging):
+            strategy.replaces_teaching = False
     return strategies

@@ -5,9 +5,7 @@ A round begins at one step boundary and is concluded at the next, with the same 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-
-from torch import Tensor
+from collections.abc import Mapping, Sequence
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
@@ -18,8 +16,6 @@ from p2pcodistill.core.codistill.candidates import Candidate, Candidates, Vote
 from p2pcodistill.core.codistill.exchange import Exchange, Inbox, PacedExchange, SeriesExchange
 from p2pcodistill.core.distributed.consensus import SLOW_STEP_S, Agreement
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.transfers import Transfers
-from p2pcodistill.core.series.teachers import SpreadTeacher
 from p2pcodistill.core.strategies.base import Strategy
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
@@ -64,7 +60,6 @@ class TeacherRounds:
         self.is_rank_zero = ranks.rank == 0
         """Whether this is rank 0."""
         self._candidates = Candidates(bank.check)
-        self._transfers: dict[str, Transfers] = {}
         self.newest: Mapping[str, Version] = {}
         """The newest version of each teacher, as the last round knew it."""
         self.held_out_loss: float | None = None
@@ -165,7 +160,9 @@ class TeacherRounds:
         )
         self.has_stalled = False
         votes = [self._candidates.vote(name) for name in names]
-        self._agreement.propose(votes, self._gate.take_tally(), self._bulletin.encode())
+        self._agreement.propose(
+            [*votes, -self._gate.judges_all], self._gate.take_tally(), self._bulletin.encode()
+        )
 
     def conclude(self, step: int) -> None:
         """Carry out what the current round has decided, if there is one. Each step calls this before it publishes."""
@@ -180,7 +177,9 @@ class TeacherRounds:
         for verdict in self._gate.judge(decision.tally):
             self._exchange.report(self._bank.event_of(verdict, step))
         self._gate.held_out_loss = bulletin.held_out_loss
-        votes = dict(zip(self._bank.teachers, map(Vote, decision.votes), strict=True))
+        *of_teachers, judges_all = decision.votes
+        self._gate.judges_all_everywhere = bool(judges_all)
+        votes = dict(zip(self._bank.teachers, map(Vote, of_teachers), strict=True))
         votes |= dict.fromkeys(self.held, Vote.WAIT)
         for candidate, vote in self._candidates.conclude(votes):
             self._settle(candidate, vote, step)
@@ -259,8 +258,7 @@ class TeacherRounds:
 
     def _load(self, candidate: Candidate, step: int) -> None:
         offer, reference = candidate.offer, candidate.reference.result()
-        parts = self._distribute(offer.teacher, reference) if isinstance(reference, SpreadTeacher) else None
-        self._bank.load(offer.teacher, reference, offer.version, parts)
+        self._bank.load(offer.teacher, reference, offer.version)
         self._loaded.add(offer.teacher)
         self._gate.renew(offer.teacher)
         if offer.teacher in self._gate.gated:
@@ -272,8 +270,3 @@ class TeacherRounds:
             self._exchange.report(ProgressTold(step, offer.teacher, min(1.0, position.progress)))
         for strategy in self._strategies:
             strategy.after_load(offer.teacher, step)
-
-    def _distribute(self, name: str, teacher: SpreadTeacher) -> Iterator[tuple[str, Tensor]]:
-        if name not in self._transfers:
-            self._transfers[name] = Transfers(self._bank.teachers[name].part, teacher.owners, self._ranks)
-        return self._transfers[name].distribute(teacher.tensors, teacher.owners)

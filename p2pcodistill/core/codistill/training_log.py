@@ -10,11 +10,13 @@ from collections.abc import Callable
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from p2pcodistill.core.models.stopwatch import ACTIVITIES, Stopwatch
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     LengthChanged,
     StepMeasured,
     StepsCounted,
+    TimeSpent,
     TrainingEnded,
     TrainingStarted,
 )
@@ -25,6 +27,8 @@ MIN_COUNT_INTERVAL_S, MAX_COUNT_INTERVAL_S = 1.0, 30.0
 """Within these limits, steps are counted after each hundredth of the time so far, so that a long run has a short log."""
 NUM_SPEED_INTERVALS = 30
 """A site that waits for its neighbours trains in bursts, so a single interval says little about the time left."""
+MIN_TIME_INTERVAL_S, MAX_TIME_INTERVAL_S = 5.0, 120.0
+"""The same for the shares of the time, after each twentieth."""
 
 
 def to_float(value: Number) -> float:
@@ -35,6 +39,30 @@ def to_float(value: Number) -> float:
 def tokens_per_s(before: int | None, now: int | None, duration_s: float) -> float | None:
     """The speed between two counts of a site's tokens; None unless it has counted any."""
     return (now - (before or 0)) / duration_s if now and duration_s > 0 else None
+
+
+class TimeLog:
+    """Now and then, passes on to `report` what the time on `stopwatch` has gone into."""
+
+    def __init__(
+        self, stopwatch: Stopwatch, report: Callable[[Event], None], clock: Callable[[], float]
+    ) -> None:
+        self._stopwatch, self._report, self._clock = stopwatch, report, clock
+        self._told = dict.fromkeys(ACTIVITIES, 0.0)
+        self._due_s = clock() + MIN_TIME_INTERVAL_S
+
+    def tell(self, step: int, *, is_last: bool = False) -> None:
+        """Call this after each update, while the site waits, and at the end."""
+        if not is_last and self._clock() < self._due_s:
+            return
+        # A GPU reports its teachers late, which takes some of the training back.
+        now = {each: max(told, self._stopwatch.seconds(each)) for each, told in self._told.items()}
+        if now != self._told:
+            self._report(TimeSpent(step, *(round(now[each] - self._told[each], 4) for each in ACTIVITIES)))
+        self._told = now
+        self._due_s = self._clock() + min(
+            max(MIN_TIME_INTERVAL_S, sum(now.values()) / 20), MAX_TIME_INTERVAL_S
+        )
 
 
 class TrainingLog:

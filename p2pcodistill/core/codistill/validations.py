@@ -23,8 +23,6 @@ from p2pcodistill.core.models.copying import on_host
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.telemetry.training_events import Evaluated
 
-TIME_SHARE = 0.03
-"""Of the time spent on training, for the curve."""
 NUM_POINTS = 50
 """A curve has about so many, if there is time. A long run has more at its start."""
 _MAX_VALIDATIONS = 4096
@@ -101,7 +99,7 @@ class Validations:
             self._curve_step, self.has_curve = math.inf, False
             return
         self._curve_step = step
-        if judge.has_function and judge.has_time(step, "curve", TIME_SHARE):
+        if judge.has_function and judge.time.allows("curve"):
             with judge.asking("curve"):
                 loss = judge.candidate_loss()
             self.has_curve |= math.isfinite(loss)

@@ -44,7 +44,8 @@ class WithTeachers(Collaboration):
     """Owns the bank of teachers and their gate. It is also the `Link` of the strategies, and calls those of their methods
     that concern the exchange.
 
-    `schedule` and `models` are the codistiller's `teachers` and `teacher_models`. Raises ValueError for a teacher's weight
+    `schedule` and `models` are the codistiller's `teachers` and `teacher_models`. Checkpoints stay `on_host`
+    until they teach if that is set. Raises ValueError for a teacher's weight
     that cannot be used.
     """
 
@@ -56,6 +57,7 @@ class WithTeachers(Collaboration):
         *,
         published: Published,
         has_students: bool,
+        on_host: bool,
         snapshots_on_device: bool,
         progress: Progress,
         optimizers: Optimizers | None,
@@ -66,7 +68,7 @@ class WithTeachers(Collaboration):
         self._schedule = [dict(table) for table in schedule]
         self._models = {name: ModelPart.of(model, published) for name, model in models.items()}
         self._published = published
-        self._has_students = has_students
+        self._has_students, self._on_host = has_students, on_host
         self._snapshots_on_device = snapshots_on_device
         self._progress, self._named_optimizers = progress, optimizers
         self._is_held = False
@@ -79,7 +81,7 @@ class WithTeachers(Collaboration):
         """Make a copy of the student for each teacher."""
         self._config = config = context.config
         self._strategies = strategies
-        self._ranks, self._warn = context.ranks, context.warn
+        self._ranks, self._warn, self._stopwatch = context.ranks, context.warn, context.judge.stopwatch
         names = list(dict.fromkeys(name for table in self._schedule for name in table))
         has_stand_in = any(strategy.stand_in is not None for strategy in strategies)
         mixes_weights = any(strategy.tries_weights for strategy in strategies)
@@ -92,6 +94,8 @@ class WithTeachers(Collaboration):
             precision=config.teacher_precision,
             tries_means=tries_means,
             models=self._models,
+            on_host=self._on_host,
+            ranks=context.ranks,
         )
         self._models.clear()  # the bank has copies
         self._gate = gate = Gate(
@@ -313,8 +317,8 @@ class WithTeachers(Collaboration):
     def _wait_for_training(self) -> None:
         """Averaged weights and shared predictions are compared on the host, which waits for all updates that are queued on a
         GPU. Their time must not count as exchange."""
-        if self._compares_on_host and self._bank.device.type == "cuda":
-            torch.cuda.current_stream(self._bank.device).synchronize()
+        if self._compares_on_host:
+            self._stopwatch.await_training()
 
     def fix_start(self, *, has_changed: bool) -> None:
         """See `Collaboration`."""

@@ -58,9 +58,10 @@ class CodistillationConfig(StrictModel):
     members of a global model whose numbers of steps differ by an interval or more. With `wait_s` in this table or with
     `--wait`, the default is 30, unless the file sets `exchange_interval_steps`. 0: never shorten it. A site with
     `wait_s` stands still for a weak link to get 15 exchanges, or as many as its file gives here, unless that is 0."""
-    weight: NonNegativeFloat | Literal["fitted"] = "fitted"
+    weight: NonNegativeFloat | Literal["auto", "fitted"] = "auto"
     """Factor by which the distillation loss is multiplied; the paper uses 1. `fitted`: each teacher gets the weight that it
-    earns on this site's validation data. With 0 and an `averaging_share`, sites only average."""
+    earns on this site's validation data. `auto`: the same, but with `averaging_share = "auto"`, a neighbour that is averaged
+    does not teach. With 0 and an `averaging_share`, sites only average."""
     written_text_weight: NonNegativeFloat = 0.0
     """For language models: also distil, with this weight, on text that the teachers write at this site."""
     averaging_share: Annotated[float, Field(ge=0, le=1)] | Literal["auto"] = 0.0
@@ -179,7 +180,23 @@ class CodistillationConfig(StrictModel):
     @property
     def fixed_weight(self) -> float:
         """The weight of the distillation loss while none has been fitted."""
-        return 1.0 if self.weight == "fitted" else self.weight
+        return 1.0 if isinstance(self.weight, str) else self.weight
+
+    @property
+    def fits_weights(self) -> bool:
+        """Whether the teachers' weights are fitted."""
+        return isinstance(self.weight, str)
+
+    @property
+    def averaged_do_not_teach(self) -> bool:
+        """Whether a neighbour is either averaged or teaches."""
+        return self.weight == self.averaging_share == "auto"
+
+    @property
+    def keeps_neighbours_on_host(self) -> bool:
+        """Whether the file asks for nothing that runs the models of neighbours that are averaged."""
+        is_untaught = self.averaged_do_not_teach or bool(self.averaging_share and self.weight == 0)
+        return is_untaught and not (self.written_text_weight or self.measures_diversity)
 
     def require_no_weights(self) -> None:
         """Raise ConfigError for settings that do not suit an exchange of predictions on shared examples."""

@@ -27,18 +27,24 @@ class Loss:
     cross-entropy with soft targets, whose implementation saves memory."""
     minus_entropy: bool = False
     """Whether the target's entropy is subtracted from that cross-entropy."""
+    linear_with: tuple[str, ...] = ("mean-losses",)
+    """The aggregations with which its gradient is the mean of those with each teacher alone, so that they can take turns."""
 
 
 def _squared_error(student_C: Tensor, target_C: Tensor) -> Tensor:
     return (student_C - target_C).square().mean(-1)
 
 
+_OF_PROBABILITIES = ("mean-losses", "mean-probabilities")
+
 LOSSES: dict[str, Loss] = {
     # The paper's choice.
-    "soft-cross-entropy": Loss(needs_classes=True),
+    "soft-cross-entropy": Loss(needs_classes=True, linear_with=_OF_PROBABILITIES),
     # KL(teachers || student) has the same gradient, and is 0 where they agree.
-    "kl": Loss(needs_classes=True, minus_entropy=True),
-    "squared-error": Loss(needs_classes=False, at_positions=_squared_error),
+    "kl": Loss(needs_classes=True, minus_entropy=True, linear_with=_OF_PROBABILITIES),
+    "squared-error": Loss(
+        needs_classes=False, at_positions=_squared_error, linear_with=(*_OF_PROBABILITIES, "mean-logits")
+    ),
 }
 LOSS_FOR_NUMBERS = "squared-error"
 """Takes the place of a loss that needs classes, if a model's outputs are numbers."""

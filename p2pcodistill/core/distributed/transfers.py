@@ -130,17 +130,20 @@ class Transfers:
         return split_like(received, {name: each.shapes[self._rank] for name, each in shards.items()})
 
     def distribute(
-        self, tensors: Mapping[str, Tensor], owners: Mapping[str, int]
+        self, tensors: Mapping[str, Tensor], owners: Mapping[str, int], *, into: ModelPart | None = None
     ) -> Iterator[tuple[str, Tensor]]:
         """On every rank, its shard of each of the `tensors`, whose values only their `owners` have, one at a time. It ends
         when all ranks have theirs: only then may the owners change them.
 
-        They are meant for the part. Unless that is sharded, a large weight goes there piece by piece, and is left out here.
+        They may be meant to go `into` a copy of the part. Unless that is sharded, a large weight goes there piece by piece,
+        and is left out here.
         """
         own = self._part.read().tensors if self._part.is_sharded else {}
         # Not buffers: the forward pass of some ranks may have resized one, and all have to take the same way.
-        weights = {} if self._part.is_sharded else self._part.parameters()
-        targets = {name: each for name, each in self._part.state().items() if name in weights}
+        weights = {} if into is None or into.is_sharded else into.parameters()
+        targets = (
+            {} if into is None else {name: each for name, each in into.state().items() if name in weights}
+        )
         for name, owner in owners.items():
             tensor, target = tensors[name], targets.get(name)
             is_large = tensor.numel() > _PIECE_NUMBERS

@@ -39,7 +39,7 @@ _MOVE_BYTES = 4
 _FRAME_BYTES = 2
 """For each weight of the largest frame, while that is on its way."""
 _ARRIVAL_BYTES = 2
-"""For each weight of a small teacher, which is copied into pinned memory on its way to a GPU."""
+"""For each weight of a checkpoint that is held for averaging, or that is pinned on its way to a GPU."""
 
 
 class Capacity:
@@ -49,6 +49,9 @@ class Capacity:
     def __init__(self, state: Snapshot, spec: CoreSpec) -> None:
         self._state = state
         self._spec = spec
+        self.num_given_models = 0
+        """The teachers that are on the device from the start, even at a site that averages: all, if the script has
+        strategies of its own, and otherwise those with another architecture."""
         self._others = {name for table in spec.teachers for name in table}
         self._sizes = {
             name: each.numel() for name, each in state.tensors.items() if name not in state.buffers
@@ -160,19 +163,25 @@ class Capacity:
         return num_bytes + self._itemsize * sum(size for size, is_published in kept if not is_published)
 
     def _passing_bytes(self, part: ModelPart, ranks: Ranks, local_ranks: range, *, validates: bool) -> float:
-        """On all ranks: what usually comes on top of that. Averaging has a second snapshot. At the end, it has both beside
-        the published one."""
+        """On all ranks: what usually comes on top of that. Averaging has a second snapshot and a backup, and may hold
+        the neighbours' checkpoints."""
         if not self._others:
             return 0.0
         config, layout = self._spec.codistillation, TeacherLayout(self._state.schema, ranks.world_size)
         move_bytes = 0 if validates and config.averaging_share == "auto" else _MOVE_BYTES
-        num_bytes: float = sum(
-            size * (self._itemsize + max(move_bytes, self._itemsize * is_published))
-            for size, is_published in self._kept_weights(part, ranks, local_ranks)
-        )
+        num_kept = sum(size for size, _ in self._kept_weights(part, ranks, local_ranks))
+        num_bytes: float = num_kept * (2 * self._itemsize + move_bytes)
+        if self._holds_neighbours:
+            num_local = sum(to_local(self._state.tensors[name]).numel() for name in self._sizes)
+            num_held = num_kept if layout.is_cut else len(local_ranks) * num_local
+            num_bytes += _ARRIVAL_BYTES * len(self._others) * num_held
         if all(weight.is_cpu for weight in part.module.parameters()):
-            num_copies = len(local_ranks) * (len(self._others) + self._averages)
-            num_bytes += num_copies * device_memory.teacher_bytes(part, config.teacher_precision)
+            num_copies = len(self._others) * (not self._holds_neighbours) + (
+                self._averages and move_bytes > 0
+            )
+            num_bytes += (
+                len(local_ranks) * num_copies * device_memory.teacher_bytes(part, config.teacher_precision)
+            )
         for rank in local_ranks:
             num_coded = layout.num_owned(range(rank, rank + 1)) if layout.is_cut else sum(layout.sizes)
             num_bytes += choose_num_threads(num_coded) * _THREAD_BYTES
@@ -193,8 +202,7 @@ class Capacity:
         )
         num_bytes = 0.0
         for size, is_published in self._kept_weights(part, ranks, local_ranks):
-            counted_bytes = max(move_bytes, self._itemsize * is_published)
-            num_bytes += size * (2 * snapshot_bytes + move_bytes * factor - counted_bytes)
+            num_bytes += size * (3 * snapshot_bytes - 2 * self._itemsize + move_bytes * (factor - 1))
             num_published -= size * is_published
         if self._spec.frames.device != "model":
             num_bytes += max(0, num_published) * (snapshot_bytes - self._itemsize)
@@ -205,6 +213,12 @@ class Capacity:
     @property
     def _averages(self) -> bool:
         return bool(self._spec.codistillation.averaging_share and self._others)
+
+    @property
+    def _holds_neighbours(self) -> bool:
+        return self._spec.codistillation.keeps_neighbours_on_host and self.num_given_models < len(
+            self._others
+        )
 
     @property
     def _itemsize(self) -> float:
@@ -234,7 +248,8 @@ class Capacity:
 
     def _require_device_memory(self, part: ModelPart) -> None:
         precision = self._spec.codistillation.teacher_precision
-        device_memory.require_device_memory(part, precision, len(self._others), averages=self._averages)
+        num_teachers = self.num_given_models if self._holds_neighbours else len(self._others)
+        device_memory.require_device_memory(part, precision, num_teachers, averages=self._averages)
 
 
 def _local_ranks(ranks: Ranks) -> range:

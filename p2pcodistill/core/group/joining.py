@@ -153,6 +153,8 @@ def join(
     spec = exchange.spec
     try:
         capacity = extension.capacity(part.read(), spec)
+        names = {name for table in spec.teachers for name in table}
+        capacity.num_given_models = len(names if options.get("strategies") else others)
         capacity.require_store_room({name: other.read() for name, other in others.items()})
         capacity.require_frames_fit()
         capacity.require_memory(part, ranks, validates=options["validate"] is not None)
@@ -172,6 +174,7 @@ def join(
         **options,
     )
     codistiller.tells_progress = True
+    codistiller.tell_times()
     preemption.listen()
     atexit.register(codistiller.close_at_exit)
     sys.excepthook = functools.partial(_tell_last_step, weakref.ref(codistiller), sys.excepthook)

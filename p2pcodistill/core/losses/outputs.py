@@ -146,6 +146,11 @@ class Outputs:
             num_rows=num_rows,
         )
 
+    def is_linear_in_teachers(self, config: CodistillationConfig) -> bool:
+        """Whether the gradient of `distillation_loss` is the weighted mean of those with each teacher alone."""
+        lacks_classes = self.kind == "numbers" and LOSSES[config.loss].needs_classes
+        return config.aggregation in LOSSES[LOSS_FOR_NUMBERS if lacks_classes else config.loss].linear_with
+
     # --- the default criterion -----------------------------------------------------------------------------------------
 
     def labels(self, targets: Any, logits: Tensor, mask: Tensor | None = None) -> Tensor:

@@ -65,7 +65,7 @@ def copy_frozen(
         # `transformers` adds hooks with the first pass, to return hidden states or router logits: let it do so again.
         vars(part).pop("_output_capturing_hooks_installed", None)
         # After copying, the weights are no longer in the single chunk that cuDNN asks for.
-        if isinstance(part, nn.RNNBase):
+        if isinstance(part, nn.RNNBase) and not replaced:
             part.flatten_parameters()
     return copied
 

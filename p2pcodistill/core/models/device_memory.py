@@ -37,12 +37,12 @@ def spare_bytes(device: torch.device) -> int | None:
 def require_device_memory(
     part: ModelPart, precision: Precision, num_teachers: int, *, averages: bool = False
 ) -> None:
-    """Raise ConfigError if so many teachers cannot fit beside the student. A site that `averages` has one more copy, in
-    which means are tried. A model on several devices is not judged."""
+    """Raise ConfigError if so many teachers cannot fit beside the student. A site that `averages` cannot lower their
+    precision. A model on several devices is not judged."""
     devices = {parameter.device for parameter in part.module.parameters()}
     if len(devices) != 1 or not num_teachers or (spare := spare_bytes(*devices)) is None:
         return
-    if (needed := (num_teachers + averages) * teacher_bytes(part, precision)) > spare:
+    if (needed := num_teachers * teacher_bytes(part, precision)) > spare:
         first = (
             "choose a topology with fewer neighbours"
             if averages
@@ -52,3 +52,10 @@ def require_device_memory(
             f"teachers need {needed / 1e9:.3g} GB on {devices.pop()}, which has {spare / 1e9:.3g} GB beside the training: "
             f"{first}, shard the model over more GPUs, or train adapters"
         )
+
+
+def has_room(part: ModelPart, num_bytes: int) -> bool:
+    """Whether so many more bytes may fit beside the training of `part`. They might be had from PyTorch's cache in any case,
+    but then the next step would lack them."""
+    devices = {parameter.device for parameter in part.module.parameters()}
+    return len(devices) != 1 or (spare := spare_bytes(*devices)) is None or num_bytes <= spare

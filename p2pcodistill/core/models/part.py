@@ -13,7 +13,7 @@ import functools
 import glob
 import hashlib
 import unicodedata
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from numbers import Integral
 from typing import Any, Literal, TypeAlias
@@ -278,9 +278,10 @@ class ModelPart:
         """What another site's part must have in common with this one."""
         return self.read().schema
 
-    def copy(self, shard_dtype: torch.dtype | None = None) -> ModelPart:
+    def copy(self, shard_dtype: torch.dtype | None = None, *, lent: Collection[Tensor] = ()) -> ModelPart:
         """The same part of a frozen copy, which shares with this module what is frozen and does not travel. A sharded one
-        keeps its own matrices in `shard_dtype`. `local.LentTensors` lets it follow the local tensors."""
+        keeps its own matrices in `shard_dtype`. `local.LentTensors` lets it follow the local tensors. It need not have
+        memory of its own for those that are `lent`."""
         reshard(self.module)
         if self.make_copy is not None:
             return self._in(make_like(self.module, self.make_copy))
@@ -298,8 +299,14 @@ class ModelPart:
             )
         ]
         if self.is_sharded:
-            return self._in(copy_sharded(self.module, shared=shared, dtype=shard_dtype))
-        return self._in(copy_frozen(self.module, shared=shared))
+            return self._in(copy_sharded(self.module, shared=[*shared, *lent], dtype=shard_dtype))
+        empty = {
+            id(each): nn.Parameter(each.new_empty(0), False)
+            if isinstance(each, nn.Parameter)
+            else each.new_empty(0)
+            for each in lent
+        }
+        return self._in(copy_frozen(self.module, shared=shared, replaced=empty))
 
     def _in(self, copied: nn.Module) -> ModelPart:
         return ModelPart(

@@ -13,7 +13,7 @@ import functools
 import gc
 import inspect
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -157,6 +157,19 @@ def copy_sharded(model: nn.Module, *, shared: Collection[Tensor], dtype: torch.d
             name: values[id(own)] for name, own in module._parameters.items() if id(own) in values
         }
     return _for_inference(copied)
+
+
+def replace_shards(copied: nn.Module, values: Mapping[int, Tensor]) -> None:
+    """Give a frozen, sharded copy these `values` in place of the parameters with these ids."""
+    parameters = {key: nn.Parameter(value, requires_grad=False) for key, value in values.items()}
+    for module in copied.modules():
+        module._parameters |= {
+            name: parameters[id(own)] for name, own in module._parameters.items() if id(own) in parameters
+        }
+    for module in _fsdp_modules(copied):
+        for group in _groups_of(module._get_fsdp_state()):
+            for own in group.fsdp_params:
+                own.reset_sharded_param()
 
 
 def make_like(model: nn.Module, make_teacher: Callable[[], nn.Module]) -> nn.Module:

@@ -124,10 +124,7 @@ class CorePlan(Generic[ConfigT]):
         """With a later stage than the run folder has seen, training begins again."""
         self.run_folder = run_folder_of(config, base_folder)
         self._codistillation = config.codistillation
-        if (
-            config.codistillation.weight == "fitted"
-            and (weight := fixed_weight_of(self.run_folder)) is not None
-        ):
+        if config.codistillation.fits_weights and (weight := fixed_weight_of(self.run_folder)) is not None:
             self._codistillation = with_defaults(config.codistillation, {"weight": weight})
         self.script = config.group.script and (base_folder / config.group.script).absolute()
         """The user's own training script, if there is one."""

@@ -182,6 +182,8 @@ class Context:
     def trusted_teachers(self) -> dict[str, nn.Module]:
         """The loaded teachers with the student's definition that are not gated, expired or revoked.
 
+        From the first call on, all teachers run in each update, so that the gate can judge them.
+
         Returns:
             Their models by the site's name. Do not change them.
         """
@@ -189,11 +191,9 @@ class Context:
         bank, left_out = self.teachers, self.gate.gated | self.limits.expired
         if bank.student.module is not self.model:
             return {}  # something else than weights travels
-        return {
-            name: bank.teachers[name].module
-            for name in bank.versions
-            if name not in left_out and bank.is_like_student(name)
-        }
+        return bank.models(
+            name for name in bank.versions if name not in left_out and bank.is_like_student(name)
+        )
 
 
 class StandIn(NamedTuple):
@@ -243,6 +243,17 @@ class Strategy:
             A scalar that needs a gradient, or None to add nothing.
         """
         return None
+
+    def wants_batch(self, step: int) -> bool:
+        """For trainers, which only call `loss` of a built-in strategy if a teacher runs, or if this asks for it.
+
+        Args:
+            step: The number of completed updates.
+
+        Returns:
+            Whether `loss` needs a batch of the next update.
+        """
+        return False
 
     def after_update(self, step: int) -> None:
         """Called after each update, before anything is loaded or published.

@@ -4,7 +4,8 @@
 
 The teachers in an update are those whose turn it is in the schedule, provided that their checkpoints have arrived, are
 within the limits on staleness and age (`teachers.staleness`), and are not gated (`teachers.gate`). Unless the site's
-file fixes the weight, each of them has a weight of its own (`teachers.fit`), and `weight` is their sum.
+file fixes the weight, each of them has a weight of its own (`validation.fit`), and `weight` is their sum. They then
+take turns, one in each update, if that leaves the expected gradient as it is.
 """
 
 from __future__ import annotations
@@ -141,9 +142,10 @@ class Distillation(Teaching):
     @property
     def _takes_turns(self) -> bool:
         """Whether one teacher a step is enough. One that carries a state has to see every batch."""
-        return self._config.averaging_share == "auto" and not (
-            self._bank.carries_state or self._gate.judges_all
-        )
+        if self._bank.carries_state or self._gate.judges_all:
+            return False
+        is_linear = self.own_loss is None and self._gate.outputs.is_linear_in_teachers(self._config)
+        return self._config.averaging_share == "auto" or (self.fit is not None and is_linear)
 
     def _weight(self, step: int) -> float:
         if self._gate.outputs.kind == "none":
@@ -153,11 +155,14 @@ class Distillation(Teaching):
     def _eligible(self, step: int) -> dict[str, float]:
         """The teachers whose turn it is, and whose checkpoint has been loaded and is within the limits, gated or not; with
         their weights in the schedule."""
-        expired = self._limits.expired
+        expired, teachers = self._limits.expired, self._bank.teachers
         return {
             name: weight
             for name, weight in teachers_due(self._config, self._schedule, step).items()
-            if self._bank.teachers[name].version is not None and name not in expired and self._admits(name)
+            if teachers[name].version is not None
+            and teachers[name].teaches
+            and name not in expired
+            and self._admits(name)
         }
 
     def _admits(self, teacher: str) -> bool:
@@ -237,7 +242,7 @@ class Distillation(Teaching):
             if self.fit.is_reliable:  # it sees for itself whether a teacher that lags holds the student back
                 self._gate.outdated = frozenset()
             unmeasured = (
-                sorted(self._bank.versions.keys() - self.fit.weights.keys()) if self.fit.weights else []
+                sorted(self._bank.teaching.keys() - self.fit.weights.keys()) if self.fit.weights else []
             )
             if unmeasured != self._unmeasured:
                 self._unmeasured = unmeasured

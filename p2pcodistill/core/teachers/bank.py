@@ -3,13 +3,16 @@
 Each slot is a copy of the student's module. A neighbour's checkpoint is loaded into it in place, including buffers, and it
 runs in eval mode without gradients: a teacher that updated its batch statistics, or kept its own, would not be the model
 that was saved. Its weights may take fewer bytes than the student's (see `precision`).
+
+At a site that may only average, checkpoints stay on the host (`held`), and a slot is `hollow` until it has to run.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import chain
 from types import MappingProxyType
 from typing import Any
 
@@ -20,17 +23,26 @@ from torch.nn.modules.loss import _Loss
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import START, Schema
+from p2pcodistill.core.distributed.meeting import have_all_met
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import full_tensor, to_local
+from p2pcodistill.core.distributed.transfers import Transfers
 from p2pcodistill.core.models.changed_tensors import describe_change
 from p2pcodistill.core.models.copying import buffers_of, device_of, in_training_mode
+from p2pcodistill.core.models.device_memory import has_room, teacher_bytes
 from p2pcodistill.core.models.forward import Forward as Forward
 from p2pcodistill.core.models.forward import State, map_tensors, own_containers
+from p2pcodistill.core.models.hollow import HollowCopy
 from p2pcodistill.core.models.local import LentTensors
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.precision import PackedTensor, Precision, copy_packed
+from p2pcodistill.core.series.teachers import SpreadTeacher
 from p2pcodistill.core.teachers.gate import MEAN, Verdict
+from p2pcodistill.core.teachers.held import HeldCheckpoint
 from p2pcodistill.core.telemetry.training_events import TeacherGated, TeacherReadmitted
 from p2pcodistill.errors import ConfigError, MalformedError
+
+ADVICE_ON_ROOM = "lower the size of a batch, shard the model over more GPUs, or train adapters"
 
 
 @dataclass(frozen=True)
@@ -68,6 +80,20 @@ class Teacher:
     state: State = field(default=None, repr=False)
     is_averaged: bool = False
     """Whether the student may average its weights with these."""
+    teaches: bool = True
+    """False while it is neither run nor fitted; the same on every rank."""
+    hollow: HollowCopy | None = field(default=None, repr=False)
+    """If the part only has memory while it is needed."""
+    is_on_host: bool = False
+    """Whether its checkpoints are `held` there; the same on every rank. A rank may have a model of them as well."""
+    held: HeldCheckpoint | None = field(default=None, repr=False)
+    is_shown: bool = False
+    """Whether the script has been given the model, which then has to stay."""
+
+    @property
+    def is_allocated(self) -> bool:
+        """Whether the model has weights of its own."""
+        return self.hollow is None or self.hollow.is_allocated
 
     @property
     def module(self) -> nn.Module:
@@ -79,8 +105,8 @@ class TeacherBank:
     """The teachers of one student, by name.
 
     `precision` is how teachers' weights are stored; `float32` means in the student's own dtypes. Those in `models` have a
-    definition of their own, of which this is an instance. With `tries_means`, there is one more copy of the student, for a
-    mean of weights on trial.
+    definition of their own, of which this is an instance. The others begin `on_host` if that is set. With `tries_means`,
+    there is one more hollow copy of the student, for a mean of weights on trial.
     """
 
     def __init__(
@@ -92,8 +118,13 @@ class TeacherBank:
         precision: Precision = "float32",
         tries_means: bool = False,
         models: Mapping[str, ModelPart] = MappingProxyType({}),
+        on_host: bool = False,
+        ranks: Ranks | None = None,
     ) -> None:
-        self._forward = forward
+        self._forward, self._ranks = forward, ranks or Ranks()
+        self.owners: Mapping[str, int] = {}
+        """The weights of a checkpoint on the host that only one rank reads, and that rank."""
+        self._transfers: dict[int, Transfers] = {}
         self.carries_state = False
         """Whether any model has returned a state in its `dry_run`."""
         self.student = student = ModelPart.of(student)
@@ -102,6 +133,9 @@ class TeacherBank:
         self._kind = Kind.of(student) if names else None
         self.teachers: dict[str, Teacher] = {}
         for name in names:
+            if on_host and name not in models:
+                self.teachers[name] = replace(self._hollow_slot(), is_on_host=True)
+                continue
             part, packed = copy_packed(
                 models.get(name, student), precision, self.device if name in models else None
             )
@@ -109,13 +143,18 @@ class TeacherBank:
             assert kind is not None, "there is a teacher"
             self.teachers[name] = Teacher(part, kind, packed)
         self._slots = dict(self.teachers)
-        if tries_means and self._kind is not None:
-            part, _ = copy_packed(student, "float32", None)
-            self._slots[MEAN] = Teacher(part, self._kind, {})
+        if tries_means and names:
+            self._slots[MEAN] = self._hollow_slot()
+        self._copy_bytes = teacher_bytes(student, "float32") if names else 0
         self._lent = [
             LentTensors(student.module, slot.module, student.local & slot.part.local)
             for slot in self._slots.values()
         ]
+
+    def _hollow_slot(self) -> Teacher:
+        assert self._kind is not None, "there is a teacher"
+        hollow = HollowCopy(self.student)
+        return Teacher(hollow.part, self._kind, {}, hollow=hollow)
 
     def follow_local(self) -> None:
         """After each update: give all copies the student's local tensors."""
@@ -128,6 +167,11 @@ class TeacherBank:
         return {
             name: teacher.version for name, teacher in self.teachers.items() if teacher.version is not None
         }
+
+    @property
+    def teaching(self) -> dict[str, Version]:
+        """The `versions` of those that may teach."""
+        return {name: version for name, version in self.versions.items() if self.teachers[name].teaches}
 
     @property
     def num_bytes(self) -> int:
@@ -197,32 +241,114 @@ class TeacherBank:
             for name in names:
                 self._kind.indices.pop(name, None)
 
-    def load(
-        self,
-        name: str,
-        reference: Reference,
-        version: Version,
-        parts: Iterable[tuple[str, Tensor]] | None = None,
-    ) -> None:
-        """Load a checked reference into the teacher `name`, in the teachers' precision. Its carried state stays.
-
-        The reference may then change, unless it is in pinned memory: that is copied in the background. If other
-        ranks own tensors of it, `parts` has this rank's part of each.
-        """
+    def load(self, name: str, reference: Reference, version: Version) -> None:
+        """On every rank: load a checked reference into the teacher `name`, in the teachers' precision. Its carried state
+        stays. The reference may then change, unless it is in pinned memory: that is kept, or copied in the background."""
         teacher, start = self.teachers[name], reference.tensors.get(START)
-        if parts is None:
+        owners = reference.owners if isinstance(reference, SpreadTeacher) else {}
+        if teacher.hollow is not None and not (
+            teacher.teaches or teacher.is_on_host or self._is_shown(teacher)
+        ):
+            teacher.hollow.free()
+            teacher.is_on_host = True
+        spread = {each: rank for each, rank in owners.items() if self.owners.get(each) == rank}
+        if not owners:
             parts = teacher.part.cut(reference.tensors, but=reference.whole_shapes)
-        self._fill(teacher, parts)
+        elif teacher.is_on_host:
+            sent = {each: rank for each, rank in owners.items() if each not in spread}
+            own = ((each, reference.tensors[each]) for each in spread)
+            parts = chain(own, self._distribute(teacher, reference.tensors, sent, into=None))
+        else:
+            parts = self._distribute(teacher, reference.tensors, owners, into=teacher.part)
+        if teacher.is_on_host:
+            teacher.held = HeldCheckpoint(parts, spread, teacher.held)
+            parts = iter(teacher.held.tensors.items())
+        if teacher.is_allocated and not (teacher.is_on_host and spread):
+            self._fill(teacher, parts)
         teacher.version, teacher.start = version, None if start is None else start.clone()
 
-    def copy_student(self, *, like: str) -> None:
-        """Give the model for trials the student's tensors, and the state that the teacher `like` carries."""
+    def _is_shown(self, teacher: Teacher) -> bool:
+        return self._ranks.min_max(teacher.is_shown)[1] > 0
+
+    def _distribute(
+        self,
+        teacher: Teacher,
+        tensors: Mapping[str, Tensor],
+        owners: Mapping[str, int],
+        *,
+        into: ModelPart | None,
+    ) -> Iterator[tuple[str, Tensor]]:
+        if (key := id(teacher.kind)) not in self._transfers:
+            like = self.student if teacher.kind is self._kind else teacher.part
+            self._transfers[key] = Transfers(like, teacher.kind.schema.tensors, self._ranks)
+        return self._transfers[key].distribute(tensors, owners, into=into)
+
+    def gather(self, name: str, *, but: Mapping[str, int]) -> None:
+        """On every rank: let all have the tensors of the teacher `name`, `but` for those that have these owners."""
+        teacher = self.teachers[name]
+        if (held := teacher.held) is not None:
+            sent = {each: rank for each, rank in held.spread.items() if but.get(each) != rank}
+            parts = self._distribute(teacher, held.tensors, sent, into=None) if sent else ()
+            held.tensors |= {each: tensor.to("cpu", copy=True) for each, tensor in parts}
+            held.spread = {each: rank for each, rank in held.spread.items() if each not in sent}
+
+    def bring_to_device(self, name: str) -> bool:
+        """On every rank: let the copy with this name run. Returns False, on all ranks, if it does not fit on any."""
+        slot = self._slots[name]
+        if slot.hollow is None or (slot.is_allocated and not slot.is_on_host):
+            return True
+        was_allocated = slot.is_allocated
+        if not self._ranks.min_max(self._allocate(slot))[0]:
+            if not was_allocated:
+                slot.hollow.free()
+            return False
+        if (held := slot.held) is not None:
+            own = [(each, tensor) for each, tensor in held.tensors.items() if each not in held.spread]
+            sent = self._distribute(slot, held.tensors, held.spread, into=slot.part) if held.spread else ()
+            self._fill(slot, chain(own, sent))
+        slot.held, slot.is_on_host = None, False
+        return True
+
+    def _allocate(self, slot: Teacher) -> bool:
+        if slot.hollow is not None and not slot.is_allocated and has_room(self.student, self._copy_bytes):
+            with contextlib.suppress(torch.OutOfMemoryError, MemoryError), torch.inference_mode(False):
+                slot.hollow.allocate()
+        return slot.is_allocated
+
+    def models(self, names: Iterable[str]) -> dict[str, nn.Module]:
+        """For the script, on any rank: the models of these loaded teachers, which follow their checkpoints from now on.
+        Raises ConfigError if one does not fit, or if its tensors are spread and the other ranks do not ask, too."""
+        for name in (names := [*names]):
+            teacher = self.teachers[name]
+            teacher.is_shown, held = True, teacher.held
+            if held is not None and held.spread:
+                if not have_all_met(self._ranks, self.device):
+                    raise ConfigError(
+                        f"the weights of {name} are spread over this site's ranks: ask for its model on every rank, or set "
+                        'codistillation.weight = "fitted"'
+                    )
+                self.bring_to_device(name)
+            elif held is not None and not teacher.is_allocated and self._allocate(teacher):
+                self._fill(teacher, held.tensors.items())
+            if not teacher.is_allocated:
+                raise ConfigError(
+                    f"there is no room for the model of {name} on {self.device}: {ADVICE_ON_ROOM}"
+                )
+        return {name: self.teachers[name].module for name in names}
+
+    def copy_student(self, *, like: str) -> bool:
+        """On every rank: give the model for trials the student's tensors, and the state that the teacher `like` carries.
+        Returns False if there is no room for that model."""
+        if not self.bring_to_device(MEAN):
+            return False
         mean = self._slots[MEAN]
         with in_training_mode(self.student.module):
             self._fill(mean, self.student.state().items())
         mean.state = self.teachers[like].state
+        return True
 
     def _fill(self, teacher: Teacher, tensors: Iterable[tuple[str, Tensor]]) -> None:
+        assert teacher.is_allocated, "the weights of a hollow copy may be the student's"
         with torch.no_grad(), in_training_mode(teacher.module):
             targets = teacher.part.state()
             for tensor_name, tensor in tensors:
@@ -243,8 +369,11 @@ class TeacherBank:
     @contextlib.contextmanager
     def opened(self, name: str) -> Iterator[dict[str, Tensor]]:
         """The tensors of the teacher `name` that travel, as exactly as they are stored here; only valid within this
-        context."""
+        context. They may be on the host, and those of other `owners` on the meta device."""
         teacher = self._slots[name]
+        if (held := teacher.held) is not None:
+            yield held.tensors | {name: held.tensors[of] for name, of in teacher.kind.schema.aliases.items()}
+            return
         with in_training_mode(teacher.module):
             unpacked = {tensor_name: packed.unpack() for tensor_name, packed in teacher.packed.items()}
             yield {**teacher.part.state(), **unpacked}
@@ -253,6 +382,7 @@ class TeacherBank:
     def copy_to_student(self, name: str) -> None:
         """Copy the weights and buffers of the teacher `name` into the student, whose criterion keeps its class weights."""
         of_criteria = buffers_of(self.student.module, _Loss)
+        self.gather(name, but={})
         with self.opened(name) as kept:
             for tensor_name, target in self.student.state().items():
                 if tensor_name not in of_criteria:
@@ -261,7 +391,8 @@ class TeacherBank:
     def dry_run(self, inputs: Any, name: str) -> Tensor:
         """The logits of a teacher, whatever its weights are, starting without a state. Its own carried state stays."""
         teacher = self.teachers[name]
-        logits, state = self._forward(teacher.module, own_containers(inputs), None)
+        with contextlib.nullcontext() if teacher.hollow is None else teacher.hollow.runnable():
+            logits, state = self._forward(teacher.module, own_containers(inputs), None)
         self.carries_state |= state is not None
         return full_tensor(logits)
 

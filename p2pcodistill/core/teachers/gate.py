@@ -113,6 +113,8 @@ class Gate:
         self._accepted: set[str] = set()  # whose accepted loss is still being measured
         self.judges_all = False
         """Whether teachers with a fitted weight of 0 run all the same, because a strategy relies on their verdicts."""
+        self.judges_all_everywhere = False
+        """Whether the ranks have agreed that one of them does."""
         self._num_batches = 0
         self.has_batches = False
         """Whether the training loop shows its batches. One that compares no outputs need not: then no mean is refused."""

@@ -115,6 +115,21 @@ class StepsCounted(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class TimeSpent(Event):
+    """The seconds of rank 0 since the last such event, or else since its first update, by what they went into.
+
+    Training is all that the script does itself, including its own validation."""
+
+    name: ClassVar[str] = "time-spent"
+    step: int
+    training_s: float
+    teachers_s: float
+    validation_s: float
+    exchanges_s: float
+    waiting_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class Evaluated(Event):
     """Held-out loss (mean nats per prediction) after `step` updates, and the task's other metrics by name."""
 
@@ -235,6 +250,16 @@ class TeachersUnmeasured(Event):
     name: ClassVar[str] = "teachers-unmeasured"
     step: int
     teachers: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class TeachersIdle(Event):
+    """After `step` updates, these loaded teachers, and no others, are neither run nor fitted. The reasons are `averaged`,
+    `adoption` (one of the two sites may yet take over the other's start) and `memory` (its model does not fit)."""
+
+    name: ClassVar[str] = "teachers-idle"
+    step: int
+    reasons: dict[str, str]
 
 
 @dataclass(frozen=True, slots=True)

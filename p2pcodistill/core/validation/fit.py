@@ -25,10 +25,11 @@ from p2pcodistill.core.models.forward import own_containers
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.telemetry.training_events import TeachersWeighed
-from p2pcodistill.core.validation.fit_schedule import INTERVAL_STEPS, MAX_REST_STEPS, FitSchedule
-from p2pcodistill.core.validation.judge import TIME_SHARE, Judge, UnusableError
+from p2pcodistill.core.validation.fit_schedule import GROWTH, INTERVAL_STEPS, MAX_REST_STEPS, FitSchedule
+from p2pcodistill.core.validation.judge import Judge, UnusableError
 from p2pcodistill.core.validation.predictions import Predictions, mean_of_ranks
 from p2pcodistill.core.validation.repeats import Repeats
+from p2pcodistill.core.validation.time_budget import Purpose
 from p2pcodistill.core.validation.weighing import (
     MAX_AVERAGING_WEIGHT,
     MAX_WEIGHT,
@@ -39,8 +40,6 @@ from p2pcodistill.core.validation.weighing import (
 
 MIN_LABELS = 256
 """A fit on a sample should have so many."""
-_OUTDATED_TIME_SHARE = 1 / 3
-"""An outdated fit is worth more time, or else the first would decide a short run. That happens ever more rarely."""
 
 
 class TeacherFit:
@@ -84,7 +83,8 @@ class TeacherFit:
     @property
     def probed(self) -> Collection[str]:
         """The teachers that have to run on the next training batches, to be measured."""
-        return self._broken - self._gate.gated if self._probe is None else self._probe[1]
+        names = self._broken - self._gate.gated if self._probe is None else self._probe[1]
+        return [name for name in names if self._bank.teachers[name].teaches]
 
     def note_batch(self, batch: Batch) -> None:
         """Call this for every training batch."""
@@ -114,26 +114,33 @@ class TeacherFit:
             self.weights, self._schedule, self._gate.accepted_losses = {}, FitSchedule(), {}
             self._is_from_validation = self._is_from_function = False
         judge, schedule, outputs = self._judge, self._schedule, self._gate.outputs
-        if outputs.kind == "none":
+        may_teach = [name for name, teacher in self._bank.teachers.items() if teacher.teaches]
+        if outputs.kind == "none" or not may_teach:
+            judge.expect(())
             return
         if outputs.kind is None and outputs.are_numbers(self._config.loss):
             self._warn_unfitted("these outputs (join was given no outputs=)")
             return
         teachers = {
-            name: each.step for name, each in self._bank.versions.items() if name not in self._limits.expired
+            name: each.step for name, each in self._bank.teaching.items() if name not in self._limits.expired
         }
         is_first, self._has_tried = not self._has_tried, True
         if is_first and judge.has_function:
-            self._try_mixing()
+            self._try_mixing(may_teach)
         if not teachers or step < self._clock.burn_in_steps(step):
             return
         is_outdated = schedule.is_outdated(step, teachers) or (judge.can_mix and not self._is_from_validation)
         is_due = is_outdated or step >= schedule.due_step
-        judge.expect(teachers if is_due or not self._is_from_validation else ())
+        purpose: Purpose = "outdated fit" if is_outdated or step > GROWTH * schedule.fit_step else "fit"
+        has_time = is_due and judge.time.allows(purpose)
+        judge.expect(teachers if has_time or not self._is_from_validation else ())
         if not is_due:
             return
-        if judge.can_mix and self._has_time(step, is_outdated=is_outdated):
-            self._fit_by_judge(step, teachers)
+        has_news = (
+            is_outdated or judge.shown_step >= schedule.fit_step or step >= schedule.fit_step + MAX_REST_STEPS
+        )
+        if judge.can_mix and has_time and (judge.has_function or has_news):
+            self._fit_by_judge(step, teachers, purpose)
         if not judge.can_mix and self._probe is None:
             # Even after a restart, the next validation is better than batches that the student may know by heart.
             is_better = judge.awaits_batches or (self._has_repeated and step < 2 * schedule.fit_step)
@@ -142,26 +149,16 @@ class TeacherFit:
 
     # --- by the site's validation ----------------------------------------------------------------------------------------
 
-    def _try_mixing(self) -> None:
+    def _try_mixing(self, teachers: Collection[str]) -> None:
         """Whatever the teachers' weights are: what fails, or needs too much memory, should not do so after burn-in.
         And what only takes time once, such as an import or the tuning of kernels, should not count as the cost of a fit."""
-        with self._judge.asking("trial"), contextlib.suppress(UnusableError):
-            loss_of, _ = self._judge.mixtures(self._bank.teachers, self._num_classes, is_trial=True)
-            most = max(self._tables, key=len)
+        with self._judge.asking(None), contextlib.suppress(UnusableError):
+            loss_of, _ = self._judge.mixtures(teachers, self._num_classes, is_trial=True)
+            most = max(([name for name in table if name in teachers] for table in self._tables), key=len)
             loss_of(dict.fromkeys(most, 1.0))
 
-    def _has_time(self, step: int, *, is_outdated: bool) -> bool:
-        """What batches cost is known, so their fits do not depend on the clock."""
-        judge, last_step = self._judge, self._schedule.fit_step
-        if not judge.has_function:
-            return is_outdated or judge.shown_step >= last_step or step >= last_step + MAX_REST_STEPS
-        next_step = judge.time.next_step(
-            step, "mixtures", _OUTDATED_TIME_SHARE if is_outdated else TIME_SHARE
-        )
-        return step >= next_step
-
-    def _fit_by_judge(self, step: int, teachers: dict[str, int]) -> None:
-        with self._judge.asking("mixtures"), contextlib.suppress(UnusableError):  # which the judge has told
+    def _fit_by_judge(self, step: int, teachers: dict[str, int], purpose: Purpose) -> None:
+        with self._judge.asking(purpose), contextlib.suppress(UnusableError):  # which the judge has told
             loss_of, source = self._judge.mixtures(teachers, self._num_classes)
             self._fit(loss_of, step, teachers, source)
             rest_steps = INTERVAL_STEPS + self._ranks.min_max(len(self._judge.shown.kept))[1]
@@ -176,6 +173,8 @@ class TeacherFit:
         """Measure a training batch, if teachers are `probed`. Its mask has the axes of the logits."""
         # A teacher that has rested lacks its carried state in the first batch.
         if self._probe is None or (self._bank.carries_state and step == self._probe[0]):
+            return
+        if self._probe[1].keys() - predicted.keys():
             return
         _, teachers, predictions = self._probe
         try:
@@ -202,6 +201,8 @@ class TeacherFit:
         """On every rank: fit the weights if enough training batches have been probed."""
         if not self._has_repeated:
             self.repeats.share_marks()
+        if self._probe is not None and len(self.probed) < len(self._probe[1]):
+            self._probe = None  # one of them is averaged by now
         if self._probe is None:
             return
         first_step, teachers, predictions = self._probe
@@ -211,7 +212,11 @@ class TeacherFit:
         self._probe = None
         if self._judge.check_criterion(predictions):
             self._fit_on_training(predictions, step, teachers)
-            all_run = self.weights and all(self.weights.values())
+            all_run = (
+                self.weights
+                and all(self.weights.values())
+                and (len(teachers) == 1 or self._bank.carries_state)
+            )
             rest_steps = 0 if all_run else max(10 * (step - first_step), step // 4)
             self._schedule.note_fit(step, teachers, rest_steps=rest_steps)
 
@@ -296,7 +301,7 @@ class TeacherFit:
         self._tell(step)
 
     def _waiting(self) -> set[str]:
-        return {*self._bank.versions} if self.is_waiting else set()
+        return {*self._bank.teaching} if self.is_waiting else set()
 
     def _tell(self, step: int) -> None:
         self._told_waiting = self._waiting()
@@ -313,6 +318,7 @@ class TeacherFit:
             "is_waiting": self.is_waiting,
             "last_fit": self._last,
             "has_repeated": self._has_repeated,
+            "budget": self._judge.time.state_dict(),
             "repeats": self.repeats.state_dict(),
             **self._schedule.state_dict(),
         }
@@ -326,6 +332,8 @@ class TeacherFit:
         self._judge.has_been_served |= self._is_from_validation
         self.is_waiting = state.get("is_waiting", False)
         self._last = state.get("last_fit", self._last)
+        if "budget" in state:
+            self._judge.time.load_state_dict(state["budget"])
         self.repeats.load_state_dict(state["repeats"])
         self._schedule.load_state_dict(state)
         self._probe = None

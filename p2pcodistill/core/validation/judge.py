@@ -1,7 +1,7 @@
 """The one place that asks a site's validation about a candidate: a mean of weights, or a mixture of predictions.
 
-    if judge.is_available and judge.has_time(step):
-        with judge.asking():
+    if judge.is_available and judge.time.allows("mean"):
+        with judge.asking("mean"):
             before = judge.loss()
             ...  # put other weights into the student
             after = judge.candidate_loss()
@@ -31,6 +31,7 @@ from p2pcodistill.core.models.batch import Batch, KeptBatch
 from p2pcodistill.core.models.copying import in_eval_mode, same_random_numbers
 from p2pcodistill.core.models.forward import Forward, forward_stateless
 from p2pcodistill.core.models.sharding import reshard
+from p2pcodistill.core.models.stopwatch import Stopwatch
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.telemetry.event import Event
@@ -41,7 +42,7 @@ from p2pcodistill.core.validation.metric_mode import Directions
 from p2pcodistill.core.validation.predictions import ROUNDING, Predictions, mean_of_ranks
 from p2pcodistill.core.validation.replay import Replay, ReplayCheck
 from p2pcodistill.core.validation.shown_batches import ShownBatches
-from p2pcodistill.core.validation.time_budget import TimeBudget
+from p2pcodistill.core.validation.time_budget import Purpose, TimeBudget
 from p2pcodistill.errors import ConfigError
 
 Validate: TypeAlias = Callable[[nn.Module], float | Tensor | None]
@@ -49,8 +50,6 @@ Validate: TypeAlias = Callable[[nn.Module], float | Tensor | None]
 Draw: TypeAlias = Callable[[int], Iterable[tuple[Any, Any]]]
 """step -> the inputs and targets of this rank's part of a sample of validation batches."""
 
-TIME_SHARE = 0.09
-"""Of the time spent on training. It leaves room under a tenth for a validation that takes longer than the last."""
 _RETRY_STEPS = 100
 """What has failed is tried again after twice the steps so far, and so many more."""
 _OTHER_LOSS = 0.1
@@ -80,7 +79,7 @@ class Judge:
         *,
         forward: Forward,
         validate: Validate | None,
-        clock: Callable[[], float],
+        stopwatch: Stopwatch,
         report: Callable[[Event], None],
         warn: Warner,
         judges_weights: bool = False,
@@ -95,7 +94,8 @@ class Judge:
         self.advice = _ADVICE
         """How the user of this training loop can provide validation data."""
         self.classes = LabelShift()
-        self.time = TimeBudget(clock, ranks)
+        self.stopwatch = stopwatch
+        self.time = TimeBudget(stopwatch, ranks, is_learning=bool(bank.teachers))
         self.is_asking = False
         """Whether the student may be a candidate, whose losses must not be logged."""
         self.wants_batches = False
@@ -174,7 +174,7 @@ class Judge:
     def after_update(self, step: int, *, may_agree: bool) -> None:
         """On every rank, before the strategies. Now and then, the ranks `may_agree` on whether there are batches."""
         self._step = step
-        self.time.note_update(step)
+        self.time.note_update()
         self.shown.end_check()
         if self.draw is not None:
             self.shown_step = step
@@ -262,13 +262,14 @@ class Judge:
     def _has_batches(self) -> bool:
         return self.shown_step >= 0 and self._works("batches")
 
-    def has_time(self, step: int, purpose: str = "weights", share: float = TIME_SHARE) -> bool:
-        """Whether `purpose` would stay within this `share` of the training time with one more `asking`."""
-        return step >= self.time.next_step(step, purpose, share)
+    def has_time(self, step: int) -> bool:
+        """For a script's strategies: whether the site's budget allows one more `asking` about other weights."""
+        return self.time.allows("mean")
 
     @contextlib.contextmanager
-    def asking(self, purpose: str = "weights") -> Iterator[None]:
-        """The context for `loss`, without gradients. Within it, all candidates are judged on the same rows."""
+    def asking(self, purpose: Purpose | None = "mean") -> Iterator[None]:
+        """The context for `loss`, without gradients, for which the `purpose` pays. Within it, all candidates are judged on
+        the same rows."""
         self.is_asking = True
         try:
             with self.time.spending(purpose), torch.no_grad():
@@ -354,7 +355,9 @@ class Judge:
         """The function's figure for the student. None if it fails, or only shows batches."""
         self.wants_batches = self.shown.step != self._step
         try:
+            start_s = self.stopwatch.seconds("validation")
             loss = self._call(may_fail=not self.is_scripts)
+            self.time.note_call(self.stopwatch.seconds("validation") - start_s)
             self._only_shows = loss is None
             self._agree_on_batches()
             if loss is None and not (self._has_batches and self.shown_step == self._step):
@@ -483,6 +486,8 @@ class Judge:
                 return None
             if not mean_of_ranks(self.ranks, predictions.num_positions):
                 raise UnusableError(self.shown.failure)
+            if not self.has_function:
+                self.time.note_batches(self.shown.size, 1 + len(teachers))
         except UnusableError as error:
             self._give_up(
                 "batches", "a validation batch", error, f"{_ADVICE}, which may use windows or patches"

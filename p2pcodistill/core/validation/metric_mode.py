@@ -26,8 +26,6 @@ _MARGIN = 0.1
 """A share of the figure. A model that is closer to guessing tells nothing."""
 _FIRST_CHECK_STEP = 10
 """From then on, it is checked ever more rarely whether the function gives a loss."""
-_CHECK_TIME_SHARES = {True: 0.01, False: 0.01, None: 1 / 3}
-"""By what is known of that."""
 _SCORE_ADVICE = "a loss, such as 1 minus the score"
 
 
@@ -101,7 +99,7 @@ class Directions:
             is_due = known.step < max(0, self.mixed_step) or (
                 known.is_loss is False and not self._has_told_score
             )
-            if is_due or self._judge.has_time(step, "direction", _CHECK_TIME_SHARES[known.is_loss]):
+            if is_due or self._judge.time.allows("score"):
                 self.check_function(is_last=False)
                 wait_steps = max(_FIRST_CHECK_STEP, step - self._first_step)
                 self._check_step = step + wait_steps * (3 if known.is_loss else 1)
@@ -118,7 +116,7 @@ class Directions:
         chance, so the node is told when it is found again, or if this check `is_last`."""
         if not self._may_be_score:
             return
-        with self._judge.asking("direction"):
+        with self._judge.asking(None if is_last else "score"):
             guessed = self._while_guessing(self._judge.try_function)
             if (own := self._judge.call_plainly()) is None or guessed is None:
                 return
@@ -145,7 +143,7 @@ class Directions:
         found = self._of_trainer or self._evaluation
         measure = functools.partial(self._judge.try_evaluate, evaluate)
         if self._of_trainer is None and found.step != self._step and not self._judge.bank.student.is_sharded:
-            with self._judge.asking("direction"):
+            with self._judge.asking(None):
                 guessed, own = self._while_guessing(measure), measure()
             assert guessed is not None, "it always gives a number"
             found.check(own, guessed, self._step)

@@ -1,6 +1,7 @@
 """Whether kept batches still give what they gave in the loop. A `forward` may read the loop's variables, such as a mask.
 
 A teacher runs on each batch at once, and again when the loop has moved on. Unlike the student, it stays the same meanwhile.
+A hollow one runs on the student's weights, so it has to do so again before the next update.
 """
 
 from __future__ import annotations
@@ -32,8 +33,10 @@ class ReplayCheck:
 
     def __init__(self, bank: TeacherBank) -> None:
         self._bank = bank
-        self._name = next(iter(bank.versions or bank.teachers))
-        self._version = bank.versions.get(self._name)
+        self._name = max(bank.versions or bank.teachers, key=lambda name: bank.teachers[name].is_allocated)
+        self.needs_student = not bank.teachers[self._name].is_allocated
+        """Whether it runs on the student's weights."""
+        self._weights = self._identify_weights()
         self.seen: MutableMapping[KeptBatch, tuple[Tensor, Callable[[], None]]] = WeakKeyDictionary()
 
     def note(self, batch: KeptBatch) -> None:
@@ -44,7 +47,7 @@ class ReplayCheck:
     def compare(self) -> Replay:
         """Run the batches that are still kept. A last layer of zeros tells nothing."""
         seen = [*self.seen.items()]
-        if self._bank.versions.get(self._name) != self._version:
+        if self._identify_weights() != self._weights:
             return Replay.UNKNOWN
         differs = tells = False
         for batch, (before, rewind) in seen:
@@ -56,6 +59,12 @@ class ReplayCheck:
             differs |= now.shape != before.shape or not torch.allclose(now, before, share, noise)
             tells |= bool(before.any())
         return Replay.OTHER if differs else Replay.SAME if tells else Replay.UNKNOWN
+
+    def _identify_weights(self) -> object:
+        if self._bank.teachers[self._name].is_allocated:
+            return self._bank.versions.get(self._name)
+        trained = [each for each in self._bank.student.module.parameters() if each.requires_grad]
+        return [float(sample_of(each).float().nan_to_num().sum()) for each in (*trained[:2], *trained[-2:])]
 
     def _some_logits(self, batch: KeptBatch) -> Tensor:
         with batch.opened() as (inputs, _, _):

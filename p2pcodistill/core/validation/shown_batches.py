@@ -47,7 +47,7 @@ class ShownBatches:
         """The teachers that run beside the student as the batches come, and what they have predicted."""
         self._states: dict[str, State] = {}
         self._losses: list[Tensor] = []
-        self._num_batches = 0
+        self._num_batches = self._batch_size = 0
         self._stride = 1
         self._has_moved_on = self._is_check_due = False
 
@@ -61,6 +61,11 @@ class ShownBatches:
         if self._num_batches % self._stride == 0 and not self._is_full:
             self._keep(KeptBatch(*batch[1:], self._bank.device))
         self._num_batches += 1
+
+    @property
+    def size(self) -> int:
+        """About how many numbers a model puts out on the batches that are kept, once any has run."""
+        return self._batch_size * len(self.kept)
 
     def _thin_out(self) -> None:
         del self.kept[1::2]
@@ -87,6 +92,8 @@ class ShownBatches:
     def note_training(self) -> None:
         """A training batch has come, so that the loop's variables are no longer those of this validation."""
         self._has_moved_on = self._is_check_due = True
+        if self.check is not None and self.check.needs_student:
+            self.end_check()
 
     def end_check(self) -> None:
         """Call this before a replay, and before teachers are swapped. It is repeated once the loop has trained."""
@@ -155,6 +162,7 @@ class ShownBatches:
                 # With CUDA graphs, the next model's call overwrites this output.
                 predicted[name] = logits.clone() if teachers and isinstance(logits, Tensor) else logits
             own = self._gate.comparable(predicted.pop(""))
+            self._batch_size = max(self._batch_size, math.prod(own.shape))
             try:
                 into.add(self._spread(Batch(own, inputs, targets, mask)), predicted)
             except ValueError as error:  # sharded ranks have to go on together

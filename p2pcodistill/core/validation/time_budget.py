@@ -1,46 +1,125 @@
-"""Keeps the time that a site spends on validating candidates within a share of its training time."""
+"""The one budget for all that a site asks of its validation in training: fits, late means, the curve, the test for scores.
+
+    each update earns 3 % of itself; a purpose runs again once the credit covers what it cost the last time
+
+Costs are counted in updates. A function is timed by the clock of rank 0, against the time that an update takes without
+teachers, exchanges and waiting. What batches cost follows from their size, so that such a training does not depend on the
+clock. The first loss, adoptions and the final choice have no purpose here, and are never cut.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import math
-from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, field
+from typing import Any, Literal, TypeAlias
 
 from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.models.stopwatch import Stopwatch
+
+Purpose: TypeAlias = Literal["fit", "outdated fit", "mean", "curve", "score"]
+
+TIME_SHARE = 0.03
+"""Of the training time."""
+EXTRA_PASSES = 15
+"""Over the validation, in a whole run. They go to outdated fits, or else the first fit would decide a short run."""
+_MINOR: tuple[Purpose, ...] = ("curve", "score")
+_MINOR_SHARE = 1 / 3
+"""Of the budget, at a site that `is_learning`. These purposes are cheap, so they would otherwise leave nothing."""
+_PASSES_OF_UPDATE = 3
+"""A backward pass costs two forward passes."""
+
+
+@dataclass(slots=True)
+class _Account:
+    """The same on every rank. Amounts are in updates."""
+
+    credit: float = 0.0
+    minor_credit: float = 0.0
+    extra_passes: float = EXTRA_PASSES
+    pass_cost: float = 0.0
+    last_costs: dict[str, float] = field(default_factory=dict)
 
 
 class TimeBudget:
-    """Each `purpose` has an account of its own, so that none starves another. The clock of rank 0 counts."""
+    """All ranks make the same calls, except for `note_batch`, and get the same answers."""
 
-    def __init__(self, clock: Callable[[], float], ranks: Ranks) -> None:
-        self._clock, self._ranks = clock, ranks
-        self._start: tuple[int, float] | None = None
-        self._spent_s: dict[str, float] = defaultdict(float)
-        self._last_s: dict[str, float] = defaultdict(float)
-        self._next_steps: dict[tuple[str, float], int] = defaultdict(int)
+    def __init__(self, stopwatch: Stopwatch, ranks: Ranks, *, is_learning: bool = True) -> None:
+        self._stopwatch, self._ranks = stopwatch, ranks
+        self._minor_share = _MINOR_SHARE if is_learning else 1.0
+        self._account = _Account()
+        self._num_updates = 0  # in this launch
+        self._update_size = self._coming_size = 0
+        self._pass_s = math.inf
+        self._of_batches = self._of_pass = 0.0  # what these have cost in the present `spending`
+        self._unsettled: list[tuple[Purpose, float, float]] = []  # with this rank's cost, and that of a pass
 
-    def note_update(self, step: int) -> None:
-        """Training time counts from the end of the first update, which may have compiled the model."""
-        if self._start is None:
-            self._start = step, self._clock() - sum(self._spent_s.values())  # that is taken off again
+    def note_batch(self, size: int) -> None:
+        """A training batch has outputs of this `size`."""
+        self._coming_size += size
 
-    def next_step(self, step: int, purpose: str, share: float) -> int:
-        """On every rank: the step from which `purpose` can spend as much as last time, and stay within its `share`."""
-        if self._start is not None and step >= self._next_steps[purpose, share]:
-            first_step, start_s = self._start
-            trained_s = self._clock() - start_s - sum(self._spent_s.values())
-            lacking_s = (self._spent_s[purpose] + self._last_s[purpose]) / share - trained_s
-            wait_steps = math.ceil(lacking_s * (step - first_step) / max(trained_s, 1e-9))
-            self._next_steps[purpose, share] = self._ranks.broadcast_object(step + wait_steps)
-        return self._next_steps[purpose, share]
+    def note_update(self) -> None:
+        """Call this after each update."""
+        self._num_updates += 1
+        self._update_size, self._coming_size = max(self._update_size, self._coming_size), 0
+        self._account.credit += TIME_SHARE
+        self._account.minor_credit += TIME_SHARE * self._minor_share
+
+    def allows(self, purpose: Purpose, *, times: int = 1) -> bool:
+        """Whether `purpose` could be paid for so many `times`. Its first time, which shows the cost, is always allowed."""
+        account = self._settled()
+        if (cost := account.last_costs.get(purpose.removeprefix("outdated "))) is None:
+            return True
+        credit = min(account.credit, account.minor_credit) if purpose in _MINOR else account.credit
+        extra = account.extra_passes * account.pass_cost if purpose == "outdated fit" else 0.0
+        return times * cost <= max(0.0, credit) + extra
 
     @contextlib.contextmanager
-    def spending(self, purpose: str) -> Iterator[None]:
-        """Charge `purpose` for the time within this context."""
-        start_s = self._clock()
-        try:
+    def spending(self, purpose: Purpose | None) -> Iterator[None]:
+        """The time in this context is that of the validation. The `purpose`, if any, pays for it."""
+        before_s, self._of_batches = self._stopwatch.seconds("validation"), 0.0
+        with self._stopwatch.doing("validation", waits_for_device=True):
             yield
-        finally:
-            self._last_s[purpose] = self._clock() - start_s
-            self._spent_s[purpose] += self._last_s[purpose]
+        if purpose is not None and self._of_batches:
+            self._unsettled.append((purpose, self._of_batches, self._of_pass))
+        elif purpose is not None:
+            spent_s = self._stopwatch.seconds("validation") - before_s
+            per_s = max(0, self._num_updates - 1) / max(self._stopwatch.seconds("training"), 1e-9)
+            self._unsettled.append((purpose, spent_s * per_s, min(self._pass_s, spent_s) * per_s))
+
+    def note_call(self, duration_s: float) -> None:
+        """The site's function has taken this long for the student alone. Its first call may also have compiled."""
+        self._pass_s = min(self._pass_s, duration_s)
+
+    def note_batches(self, size: int, num_models: int) -> None:
+        """Within `spending`, if there is no function: so many models have run on batches with outputs of this `size`."""
+        self._of_pass = size / max(1, self._update_size) / _PASSES_OF_UPDATE
+        self._of_batches += num_models * self._of_pass
+
+    def _settled(self) -> _Account:
+        """The ranks only meet if something has been spent."""
+        if self._unsettled:
+            for each in self._ranks.broadcast_object(self._unsettled):
+                self._charge(self._account, *each)
+            self._unsettled = []
+        return self._account
+
+    @staticmethod
+    def _charge(account: _Account, purpose: Purpose, cost: float, pass_cost: float) -> None:
+        account.last_costs[purpose.removeprefix("outdated ")], account.pass_cost = cost, pass_cost
+        if purpose == "outdated fit" and pass_cost:
+            num_passes = min(account.extra_passes, cost / pass_cost)
+            account.extra_passes -= num_passes
+            cost -= num_passes * pass_cost
+        account.credit -= cost
+        account.minor_credit -= cost * (purpose in _MINOR)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Plain data; it may be taken on one rank alone."""
+        return {"account": asdict(self._account), "unsettled": [*self._unsettled], "size": self._update_size}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from `state`."""
+        self._account, self._unsettled = _Account(**state["account"]), [*state["unsettled"]]
+        self._account.last_costs, self._update_size = {**self._account.last_costs}, state["size"]

@@ -163,7 +163,7 @@ class Tester:
         with (
             self._restoring(part) as backup,
             same_random_numbers(context.teachers.device),
-            context.judge.asking("report"),
+            context.judge.asking(None),
         ):
             if load is not None and not backup.has_values:
                 return _NO_ROOM, []

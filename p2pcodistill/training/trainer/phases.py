@@ -87,7 +87,7 @@ class FinalMean(Phase):
                 has_trainer=True,
                 has_script=False,
             )
-        ending.poll()
+        self._codistiller.poll()
         if ending.is_running or (self._codistiller.stop_requested and not ending.has_changed):
             return
         self.is_due = False
@@ -107,4 +107,4 @@ class FinalMean(Phase):
         with awaiting_rank_zero(codistiller.context.ranks):
             training.write_kept_model()
         codistiller.ending.conclude(training.num_steps)
-        codistiller.ending.poll()
+        codistiller.poll()

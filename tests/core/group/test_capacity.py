@@ -130,11 +130,11 @@ def test_what_may_not_fit_is_only_warned_of(
     assert told == [Naming("host memory", "--mem")] * is_warned
 
 
-@pytest.mark.parametrize(("dtype", "least"), [(torch.float32, 16), (torch.bfloat16, 10)])
+@pytest.mark.parametrize(("dtype", "least"), [(torch.float32, 18), (torch.bfloat16, 12)])
 def test_eight_replicas_of_a_billion_weights_need_their_snapshots_once(
     spec: GroupSpec, monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype, least: int
 ) -> None:
-    """That is three snapshots at the end, and the references of the site and its teacher."""
+    """That is two snapshots and a backup, the references of the site and its teacher, and the checkpoint that is held."""
     layers = (nn.Linear(5000, 5000, bias=False, device="meta", dtype=dtype) for _ in range(40))
     model, ranks = nn.Sequential(*layers), Ranks()
     state = Snapshot(0, dict(model.state_dict()), {})

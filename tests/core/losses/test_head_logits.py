@@ -84,7 +84,7 @@ def learnt(
         ({"teacher_batch_share": 0.5}, {}),
         ({"teacher_batch_share": 0.5}, {"mask": MASK}),
         ({"teacher_precision": "int8"}, {}),
-        ({}, {"is_one_broken": True}),
+        ({"weight": 1.0}, {"is_one_broken": True}),
         ({"loss": "squared-error"}, {}),
         ({}, {"criterion": lambda logits, _: logits.square().mean() * 0}),
     ],

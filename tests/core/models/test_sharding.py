@@ -359,7 +359,7 @@ def the_validation_judges_the_same_means_however_the_model_is_spread() -> None:
     # The neighbour's weights are noise, which the validation refuses unless they pass for sound.
     for ratio, outcome in ((1e9, WeightsAveraged), (0.0, WeightsKept)):
         with (
-            mock.patch("p2pcodistill.core.strategies.averaging.validation.TIME_SHARE", float("inf")),
+            mock.patch("p2pcodistill.core.validation.time_budget.TIME_SHARE", float("inf")),
             mock.patch("p2pcodistill.core.strategies.averaging.trials.MAX_DISTANCE_RATIO", ratio),
         ):
             sharded, replicated = (

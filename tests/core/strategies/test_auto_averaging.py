@@ -54,8 +54,8 @@ class Site:
         *,
         model: nn.Module | None = None,
         shift: int = 0,
-        validation_steps: int = 0,
-        weight: float = 0.0,
+        validation_steps: float = 0,
+        weight: float | str = 0.0,
         length: int | None = 120,
         share: Any = "auto",
         **options: Any,
@@ -427,7 +427,7 @@ def test_an_f1_that_noise_beats_at_first_is_checked_again_before_it_chooses(is_s
     board = MemoryBoard()
     other = Site(board, "b", "a", model=network(1))
     train(60, other)  # its start is adopted, for which the validation is asked early
-    site = Site(board, "a", "b", validate=validate, validation_steps=2)
+    site = Site(board, "a", "b", validate=validate, validation_steps=2 if is_score else 0.1)
     train(120, site, other)
     assert site.codistiller.context.judge.has_score == is_score
     assert any(each.chosen_by == "validation" for each in site.told(WeightsAveraged)) != is_score

@@ -33,8 +33,9 @@ from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.series.teachers import TeacherLayout
-from p2pcodistill.core.strategies.averaging import moves, origins, owners, trials, validation
+from p2pcodistill.core.strategies.averaging import moves, origins, owners, trials
 from p2pcodistill.core.telemetry.training_events import FinalMeanTried, WeightsAveraged
+from p2pcodistill.core.validation import time_budget
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 
@@ -286,7 +287,7 @@ def rank_main(rank: int, folder: Path) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{folder}/ranks", rank=rank, world_size=NUM_RANKS)
     owners._BUCKET_NUMBERS, moves._HOST_NUMBERS, moves._DEVICE_NUMBERS = 100, 256, 2000
-    validation.TIME_SHARE, trials.MAX_DISTANCE_RATIO = float("inf"), 1e9
+    time_budget.TIME_SHARE, trials.MAX_DISTANCE_RATIO = float("inf"), 1e9
     owners_change_nothing("rule", averaging_share="auto")
     owners_change_nothing("rule", averaging_share="auto", is_schedule_free=True)
     owners_change_nothing("", averaging_share=0.5, published_average_decay=0.5)

@@ -47,7 +47,7 @@ def trainers_loss(ranks, divisor):
         ranks,
         forward=alone.forward,
         validate=None,
-        clock=alone.clock,
+        stopwatch=alone.judge.stopwatch,
         report=alone.report,
         warn=alone.warn,
     )

@@ -441,3 +441,29 @@ def test_a_stored_fit_opens(name: str) -> None:
     assert [event.step for event in site.train(40).all(TeachersWeighed)][1:] == [31], (
         "the next fit was due at 31"
     )
+
+
+@pytest.mark.parametrize(
+    ("options", "num_running"),
+    [
+        ({}, 1),
+        ({"config": {"loss": "squared-error", "aggregation": "mean-logits"}}, 1),
+        ({"config": {"aggregation": "mean-logits"}}, 2),
+        ({"weight": 1.0}, 2),
+    ],
+)
+def test_fitted_teachers_take_turns_if_the_mean_gradient_stays_the_same(
+    options: Any, num_running: int
+) -> None:
+    site = Site(model(1), {"a": model(3, bias=2), "b": model(3, bias=-2)}, **copy.deepcopy(options)).train()
+    weights, (inputs, _) = site.codistiller.teacher_weights, site.draw(8)
+    teaching, step = site.codistiller._teaching, site.codistiller.num_steps
+    assert len(weights) == 2 and site.codistiller.num_running_teachers == num_running
+
+    def gradient(step: int) -> Tensor:
+        logits = site.student(inputs)
+        return torch.autograd.grad(teaching.loss(Batch(logits, inputs, None, None), step), logits)[0]
+
+    mean = torch.stack([gradient(step + each) for each in range(233)]).mean(0)
+    site.codistiller.context.gate.judges_all = True  # which lets all run
+    torch.testing.assert_close(mean, gradient(step), rtol=0, atol=0.02 * float(mean.abs().max()))

@@ -56,16 +56,6 @@ def test_a_trainers_failure_is_told_and_leaves_no_judge():
     assert "ZeroDivisionError" in site.all(WorkerWarned)[0].why
 
 
-def test_no_purpose_takes_the_time_of_another():
-    now_s = 0.0
-    _, judge = served("script", model(1), {"a": model(3)}, weight=1.0, clock=lambda: now_s)
-    now_s += 100
-    for purpose, seconds in (("slow", 50), ("quick", 1)):
-        with judge.asking(purpose):
-            now_s += seconds
-    assert judge.has_time(100, "quick") and not judge.has_time(100, "slow")
-
-
 @pytest.mark.parametrize(("bias", "teaches"), [(-1, True), (-2, True), (-4, True), (3, False)])
 def test_the_same_rows_give_the_same_weight_in_every_way(bias, teaches):
     (weight,) = {served(way, model(3, bias=2), {"a": model(3, bias)})[0].weights["a"] for way in WAYS}

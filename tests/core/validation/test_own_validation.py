@@ -103,8 +103,8 @@ def test_all_mixtures_draw_the_same_numbers_and_training_keeps_its_own() -> None
     assert torch.equal(after, taught(None).draw(1)[0])
 
 
-@pytest.mark.parametrize(("call_s", "num_fits"), [(0.01, 10), (1.0, 4), (30.0, 1)])
-def test_fits_after_the_first_take_under_a_tenth_of_the_time(call_s: float, num_fits: int) -> None:
+@pytest.mark.parametrize(("call_s", "num_fits"), [(0.01, 10), (1.0, 4), (30.0, 3)])
+def test_fits_keep_to_the_budget_and_their_extra_passes(call_s: float, num_fits: int) -> None:
     seconds = {"training": 0.0, "validation": 0.0}
 
     def validate(net: nn.Module) -> Tensor:
@@ -116,8 +116,8 @@ def test_fits_after_the_first_take_under_a_tenth_of_the_time(call_s: float, num_
         seconds["training"] += 1
         site.train(1, validates=False)
     assert len(site.all(TeachersWeighed)) == num_fits
-    checks_s = 3 * call_s  # once: whether it gives a loss, and the same one twice
-    assert (seconds["validation"] - checks_s > 0.1 * seconds["training"]) == (num_fits == 1)
+    once_s = 6 * call_s  # the trial of a mixture, and whether it gives a loss, and the same one twice
+    assert seconds["validation"] - once_s <= 0.03 * seconds["training"] + 15 * call_s
 
 
 @pytest.mark.parametrize(

@@ -1,14 +1,94 @@
-"""What validations may cost."""
+"""All purposes of the validation share 3 % of the training time."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+import torch
 
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.validation.time_budget import TimeBudget
+from p2pcodistill.core.models.stopwatch import Activity, Stopwatch
+from p2pcodistill.core.validation.time_budget import Purpose, TimeBudget
+
+PASSES: dict[Purpose, int] = {"curve": 1, "score": 2, "mean": 2, "fit": 3, "outdated fit": 3}
 
 
-def test_a_validation_before_the_first_update_takes_no_time_from_training() -> None:
-    now_s = 0.0
-    budget = TimeBudget(lambda: now_s, Ranks())
-    with budget.spending("start"):
-        now_s += 5.0
-    budget.note_update(1)
-    now_s += 1.0
-    assert budget.next_step(10, "curve", 0.1) <= 10
+class Run:
+    """An update takes a second, and a pass over the validation `pass_s`."""
+
+    def __init__(self, pass_s: float, **options: bool) -> None:
+        self.now_s, self.pass_s, self.counts = 0.0, pass_s, Counter[str]()
+        self.stopwatch = Stopwatch(lambda: self.now_s, torch.device("cpu"))
+        self.budget = TimeBudget(self.stopwatch, Ranks(), **options)
+
+    def train(self, num_steps: int, *purposes: Purpose, besides: Activity | None = None) -> Run:
+        for step in range(num_steps):
+            self.now_s += 1
+            self.stopwatch.switch("training")
+            self.budget.note_update()
+            if besides is not None:
+                with self.stopwatch.doing(besides):
+                    self.now_s += 9
+            for purpose in purposes if step else ():
+                if self.budget.allows(purpose):
+                    self.spend(purpose, PASSES[purpose])
+        return self
+
+    def spend(self, purpose: Purpose | None, num_passes: int) -> None:
+        with self.budget.spending(purpose):
+            self.now_s += num_passes * self.pass_s
+            self.budget.note_call(self.pass_s)
+        self.counts[str(purpose)] += 1
+
+
+def test_all_purposes_together_keep_to_the_share_and_none_starves() -> None:
+    run = Run(30.0).train(20_000, "curve", "score", "fit")
+    assert 0.025 < run.stopwatch.seconds("validation") / run.stopwatch.seconds("training") <= 0.03
+    assert run.counts["fit"] >= 4 and run.counts["curve"] >= 3
+
+
+def test_a_site_that_learns_from_nobody_has_all_of_it_for_its_curve() -> None:
+    assert Run(1.0, is_learning=False).train(1010, "curve").counts["curve"] == 30
+    assert Run(1.0).train(1010, "curve").counts["curve"] == 10
+
+
+@pytest.mark.parametrize("besides", ["waiting", "teachers", "exchanges"])
+def test_only_training_earns_time(besides: Activity) -> None:
+    assert (
+        Run(2.0).train(1010, "mean", besides=besides).counts
+        == Run(2.0).train(1010, "mean").counts
+        == {"mean": 7}
+    )
+
+
+def test_outdated_fits_have_fifteen_passes_more_which_cost_the_others_nothing() -> None:
+    run = Run(10.0).train(100, "outdated fit")
+    assert run.counts["outdated fit"] == 5
+    assert run.train(3000, "mean").counts["mean"] == Run(10.0).train(3100, "mean").counts["mean"]
+
+
+def test_what_is_never_cut_takes_no_time_from_the_rest() -> None:
+    run = Run(1.0).train(2)
+    run.spend(None, 1000)
+    assert run.train(1008, "mean").counts["mean"] == 15
+
+
+def test_batches_cost_what_their_size_says_whatever_the_clock_does() -> None:
+    def num_fits(run: Run) -> int:
+        for _ in range(1010):
+            run.budget.note_batch(64)
+            if run.train(1).budget.allows("fit"):
+                with run.budget.spending("fit"):
+                    run.now_s += run.pass_s
+                    run.budget.note_batches(size=192, num_models=3)
+                run.counts["fit"] += 1
+        return run.counts["fit"]
+
+    assert num_fits(Run(0.0)) == num_fits(Run(1000.0)) == 10
+
+
+def test_a_resumed_run_has_no_new_extra_passes() -> None:
+    resumed = Run(10.0)
+    resumed.budget.load_state_dict(Run(10.0).train(100, "outdated fit").budget.state_dict())
+    assert not resumed.train(100, "outdated fit").counts

@@ -59,6 +59,10 @@ class FreshStatistics:
             self._next_step = step + self._context.link.run_clock.interval_steps(step)
             self._keep(batch)
 
+    def wants_batch(self, step: int) -> bool:
+        """Whether a batch of the update after `step` would be kept."""
+        return bool(self._live) and step >= self._next_step
+
     def _keep(self, batch: Batch) -> None:
         kept = KeptBatch(batch.inputs, None, None, self._context.teachers.device)
         self._batches.insert(0, (kept, max(1, batch.logits.shape[0]) if batch.logits.ndim else 1))

@@ -20,12 +20,11 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.initial_weights import tells_last
 from p2pcodistill.core.models.copying import in_training_mode, on_host
 from p2pcodistill.core.strategies.averaging.batch_norm import share_statistics
-from p2pcodistill.core.strategies.averaging.moves import Move, Origin, floats_of, running_statistics
+from p2pcodistill.core.strategies.averaging.moves import Move, Origin, floats_of, put_mean, running_statistics
 from p2pcodistill.core.strategies.averaging.owners import Owners
 from p2pcodistill.core.strategies.averaging.trials import MeanTrials
 from p2pcodistill.core.strategies.base import Context, Evaluate
 from p2pcodistill.core.strategies.divergence import has_diverged
-from p2pcodistill.core.teachers.gate import MEAN
 from p2pcodistill.core.telemetry.training_events import (
     FinalMeanAwaited,
     FinalMeanTried,
@@ -127,17 +126,20 @@ class FinalMean:
         """Leave the best candidate in the student. Returns whether the student has changed."""
         step, recent = self._num_steps, self._trials.recent
         self._take_those_of_rank_zero()
+        for name in names:
+            self._bank.gather(name, but=self._owners.rank_of)
         first = own = self._copy_to_host()
         first_loss = self._loss(evaluate)
         own_loss, own_fresh = self._try_fresh(evaluate, first_loss)
-        if recent is not None:
-            self._put([MEAN], None)
+        if recent is not None and self._owners.rank_of == self._trials.owners.rank_of:
+            before = {**first, **self._trials.backup.tensors}
+            self._set(before, self._names)
             loss, fresh = self._try_fresh(evaluate, self._loss(evaluate))
             if loss < own_loss:
                 why = f"their mean of step {recent.step} was undone at the end, "
                 why += f"which lowered the held-out loss by {own_loss - loss:.2g}"
                 self._report(WeightsKept(step, recent.teacher, *recent.version, why))
-                own, own_loss, own_fresh = self._copy_to_host(), loss, fresh
+                own, own_loss, own_fresh = before, loss, fresh
         # The teachers of each candidate, and whether the student is part of it.
         alike = [name for name in names if self._trials.is_like(name)]
         candidates = [(alike, True)] if alike else []
@@ -199,7 +201,8 @@ class FinalMean:
 
     def _loss(self, evaluate: Evaluate) -> float:
         """As rank 0 sees it."""
-        loss = evaluate()
+        with self._context.judge.time.spending(None):
+            loss = evaluate()
         return float(self._ranks.broadcast_object(float(loss) if self._ranks.rank == 0 else None))
 
     @torch.no_grad()
@@ -209,15 +212,7 @@ class FinalMean:
             # No copies: teachers whose weights are averaged are not packed.
             states = [opened.enter_context(self._bank.opened(teacher)) for teacher in teachers]
             states += [] if own is None else [{**own}]
-            student = floats_of(self._student)
-            for name in self._owners.own(self._names):
-                total = torch.zeros_like(
-                    student[name], dtype=torch.promote_types(student[name].dtype, torch.float32)
-                )
-                for state in states:
-                    total += state[name].to(total.device)
-                student[name].copy_(total.div_(len(states)))
-            self._owners.broadcast(student, self._names)
+            put_mean(floats_of(self._student), states, self._names, self._owners)
 
     @torch.no_grad()
     def _take_those_of_rank_zero(self) -> None:
@@ -234,7 +229,4 @@ class FinalMean:
     @torch.no_grad()
     def _set(self, tensors: Mapping[str, Tensor], names: Collection[str]) -> None:
         with in_training_mode(self._student.module):
-            own = floats_of(self._student)
-            for name in self._owners.own(names):
-                own[name].copy_(tensors[name])
-            self._owners.broadcast(own, names)
+            put_mean(floats_of(self._student), [tensors], names, self._owners)

@@ -1,12 +1,12 @@
 """The arithmetic of a move towards a teacher: share * (teacher - origin).
 
-It is computed on the student's device, a few rows at a time, from the teacher that is there already. So it needs no further
-copy of the model, and the training thread never waits for one. Under DDP, only the `owners` compute.
+It is computed on the student's device, a few rows at a time, wherever the teacher and the origin lie. So it needs no copy of
+the model there. Under DDP, only the `owners` compute.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from types import EllipsisType
 from typing import TypeAlias
@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn.modules.batchnorm import _NormBase
 
+from p2pcodistill.core.checkpoint.host_copy import HostCopy
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.models.copying import buffers_of
@@ -76,13 +77,11 @@ class Move:
                 state[name][rows].add_(self._difference(name, state[name], rows), alpha=self.share)
         self.owners.broadcast(state, self.theirs)
 
-    def put_origin(self, state: Mapping[str, Tensor], present: Mapping[str, Tensor], share: float) -> None:
-        """Give `state` the origin plus this `share` of the difference, for a student with these `present` weights."""
+    def put_origin(self, state: Mapping[str, Tensor]) -> None:
+        """Give the tensors of `state` the values of the origin."""
         for name in self.owners.own(self.theirs):
             for rows in _rows_of(state[name]):
-                target = state[name][rows].copy_(self._start(name, present[name], rows))
-                if share:
-                    target.add_(self._difference(name, present[name], rows), alpha=share)
+                state[name][rows].copy_(self._start(name, state[name], rows))
         self.owners.broadcast(state, self.theirs)
 
     def amounts(self, state: Mapping[str, Tensor]) -> Iterator[Mapping[str, Tensor]]:
@@ -104,6 +103,47 @@ class Move:
             tensor = self.theirs[name] if name in self.buffers else self._difference(name, state[name])
             kept[name] = tensor.to("cpu", copy=name in self.buffers, non_blocking=tensor.is_cuda)
         return replace(self, theirs=kept, origin=None)
+
+
+class Backup:
+    """The one copy of a student's tensors that may have to be restored. It is on the hosts of their `owners`."""
+
+    def __init__(self, owners: Owners) -> None:
+        self._owners = owners
+        self._copy: HostCopy | None = None
+        self.names: Collection[str] = ()
+        """What the ranks have kept together."""
+
+    def take(self, state: Mapping[str, Tensor], names: Iterable[str]) -> None:
+        """Keep these tensors of `state` in place of the last ones, and in their memory."""
+        self.names = [*names]
+        self._copy = HostCopy({name: state[name] for name in self._owners.own(self.names)}, self._copy)
+
+    @property
+    def tensors(self) -> Mapping[str, Tensor]:
+        """Those that this rank has kept."""
+        return {} if self._copy is None else self._copy.tensors
+
+    def restore(self, state: Mapping[str, Tensor]) -> None:
+        """On every rank: write them back."""
+        put_mean(state, [self.tensors], self.names, self._owners)
+
+
+def put_mean(
+    state: Mapping[str, Tensor],
+    sources: Sequence[Mapping[str, Tensor]],
+    names: Collection[str],
+    owners: Owners,
+) -> None:
+    """On every rank: give these tensors of `state` their mean in the `sources`, which only their `owners` read."""
+    for name in owners.own(names):
+        for rows in _rows_of(target := state[name]):
+            if len(sources) == 1:
+                target[rows].copy_(sources[0][name][rows].to(target.device, non_blocking=target.is_cuda))
+            else:
+                first, *others = (_beside(each[name][rows], target) for each in sources)
+                target[rows].copy_(sum(others, first) / len(sources))
+    owners.broadcast(state, names)
 
 
 def _wide(tensor: Tensor) -> torch.dtype:
@@ -134,7 +174,10 @@ def distance_and_size(
         torch.linalg.vector_norm(each, dtype=_wide(each)).float()
         for name in names
         for rows in _rows_of(own[name])
-        for each in (theirs[name][rows] - own[name][rows], own[name][rows])
+        for each in (
+            _beside(theirs[name][rows], own[name]).to(own[name].dtype) - own[name][rows],
+            own[name][rows],
+        )
     ]
     count = torch.tensor([sum(own[name].numel() for name in names)], dtype=torch.float64, device="cpu")
     sums = torch.cat([on_host_at_once(norms).double().view(-1, 2).square().sum(0), count])

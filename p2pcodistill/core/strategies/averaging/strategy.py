@@ -19,6 +19,7 @@ from torch import Tensor
 
 from p2pcodistill.core.strategies.averaging.final_mean import FinalMean
 from p2pcodistill.core.strategies.averaging.moves import floats_of, running_statistics
+from p2pcodistill.core.strategies.averaging.roles import Roles
 from p2pcodistill.core.strategies.averaging.trials import MeanTrials
 from p2pcodistill.core.strategies.base import Batch, Context, Strategy
 
@@ -31,10 +32,15 @@ class Averaging(Strategy):
     is_tied_to_run = True
     gathers_logits = True  # it only reads their shape
 
+    def __init__(self, *, replaces_teaching: bool = False) -> None:
+        self.replaces_teaching = replaces_teaching
+        """Whether a neighbour that is averaged does not teach."""
+
     def setup(self, context: Context) -> None:
         self._context = context
         has_teachers = context.link is not None and bool(context.teachers.teachers)
         self._trials = MeanTrials(context) if has_teachers else None
+        self._roles = Roles(context, self._trials) if self._trials and self.replaces_teaching else None
         self._final_mean: FinalMean | None = None
         self._has_updated = False
 
@@ -44,6 +50,9 @@ class Averaging(Strategy):
             self._trials.is_auto or not self._context.teachers.student.is_sharded
         ):
             self._trials.validation.statistics.note_batch(batch, step)
+
+    def wants_batch(self, step: int) -> bool:
+        return self._trials is not None and self._trials.validation.statistics.wants_batch(step)
 
     def after_update(self, step: int) -> None:
         if self._trials is not None:
@@ -66,6 +75,8 @@ class Averaging(Strategy):
             self._trials.origins.note_announced(link.newest, step)
             if self._has_updated:
                 self._trials.advance(step)
+        if self._roles is not None:
+            self._roles.assign(step, is_training=self._final_mean is None)
 
     def restart(self, step: int, *, teacher: str | None) -> None:
         if self._trials is None:

@@ -19,6 +19,7 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import DRAFT_ROUNDING
 from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.strategies.averaging.moves import (
+    Backup,
     Move,
     Origin,
     distance_and_size,
@@ -31,8 +32,10 @@ from p2pcodistill.core.strategies.averaging.rule import YOUNG_UNTIL, Action, dec
 from p2pcodistill.core.strategies.averaging.trained import TrainedTensors
 from p2pcodistill.core.strategies.averaging.validation import MoveValidation
 from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.teachers.bank import ADVICE_ON_ROOM
 from p2pcodistill.core.teachers.gate import MEAN
 from p2pcodistill.core.telemetry.training_events import WeightsAdopted, WeightsAveraged, WeightsKept
+from p2pcodistill.core.validation.time_budget import Purpose
 
 _OTHER_START = "started from other weights"
 _NOT_AVERAGING = "does not average"
@@ -45,6 +48,7 @@ NEVER_JUDGED = (
     "no batch was there to judge their mean by: call codistiller.loss in each update, also with weight = 0"
 )
 UNMEASURED = "the site has no loss to judge their mean by: pass join validate="
+NO_ROOM = "the device has no room for the model in which the gate tries their mean"
 RECOVERY_STEPS = 10
 """A mean may cost accuracy for a few steps. If training ends within so many, the student may go back to before it."""
 MAX_DISTANCE_RATIO = 3.0
@@ -89,13 +93,16 @@ class MeanTrials:
         self.owners = Owners.of(student, context.ranks)
         self.origins = Origins(self._bank.teachers)
         self.trained = TrainedTensors(student, context.ranks, context.report, self.owners)
-        self.validation = MoveValidation(context)
+        self._bank.owners = self.owners.rank_of
+        self.backup = Backup(self.owners)
+        self.validation = MoveValidation(context, self.backup)
         self._trial: _Proposal | None = None
         self._first_loss: float | None = None  # of the weights that the student came with
         self._setback: tuple[str, int] | None = None  # the last adoption, unless it was for the better
         self._early: dict[str, float] = {}  # the student's last exchange when these came early
         self._exchanges: dict[str, float | None] = {}  # that of each teacher's last checkpoint
         self._tried_steps = dict.fromkeys(self._bank.teachers, -1)
+        self._judged_steps: dict[str, int] = {}  # of those whose means have needed the validation
         self._unlike: dict[str, int] = {}  # since which step each has had another start
         self._told: set[str] = set()  # of whom it has been said that they only teach
         self.refused: set[str] = set()
@@ -103,7 +110,7 @@ class MeanTrials:
         self.suspected: set[str] = set()
         """Those of them whose weights may have diverged."""
         self.recent: RecentMean | None = None
-        """While this is set, the gate's model for trials holds the student from before that mean."""
+        """While this is set, the `backup` holds the student from before that mean."""
 
     def after_first_update(self, step: int) -> None:
         """Until then, a script may still be loading its weights and its validation, or wrapping its model."""
@@ -172,6 +179,11 @@ class MeanTrials:
     def may_adopt(self, name: str) -> bool:
         """Whether the student could come to share the start of this teacher."""
         return not self._why_never(name)
+
+    def may_soon_share_start(self, name: str) -> bool:
+        """Whether this loaded teacher has another start, which one of the two sites may yet give up."""
+        is_on_trial = self._trial is not None and self._trial.teacher == name
+        return self.may_adopt(name) and (is_on_trial or name not in self._told)
 
     def after_training(self, step: int) -> None:
         """Call this once. Weights that were given up in time for the planned run may have been given up late in the real
@@ -244,6 +256,7 @@ class MeanTrials:
             names = self.trained.names_to_adopt(step, self._link.optimizers())
         told = self._bank.teachers[name].start
         assert told is not None, "it has told its start"
+        self._bank.gather(name, but=self.owners.rank_of)
         with self._bank.opened(name) as state:
             theirs = {each: state[each] for each in names}
             action, is_suspect = None, not self.is_auto
@@ -267,7 +280,8 @@ class MeanTrials:
         if not (is_like or self.is_like(name)):
             interval = max(clock.usual_interval(step), clock.interval_with(name, step))
             patience_steps = 3 * interval * clock.length(step)  # it may adopt this site's
-            if step - self._unlike.setdefault(name, step) >= patience_steps:
+            is_over = tells_last(told) and self._trial is None
+            if step - self._unlike.setdefault(name, step) >= patience_steps or is_over:
                 why = f"it {_OTHER_START}, and neither site has taken over the other's{_ADVICE[_OTHER_START]}"
                 self._tell_once(name, version, step, why)
 
@@ -312,21 +326,32 @@ class MeanTrials:
         if proposal.action is Action.AVERAGE:
             self._take(proposal, step)
             return
-        if self.is_auto and self.validation.is_available:
-            is_first = proposal.action is Action.ADOPT and name not in self._unlike
-            if not (is_first or self.validation.has_time(name, step)):
+        purpose: Purpose | None = None if proposal.action in _ADOPTIONS else "mean"
+        if self.is_auto and purpose and self._judge.is_available:
+            # It leaves time for the teachers whose means have waited for longer.
+            num_before = sum(at < self._judged_steps.get(name, -1) for at in self._judged_steps.values())
+            self._judged_steps.setdefault(name, -1)
+            if not self._judge.time.allows(purpose, times=1 + num_before):
                 return
+            self._judged_steps[name] = step
+        if self.is_auto and self.validation.is_available:
             self.recent = None
-            if (losses := self.validation.losses(name, proposal.move)) is not None:
+            if (losses := self.validation.losses(proposal.move, purpose)) is not None:
                 if self._is_good(proposal.action, *losses):
                     self._take(proposal, step, *losses, chosen_by="validation")
                 else:
                     self._refuse(proposal, step, "their mean did not lower the validation loss")
                 return
+        if not self._bank.copy_student(like=name):
+            advice = ADVICE_ON_ROOM if self._judge.is_available or not self.is_auto else self._judge.advice
+            self._judge.warn(
+                f"this site leaves neighbours' weights out, as {NO_ROOM}: {advice}", topic="room"
+            )
+            self._refuse(proposal, step, NO_ROOM)
+            return
         self.recent = None
         with in_training_mode(self._student.module):
             self._trial = replace(proposal, move=proposal.move.on_host(floats_of(self._student)))
-            self._bank.copy_student(like=name)
         with self._bank.opened(MEAN) as mean:
             proposal.move.add_to(mean)
         self._gate.begin_trial()
@@ -384,10 +409,11 @@ class MeanTrials:
         self.refused.discard(name)
         self.suspected.discard(name)
         with in_training_mode(self._student.module):
-            if chosen_by != "validation" and self.recent is None and proposal.action not in _ADOPTIONS:
-                self._bank.copy_student(like=name)
-                self.recent = RecentMean(name, version, step)
             state = floats_of(self._student)
+            may_be_undone = chosen_by != "validation" and self._config.final_average_wait_s > 0
+            if may_be_undone and self.recent is None and proposal.action not in _ADOPTIONS:
+                self.backup.take(state, dict.fromkeys((*self.trained.names(), *move.theirs)))
+                self.recent = RecentMean(name, version, step)
             self.tell_of(move, state)
             self.trained.note_training(state, move.theirs)
             move.add_to(state)
@@ -419,7 +445,7 @@ class MeanTrials:
         with in_training_mode(self._student.module), self._bank.opened(adoption.teacher) as theirs:
             own = floats_of(self._student)
             frozen = [name for name in own if name not in adoption.move.theirs and name not in self._buffers]
-            distance, size = distance_and_size(own, theirs, frozen, self._ranks)
+            distance, size = distance_and_size(own, theirs, self.owners.own(frozen), self._ranks)
         if distance > size / 2:
             self._judge.warn(
                 f"the weights that this site does not train, such as {frozen[0]!r}, stay as they are, but differ from "

@@ -1,0 +1,53 @@
+"""Who teaches at a site that averages, under `weight = "auto"`: only a neighbour whose weights are of no use.
+
+Beside averaging, a teacher's predictions gain next to nothing, and cost a forward pass in each step and a copy of the model.
+"""
+
+from __future__ import annotations
+
+from p2pcodistill.core.strategies.averaging.trials import MeanTrials
+from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.teachers.bank import ADVICE_ON_ROOM
+from p2pcodistill.core.telemetry.training_events import TeachersIdle
+from p2pcodistill.core.words import named
+
+
+class Roles:
+    """Says which teachers in the bank of `context` teach, and gives these their memory. All ranks make the same calls."""
+
+    def __init__(self, context: Context, trials: MeanTrials) -> None:
+        self._context, self._bank, self._trials = context, context.teachers, trials
+        self._too_large: set[str] = set()
+        self._told: dict[str, str] = {}
+        for name, teacher in self._bank.teachers.items():
+            teacher.teaches = not self._bank.is_like_student(name)
+
+    def assign(self, step: int, *, is_training: bool) -> None:
+        """After each round. Once training is over, nobody begins to teach."""
+        reasons: dict[str, str] = {}
+        for name in self._bank.versions:
+            teacher, why = self._bank.teachers[name], self._why_idle(name)
+            if not (why or teacher.teaches) and is_training and not self._bank.bring_to_device(name):
+                why = "memory"
+                self._too_large.add(name)
+                self._context.warn(
+                    f"there is no room for the model of {named(name)} on {self._bank.device}, so this site does not learn "
+                    f"from its predictions: {ADVICE_ON_ROOM}"
+                )
+            teacher.teaches = not why and (is_training or teacher.teaches)
+            reasons |= {name: why} if why else {}
+        if reasons != self._told:
+            self._told = reasons
+            self._context.report(TeachersIdle(step, reasons))
+
+    def _why_idle(self, name: str) -> str:
+        """See `TeachersIdle`; empty if the loaded teacher is to teach."""
+        is_averaged, is_wanted = (
+            self._bank.teachers[name].is_averaged,
+            self._context.gate.judges_all_everywhere,
+        )
+        if is_averaged and not is_wanted:
+            return "averaged"
+        if not is_wanted and self._trials.may_soon_share_start(name):
+            return "adoption"
+        return "memory" if name in self._too_large else ""
