@@ -25,7 +25,9 @@ _FROZEN_BYTES = _KEYFRAME_BYTES = 2
 _TEACHER_BYTES = 4
 _FRAGMENT_FRAME_BYTES = 3
 _AVERAGING_BYTES = 8
-"""Two snapshots, which the final mean holds beside the published one."""
+"""A second snapshot and a backup, beside the published one."""
+_HELD_BYTES = 2
+"""The checkpoint of each neighbour, from which means are computed."""
 _BUSY_SHARE, _BUSY_SHARE_IN_ONE_PIECE = 4 / 5, 1 / 3
 """Of an interval, on the link. A global model that is one fragment waits for frames that take longer."""
 _NUM_ASSUMED_TENSORS = 256
@@ -192,7 +194,7 @@ def _host_s_per_weight(density: float | None, num_others: int) -> float:
 
 def _memory(job: Job, num_ranks: int, num_others: int) -> dict[str, Any]:
     """Bytes at a site with so many ranks, without activations and libraries."""
-    num_teachers = min(1, num_others) if job.has_global_model else num_others + job.averages
+    num_teachers = min(1, num_others) if job.has_global_model else num_others * (not job.averages)
     training = _TRAINED_BYTES * job.num_trained + _FROZEN_BYTES * job.num_frozen
     teachers = _TEACHER_BYTES * job.num_trained * num_teachers
     memory: dict[str, Any] = {"num_ranks": num_ranks}
@@ -216,6 +218,8 @@ def _host_bytes(
     """What the exchange takes at each rank."""
     fragments, averaging = job.fragments, _AVERAGING_BYTES if job.averages and num_others else 0
 
+    held = _HELD_BYTES * num_others * job.averages
+
     def per_weight(*, has_rank_zero: bool) -> float:
         if job.has_global_model:
             return member_bytes(num_others, has_momentum=True, is_sparse=is_sparse)
@@ -229,8 +233,13 @@ def _host_bytes(
         )
 
     if job.has_global_model or len(fragments) > 1:
-        return [size * (per_weight(has_rank_zero=True) + averaging) for size in _owned(job, num_ranks)]
+        return [size * (per_weight(has_rank_zero=True) + averaging + held) for size in _owned(job, num_ranks)]
     return [
-        job.num_trained * (per_weight(has_rank_zero=not rank) + averaging / num_ranks)
+        job.num_trained
+        * (
+            per_weight(has_rank_zero=not rank)
+            + averaging / num_ranks
+            + held / (num_ranks if is_sharded else 1)
+        )
         for rank in range(num_ranks)
     ]

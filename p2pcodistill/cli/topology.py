@@ -187,7 +187,7 @@ def figures(topology: Topology, assumptions: Assumptions) -> dict[str, Any]:
         "has_losses": any(link.loss_ratio for link in topology.links.values()),
         "slowest_link": slowest and {"from": slowest[0][0], "to": slowest[0][1], "checkpoint_s": slowest[1]},
         "teacher_compute_ratio": {
-            key: value * assumptions.teacher_share for key, value in asdict(at_once).items()
+            key: min(1, value) * assumptions.teacher_share for key, value in asdict(at_once).items()
         },
     }
 
@@ -203,6 +203,8 @@ def _job_figures(
         num_others = facts["num_sites"] - 1
         traffic = dict.fromkeys(("least", "most", "mean"), num_others * facts["checkpoint_bytes"])
         changed = {"upload_bytes": traffic, "download_bytes": traffic, "teacher_compute_ratio": None}
+    elif job.averages:
+        changed = {"teacher_compute_ratio": dict.fromkeys(("least", "most", "mean"), 0.0)}
     each_way_bytes = [(facts | changed)[key]["most"] for key in ("upload_bytes", "download_bytes")]
     num_link_bytes = max(each_way_bytes)
     num_frames = len(job.fragments)
@@ -333,7 +335,7 @@ def _lines(spec: str, facts: dict[str, Any], assumptions: Assumptions, job: Job 
                 f"up to {MAX_STREAMS} times as slow through a proxy, under gVisor or on macOS",
             )
         )
-    if facts["teacher_compute_ratio"] is not None:
+    if facts["teacher_compute_ratio"] is not None and not (job and job.averages):
         rows += _teacher_rows(facts["teacher_compute_ratio"], teachers, assumptions)
     if job is not None:
         rows += _job_rows(facts["job"], job, assumptions)
@@ -348,7 +350,7 @@ def _teacher_rows(
         share += f" ({compute['least']:+.0%} to {compute['most']:+.0%})"
     is_whole = assumptions.teacher_share == TEACHER_SHARE
     return [
-        ("teachers' forward passes", f"{share}, {'a third' if is_whole else 'half'} for each teacher"),
+        ("teachers' forward passes", f"{share}, as they take turns; with a fixed weight, so much for each"),
         ("copies of teachers in memory", _range(teachers) + ("" if is_whole else ", of what is trained")),
     ]
 
@@ -401,7 +403,6 @@ def _job_rows(planned: dict[str, Any], job: Job, assumptions: Assumptions) -> li
             )
         )
     teachers = "the teacher for absent members" if job.has_global_model else "teachers"
-    teachers += " and a mean" * job.averages
     for memory in planned["memory"]:
         num_ranks = memory["num_ranks"]
         for way, name in (
@@ -412,7 +413,12 @@ def _job_rows(planned: dict[str, Any], job: Job, assumptions: Assumptions) -> li
             rows += [
                 (
                     f"{site}: each device",
-                    f"{held['device_training']} with Adam, and {held['device_teachers']} for {teachers}",
+                    f"{held['device_training']} with Adam, and "
+                    + (
+                        "nothing for averaging"
+                        if job.averages
+                        else f"{held['device_teachers']} for {teachers}"
+                    ),
                 ),
                 (f"{site}: host", _on_host(memory[way], num_ranks)),
             ]
@@ -420,7 +426,10 @@ def _job_rows(planned: dict[str, Any], job: Job, assumptions: Assumptions) -> li
             rows.append(
                 (f"{counted(num_ranks, 'rank')}: host, with a density", _on_host(memory["sparse"], num_ranks))
             )
-    return [*rows, ("not counted", "activations" + "; teachers in bfloat16 take half" * (not job.averages))]
+    further = "teachers in bfloat16 take half"
+    if job.averages:
+        further = "the copy of the weights in which a site without a validation tries means"
+    return [*rows, ("not counted", f"activations; {further}")]
 
 
 def _on_host(memory: dict[str, float], num_ranks: int) -> str:

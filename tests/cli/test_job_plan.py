@@ -111,10 +111,10 @@ def test_averaging_takes_larger_frames_and_the_slowest_stage_sets_the_interval(s
     plain, averaged = planned("--ranks", 8), planned("--ranks", 8, "--average")
     assert averaged["checkpoint_bytes"] == pytest.approx(7e9 / 8 * (13.8 + 39 * 3.4) / 40)
     (without,), (memory,) = plain["job"]["memory"], averaged["job"]["memory"]
-    assert memory["ddp"]["device_teachers_bytes"] == 2 * without["ddp"]["device_teachers_bytes"]
+    assert memory["ddp"]["device_teachers_bytes"] == 0 < without["ddp"]["device_teachers_bytes"]
     for way in ("ddp", "fsdp2"):
         more_bytes = memory[way]["host_all_ranks_bytes"] - without[way]["host_all_ranks_bytes"]
-        assert more_bytes == 2 * 4 * 7e9
+        assert more_bytes == (2 * 4 + 2) * 7e9
     for flags, limit in (
         (("--average", "--ranks", 8, "--link-mbit", 100), "link"),
         (("--average", "--ranks", 1, "--link-mbit", 1000), "ranks"),

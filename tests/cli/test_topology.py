@@ -56,7 +56,7 @@ def test_a_ring_of_eight(show):
             "upload per site and exchange": "400 MB",
             "download per site and exchange": "400 MB",
             "fp32 ring all-reduce": "420 GB each way in these 600 steps, 1,050 times as much",  # 2 * 7 / 8 * 400 MB * 600
-            "teachers' forward passes": "+67% of a training step, a third for each teacher",
+            "teachers' forward passes": "+33% of a training step, as they take turns; with a fixed weight, so much for each",
             "copies of teachers in memory": "2",
         }
     )
@@ -137,7 +137,7 @@ def test_json_has_all_figures(show):
     assert (facts["num_sites"], facts["num_edges"], facts["diameter_hops"]) == (5, 8, 2)
     assert facts["students"] == {"least": 1, "mean": 1.6, "most": 4}
     assert facts["upload_bytes"]["most"] == 4e6 and facts["teacher_compute_ratio"]["most"] == pytest.approx(
-        4 / 3
+        1 / 3
     )
     assert facts["spread_s"] == 10.0 and facts["slowest_link"] is None
 
