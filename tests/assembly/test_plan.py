@@ -86,7 +86,7 @@ def test_a_run_of_an_earlier_version_keeps_its_fixed_weight(
     table: dict[str, Any], expected: Any, tmp_path: Path
 ) -> None:
     new = plan_with({}, tmp_path)
-    assert new.exchange_spec().codistillation.weight == "fitted"
+    assert new.exchange_spec().codistillation.weight == "auto"
     new.open_run_folder().close()
     file = new.run_folder / "config.json"
     earlier = json.loads((Path(__file__).parents[1] / "report/stored-run/config.json").read_text())

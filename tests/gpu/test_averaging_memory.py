@@ -96,7 +96,7 @@ def test_only_what_runs_is_on_the_device(gpu: Machine, options: dict[str, Any], 
     assert gpu.peak_bytes["cuda:0"] < (1.2 + 2 * (num_copies == 2)) * ring.num_bytes
     ring.train()
     assert ring.told(WeightsAveraged) and ring.told(FinalMeanTried)[0].teachers == ["b", "c"]
-    assert 1 + num_copies <= gpu.peak_bytes["cuda:0"] / ring.num_bytes < 1.3 + num_copies
+    assert 1 + num_copies <= gpu.peak_bytes["cuda:0"] / ring.num_bytes < 1.35 + num_copies
 
 
 def test_neighbours_that_do_not_average_get_their_copies_when_they_come(gpu: Machine) -> None:
@@ -120,7 +120,7 @@ def test_a_site_without_room_for_a_copy_warns_and_trains_on(
         monkeypatch.setattr(HollowCopy, "allocate", mock.Mock(side_effect=torch.OutOfMemoryError))
     ring.train()
     assert any("no room" in each.why and named in each.why for each in ring.told(WorkerWarned))
-    assert gpu.peak_bytes["cuda:0"] < 1.3 * ring.num_bytes
+    assert gpu.peak_bytes["cuda:0"] < 1.35 * ring.num_bytes
 
 
 @pytest.mark.parametrize(("share", "judges"), [("auto", {"rule", "validation"}), (0.5, {""})])

@@ -22,7 +22,7 @@ from p2pcodistill.core.models.copying import buffers_of
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.averaging.owners import Owners, buckets
 
-_HOST_NUMBERS, _DEVICE_NUMBERS = 1 << 16, 1 << 24
+_HOST_NUMBERS, _DEVICE_NUMBERS = 1 << 16, 1 << 22
 """Are computed at a time. On the host, intermediate results then stay in the cache; a device needs few, large calls."""
 _Rows: TypeAlias = slice | EllipsisType
 
@@ -141,8 +141,10 @@ def put_mean(
             if len(sources) == 1:
                 target[rows].copy_(sources[0][name][rows].to(target.device, non_blocking=target.is_cuda))
             else:
-                first, *others = (_beside(each[name][rows], target) for each in sources)
-                target[rows].copy_(sum(others, first) / len(sources))
+                total = torch.zeros_like(target[rows], dtype=_wide(target))
+                for each in sources:
+                    total += each[name][rows].to(target.device, non_blocking=target.is_cuda)
+                target[rows].copy_(total.div_(len(sources)))
     owners.broadcast(state, names)
 
 
