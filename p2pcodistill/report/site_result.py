@@ -26,9 +26,12 @@ def figure_lines(state: SiteState, file: str) -> Iterator[str]:
     if state.global_model is not None:
         yield from (f"{site} {told}." for told in state_in_words(state.global_model, site))
     if has_declined_all(state):
-        is_early = any(teacher.is_waiting for teacher in state.learning.teachers.values())
-        why = "teachers wait until its validation loss rises"
-        yield f"{site} has trained as if alone: {why if is_early else 'no teacher has helped on its data'}."
+        teachers, why = state.learning.teachers.values(), "no teacher has helped on its data"
+        if any(teacher.idle for teacher in teachers):
+            why = "it has taken no mean with a neighbour"
+        elif any(teacher.is_waiting for teacher in teachers):
+            why = "teachers wait until its validation loss rises"
+        yield f"{site} has trained as if alone: {why}."
     if (kept := state.kept_neighbour) is not None:
         why = ""
         if kept.loss is not None and kept.student_loss is not None:

@@ -16,10 +16,11 @@ from p2pcodistill.report.figure_words import ABSENT
 if TYPE_CHECKING:
     from p2pcodistill.report.arms import ArmResult
 
-_CAPTION = (
-    "Steps taught: those in which the site learnt from the neighbour's predictions, of those in which it could have. "
-    "Means: how often it averaged their weights, of the times that it tried."
-)
+_CAPTIONS = {
+    "steps taught": "Steps taught: those in which the site learnt from the neighbour's predictions, of those in which it "
+    "could have.",
+    "means": "Means: how often the site averaged with the neighbour, of the times that it tried.",
+}
 
 
 def teaching_table(states: Sequence[SiteState]) -> FittedTable | None:
@@ -28,7 +29,8 @@ def teaching_table(states: Sequence[SiteState]) -> FittedTable | None:
     if not rows:
         return None
     columns = [Column(key, [row[key] for row in rows], is_text=key == "from", leaves=0) for key in rows[0]]
-    return FittedTable("", columns, _CAPTION)
+    captions = (_CAPTIONS.get(column.heading) for column in columns if column.has_values)
+    return FittedTable("", columns, " ".join(filter(None, captions)))
 
 
 def teaching_of_arms(arms: Sequence[ArmResult], *, is_compared: bool) -> FittedTable | None:
@@ -73,9 +75,9 @@ def _cells(state: SiteState, name: str, teacher: TeacherState) -> dict[str, str]
     num_tried = teacher.num_averaged + teacher.num_unmoved
     return {
         "from": printable(name),
-        "steps taught": f"{num_taught} of {num_usable}",
+        "steps taught": ABSENT if teacher.was_idle and not num_usable else f"{num_taught} of {num_usable}",
         "mean weight": f"{teacher.mean_weight(learning.step):.2f}" if teacher.weights else ABSENT,
-        "means": f"{teacher.num_averaged} of {num_tried}" if num_tried else ABSENT,
+        "means": f"{teacher.num_averaged} of {num_tried}" if num_tried or teacher.was_idle else ABSENT,
         "final mean": "kept" if _is_in_final_mean(state, name) else ABSENT,
         "copied at": ABSENT if teacher.adopted_step is None else f"step {teacher.adopted_step}",
         "wrote text": "yes" if teacher.has_written else ABSENT,

@@ -95,6 +95,8 @@ def metrics_of(
     )
     is_resting = {name: float(teacher.resting is not None) for name, teacher in in_use.items()}
     yield for_each("teacher", "teacher_resting", "Whether the teacher is kept from teaching now.", is_resting)
+    num_means = {name: teacher.num_averaged or None for name, teacher in in_use.items()}
+    yield for_each("teacher", "teacher_means_total", "Means taken with its weights.", num_means)
     for name, text, factor, key in (
         ("link_upload_bits_per_second", "What the link carried to the peer recently.", 1e6, "upload_mbit"),
         ("link_download_bits_per_second", "What it carried from there.", 1e6, "download_mbit"),

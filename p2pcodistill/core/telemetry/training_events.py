@@ -339,7 +339,7 @@ class WeightsAdopted(Event):
 
 @dataclass(frozen=True, slots=True)
 class WeightsKept(Event):
-    """The student's weights did not move towards this version of `teacher`, which may still teach by its predictions."""
+    """The student's weights did not move towards this version of `teacher`."""
 
     name: ClassVar[str] = "weights-kept"
     step: int

@@ -318,11 +318,9 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"warning: {event.why}"
         case WarningWithdrawn():
             return f"no longer holds: {event.why.partition(': ')[0]}"
-        case TeacherGated(teacher=teacher) | TeacherExpired(teacher=teacher):
-            what = "" if teacher in progress.resting_teachers else "the predictions of "
-            return (
-                f"does not learn from {what}{named(teacher)} for now: {progress.learning.of(teacher).resting}"
-            )
+        case TeacherGated(teacher=name) | TeacherExpired(teacher=name) if progress.learning.of(name).resting:
+            what = "" if name in progress.resting_teachers else "the predictions of "
+            return f"does not learn from {what}{named(name)} for now: {progress.learning.of(name).resting}"
         case TeacherReadmitted():
             return f"learns from {named(event.teacher)} again"
         case WeightsKept() if (

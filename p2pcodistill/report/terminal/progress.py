@@ -24,6 +24,7 @@ from p2pcodistill.report.terminal.averaging import awaited_in_words
 
 _MAX_NAMED_PEERS = 3
 _SERVING = "serving its result to its peers"
+_IDLE_ROLES = {"adoption": "has no common start yet", "memory": "has no room on the device"}
 _LATER = {"own model": "codistils its own model", "baseline": "trains alone for its baseline"}
 
 
@@ -97,7 +98,7 @@ def _others_in_words(progress: SiteState) -> list[str]:
         "has copied the weights of": [name for name in averaged if not teachers[name].num_averaged],
     }
     return [f"{verb} {_listed(names, 'sites')}" for verb, names in by_verb.items() if names] + [
-        f"teacher {name} {_role(teachers[name])}"
+        f"{'neighbour' if teachers[name].idle else 'teacher'} {name} {_role(teachers[name])}"
         + (f" (its copy here is {counted(steps, 'step')} behind)" if steps else "")
         for name, steps in progress.staleness_steps.items()
         if name not in averaged
@@ -105,10 +106,12 @@ def _others_in_words(progress: SiteState) -> list[str]:
 
 
 def _role(teacher: TeacherState) -> str:
-    if not teacher.resting:
-        return f"has weight {teacher.weight:.2f}" if teacher.weight else "is loaded"
     if teacher.expired:
         return "has expired"
+    if teacher.idle:
+        return _IDLE_ROLES.get(teacher.idle, "is not averaged so far")
+    if not teacher.resting:
+        return f"has weight {teacher.weight:.2f}" if teacher.weight else "is loaded"
     if teacher.has_written and not teacher.is_ruined:
         return "only writes text"
     if teacher.is_waiting and not teacher.is_ruined:

@@ -440,7 +440,7 @@ def _weight_lines(groups: Groups) -> list[Text]:
     lines = []
     for who, progress in _unfinished(groups):
         for name, teacher in progress.learning.teachers.items():
-            if weights := [weight for _, weight in teacher.weights]:
+            if not teacher.idle and (weights := [weight for _, weight in teacher.weights]):
                 shown = weights[:: -math.ceil(len(weights) / MAX_BAR_CHARACTERS)][::-1]
                 curve = "".join("_▁▂▃▄▅▆▇█"[min(8, math.ceil(4 * weight))] for weight in shown)
                 what = f"the predictions of {named(name)}" if teacher.has_given_weights else named(name)

@@ -136,6 +136,7 @@ class SiteStatus:
                     "num_averaged": teacher.num_averaged,
                     "why_not_averaged": teacher.unmoved,
                     "why_not_teaching": _why_not_teaching(teacher),
+                    "why_idle": teacher.idle,
                 }
                 for name, teacher in self.teachers.items()
             },
@@ -223,8 +224,9 @@ class SiteStatus:
             yield "fit", printable(state.regression.summary, max_characters=1000)
             yield from (("", line) for line in estimate_lines(state.regression))
         for name, teacher in self.teachers.items():
+            kind = "neighbour" if teacher.idle else "teacher"
             yield (
-                "member" if state.has_global_model or state.is_exact else "teacher",
+                "member" if state.has_global_model or state.is_exact else kind,
                 f"{name}: {self._teacher_in_words(name, teacher)}",
             )
         if (taught := teaching_table([state])) is not None:

@@ -17,6 +17,7 @@ from p2pcodistill.core.telemetry.node_events import (
 from p2pcodistill.core.telemetry.training_events import (
     BurnInPlanned,
     FinalMeanAwaited,
+    FinalMeanTried,
     LengthChanged,
     LossUseChanged,
     ProgressTold,
@@ -27,6 +28,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherReadmitted,
     TeacherRefused,
     TeachersAwaited,
+    TeachersIdle,
     TeachersUnmeasured,
     TeacherSwapped,
     TeachersWeighed,
@@ -44,6 +46,10 @@ _MAX_HEARD = 64
 """Announcements of one teacher whose times are kept until a version comes into use."""
 _MAX_WEIGHTS = 512
 """Fits of one teacher that are kept. In a long run, the older ones are thinned out."""
+_IDLE_WORDS = {
+    "adoption": "it started from other weights, and neither site has taken over the other's",
+    "memory": "there is no room for its model on the device",
+}
 
 
 @dataclass(slots=True)
@@ -73,6 +79,8 @@ class TeacherState:
     """The step at which that has ended."""
     is_unused: bool = False
     """Whether the script trains without the distillation loss."""
+    idle: str | None = None
+    """Why it is neither run nor fitted: a reason of `TeachersIdle`."""
     has_written: bool = False
     """Whether the student has distilled on text that it wrote."""
     expired: str | None = None
@@ -86,6 +94,9 @@ class TeacherState:
     """Steps after burn-in in which it taught, up to `teaching_since`."""
     teaching_since: int | None = None
     """The step from which it has taught without a break; None while it does not."""
+    num_idle_steps: int = 0
+    """Steps after burn-in in which it was idle, up to `idle_since`."""
+    idle_since: int | None = None
     num_averaged: int = 0
     """How often the student's weights moved towards its own."""
     num_unvalidated: int = 0
@@ -104,7 +115,7 @@ class TeacherState:
     @property
     def weight(self) -> float | None:
         """Its present fitted weight."""
-        return self.weights[-1][1] if self.weights else None
+        return self.weights[-1][1] if self.weights and not self.idle else None
 
     def weigh(self, step: int, weight: float) -> None:
         """It has `weight` from `step` on, whatever it had there before a restart."""
@@ -126,7 +137,9 @@ class TeacherState:
 
     @property
     def resting(self) -> str | None:
-        """Why it does not teach although it is in use; None if it does, or is not in use."""
+        """Why it does not teach although it is in use; None if it does, is averaged instead, or is not in use."""
+        if self.idle:
+            return self.expired or _IDLE_WORDS.get(self.idle)
         if why := self.gated or self.expired:
             return why
         if self.is_waiting:
@@ -136,6 +149,11 @@ class TeacherState:
         if self.is_unmeasured:
             return "its weight has not been fitted yet"
         return "its fitted weight is 0" if self.weight == 0 else None
+
+    @property
+    def was_idle(self) -> bool:
+        """Whether it is idle, or has been for some steps."""
+        return bool(self.idle or self.num_idle_steps)
 
     @property
     def has_given_weights(self) -> bool:
@@ -181,17 +199,12 @@ class TeacherTracker:
     _is_over: bool = False
     _is_loss_used: bool = True
     _num_steps: int = 0
-    _has_swapped: bool = False  # in this launch
+    _loaded: set[str] = field(default_factory=set)  # in this launch
     _gated_earlier: set[str] = field(default_factory=set)  # before this launch
 
     def of(self, name: str) -> TeacherState:
         """What is known of this teacher."""
         return self.teachers.setdefault(name, TeacherState())
-
-    @property
-    def resting(self) -> dict[str, str]:
-        """The reason for each teacher that is in use but does not teach: it is gated, over a limit, or of no help."""
-        return {name: why for name, teacher in self.teachers.items() if (why := teacher.resting)}
 
     def update(self, event: Event, time_s: float = 0.0) -> None:
         """Take `event`, which was recorded at `time_s`, into account; most kinds change nothing."""
@@ -218,7 +231,8 @@ class TeacherTracker:
                 # A teacher from the store is in use before its origin has announced anything.
                 teacher.announce(version, time_s)
                 teacher.use(version, time_s)
-                self._has_swapped = True
+                teacher.idle = teacher.idle if event.teacher in self._loaded else None  # a launch tells anew
+                self._loaded.add(event.teacher)
                 if teacher.first_step is None:
                     teacher.first_step = event.step
                 self._note(teacher, event.step)
@@ -236,8 +250,9 @@ class TeacherTracker:
                 self._note(self.of(event.teacher), event.step)
             case TeachersWeighed():
                 for name, weight in event.weights.items():
-                    self.of(name).weigh(event.step, weight)
-                    self._note(self.of(name), event.step)
+                    if not (self.of(name).idle and name in self._loaded):
+                        self.of(name).weigh(event.step, weight)
+                        self._note(self.of(name), event.step)
                 for name, teacher in self.teachers.items():
                     if not event.weights:
                         teacher.weights.clear()
@@ -249,6 +264,17 @@ class TeacherTracker:
                     if teacher.is_unmeasured != (name in event.teachers):
                         teacher.is_unmeasured = name in event.teachers
                         self._note(teacher, event.step)
+            case TeachersIdle():
+                for name in self._loaded & self.teachers.keys():
+                    teacher = self.teachers[name]
+                    teacher.idle = event.reasons.get(name)
+                    if teacher.idle and teacher.weights and teacher.weights[-1][1]:
+                        teacher.weigh(event.step, 0.0)
+                    self._note(teacher, event.step)
+            case FinalMeanTried():
+                for teacher in map(self.of, event.teachers):
+                    if teacher.idle and not (event.is_kept or teacher.has_given_weights):
+                        teacher.unmoved = "the final mean did not lower the held-out loss"
             case LossUseChanged():
                 self._is_loss_used = event.is_used
                 for teacher in self.teachers.values():
@@ -279,14 +305,13 @@ class TeacherTracker:
             case BurnInPlanned():
                 self.burn_in_steps = event.num_steps
             case GroupStarted():  # its ranks load their teachers again
-                self._has_swapped = self._is_over = False
-                self._is_loss_used = True
+                self._loaded, self._is_over, self._is_loss_used = set(), False, True
                 self._gated_earlier = {name for name, teacher in self.teachers.items() if teacher.gated}
                 for teacher in self.teachers.values():
-                    teacher.num_taught_steps, teacher.teaching_since = self.num_taught_steps(teacher), None
+                    self._count(teacher)
                     teacher.is_unmeasured = False
             case TrainingStarted(num_steps=0) if (
-                self._has_swapped
+                self._loaded
             ):  # a script only tells this with its first `log`
                 if event.start_step == 0:
                     for name in self._gated_earlier & self.teachers.keys():
@@ -301,25 +326,30 @@ class TeacherTracker:
     def _note(self, teacher: TeacherState, step: int) -> None:
         """After `step`, the teacher came into use, or began or ceased to teach."""
         self.step = max(self.step, step)
-        teacher.num_taught_steps = self.num_taught_steps(teacher)
-        teacher.is_unused = not self._is_loss_used
-        teacher.teaching_since = None if teacher.resting else self.step
+        self._count(teacher)
+        teacher.is_unused = not (self._is_loss_used or teacher.idle)
+        if teacher.idle:
+            teacher.idle_since = self.step
+        elif not teacher.resting:
+            teacher.teaching_since = self.step
+
+    def _count(self, teacher: TeacherState) -> None:
+        teacher.num_taught_steps += self._steps_after_burn_in(teacher.teaching_since)
+        teacher.num_idle_steps += self._steps_after_burn_in(teacher.idle_since)
+        teacher.teaching_since = teacher.idle_since = None
 
     def num_taught_steps(self, teacher: TeacherState) -> int:
         """How many steps after burn-in the teacher has taught in."""
-        since = teacher.teaching_since
-        return teacher.num_taught_steps + (0 if since is None else self._steps_after_burn_in(since))
+        return teacher.num_taught_steps + self._steps_after_burn_in(teacher.teaching_since)
 
     def num_usable_steps(self, teacher: TeacherState) -> int:
-        """How many steps after burn-in it might have taught in, from the first time that it came into use."""
-        return (
-            0
-            if teacher.first_step is None
-            else self._steps_after_burn_in(max(teacher.first_step, teacher.wait_end))
-        )
+        """How many steps after burn-in it might have taught in, from the first time that it came into use, unless idle."""
+        since = None if teacher.first_step is None else max(teacher.first_step, teacher.wait_end)
+        num_idle = teacher.num_idle_steps + self._steps_after_burn_in(teacher.idle_since)
+        return max(0, self._steps_after_burn_in(since) - num_idle)
 
-    def _steps_after_burn_in(self, since: int) -> int:
-        return max(0, self.step - max(since, self.burn_in_steps))
+    def _steps_after_burn_in(self, since: int | None) -> int:
+        return 0 if since is None else max(0, self.step - max(since, self.burn_in_steps))
 
     def staleness_steps(self) -> dict[str, int]:
         """Per teacher in use: its origin's newest announced step minus the step in use here.
