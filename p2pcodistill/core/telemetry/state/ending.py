@@ -90,8 +90,11 @@ def _has_written(state: CoreState, name: str) -> bool:
 
 
 def _has_rested(state: CoreState, name: str) -> bool:
-    """Whether the fit has let this teacher rest. That is a result, and nothing to correct, unless the teacher is ruined."""
+    """Whether the fit has let this teacher rest, or the site has turned its means down. That is a result, and nothing to
+    correct, unless the teacher is ruined."""
     teacher = state.learning.teachers.get(name, TeacherState())
+    if teacher.idle:
+        return teacher.idle == "averaged" and bool(teacher.unmoved) and not teacher.num_taught_steps
     return (
         bool(teacher.weights)
         and not teacher.is_ruined
@@ -200,6 +203,8 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
             "publish more often",
             is_fault=False,
         )
+    if teacher.was_idle and not num_usable and (teacher.first_step or 0) < state.step:
+        return Shortfall(never + _why_not_averaged(state, teacher), is_fault=False)
     if teacher.gated and num_usable:
         return Shortfall(
             f"{never}the gate kept it out, as {teacher.gated}; start the sites together", is_fault=False
@@ -212,6 +217,19 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
     if teacher.in_use is not None:
         return Shortfall(f"{never}its first checkpoint came into use after the last step", is_fault=False)
     return _why_none_arrived(state, name, teacher)
+
+
+def _why_not_averaged(state: CoreState, teacher: TeacherState) -> str:
+    """Of a neighbour that has been idle in all steps."""
+    if teacher.idle != "averaged" and (why := teacher.resting or teacher.unmoved):
+        advice = "; give all sites the same seed or pretrained model" if teacher.idle == "adoption" else ""
+        return why + advice
+    if state.final_mean is not None and state.final_mean.is_skipped:
+        return f"this site has tried no mean, as {state.final_mean.why}"
+    return (
+        "its checkpoints came too late, or from too far behind, to be averaged; start the sites together, or let them "
+        "keep pace (--wait SECONDS)"
+    )
 
 
 def _why_none_arrived(state: CoreState, name: str, teacher: TeacherState) -> Shortfall:
