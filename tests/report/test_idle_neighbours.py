@@ -54,7 +54,7 @@ def launch(step: int = 0) -> list[Event]:
         GroupJoined(),
         PeerConnected("tokyo"),
         TrainingStarted(step, 1000, 9, 1, "cpu", "", is_counted=True),
-        FramePublished(1, step + 1, "keyframe", 10, 20),
+        FramePublished(1, step, "keyframe", 10, 20),
     ]
 
 

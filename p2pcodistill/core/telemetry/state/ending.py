@@ -186,9 +186,8 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
             f"{teacher.gated}; compare the data, classes and vocabulary of both sites, or raise codistillation.gate_margin",
             is_fault=False,
         )
-    is_silent = (
-        state.loss is None and state.val_loss is None
-    )  # a script that logs nothing does not tell its steps
+    # A script that logs nothing does not tell its steps.
+    is_silent = state.loss is None and state.val_loss is None and not teacher.was_idle
     if (
         num_taught
         or teacher.is_unused
