@@ -38,6 +38,11 @@ class SiteState(
         has_begun = self.step or self.num_steps or self.later_progress
         return not self.is_exact and bool(has_begun or not self.has_global_model)
 
+    @property
+    def time_shares(self) -> dict[str, float]:
+        """What the run's time has gone into; empty if that is unknown, or if the site makes no updates."""
+        return self.times.shares if self.step and not (self.is_exact or self.only_evaluates) else {}
+
 
 def read_state(path: Path) -> SiteState:
     """The state of the site whose events are logged in `path`."""

@@ -120,6 +120,8 @@ class GlobalModelStatus(CoreState):
                     del self.learning.teachers[name]
             case _ if self.global_model is not None and isinstance(event, GLOBAL_MODEL_EVENTS):
                 self.global_model.update(event)
+                if isinstance(event, MembersAwaited):
+                    self.times.note_wait(event.reason if event.members else None, self.time_s)
                 if isinstance(event, GlobalModelFinished):  # frames that only confirm the model are no steps
                     self.step = event.step
 

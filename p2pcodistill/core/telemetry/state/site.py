@@ -47,6 +47,7 @@ from p2pcodistill.core.telemetry.state.fetched import Fetched, fp16_ratio, note_
 from p2pcodistill.core.telemetry.state.refusals import ABSENCES, Refusals
 from p2pcodistill.core.telemetry.state.scores import ScoreState
 from p2pcodistill.core.telemetry.state.teachers import TeacherTracker
+from p2pcodistill.core.telemetry.state.times import TimeTotals
 from p2pcodistill.core.telemetry.state.totals import TrafficTotals
 from p2pcodistill.core.telemetry.training_events import (
     EndedAhead,
@@ -246,6 +247,7 @@ class CoreState:
     _smooth_step_s: float | None = None
     learning: TeacherTracker = field(default_factory=TeacherTracker)
     """What is known of each teacher."""
+    times: TimeTotals = field(default_factory=TimeTotals)
     _traffic: TrafficTotals = field(default_factory=TrafficTotals)
 
     def update(self, record: Record) -> Event | None:
@@ -276,6 +278,7 @@ class CoreState:
                 self.recent_waiting_s = kept * self.recent_waiting_s + min(event.exchange_s, event.duration_s)
             return event
         self._traffic.update(event)
+        self.times.update(event, self.time_s)
         note_fetched(self.fetched, event)
         match event:
             case VersionAnnounced() | FrameFetched() | TeacherSwapped() | TrafficMeasured():
