@@ -273,6 +273,8 @@ def _arm_summary(arm: ArmResult, compared: Sequence[ArmResult], *, is_paired: bo
                 "mean_staleness_steps": history.mean_staleness_steps,
                 "mean_lag_steps": history.mean_lag_steps,
                 "exchange_stall_ratio": history.exchange_stall_ratio,
+                "time_spent_s": history.state.times.seconds or None,
+                "time_shares": history.state.time_shares or None,
                 "num_refusals": history.state.refusals.by_reason.total(),
                 "num_refusals_by_reason": dict(history.state.refusals.by_reason),
                 "bytes_relayed_by_origin": dict(history.num_bytes_relayed),

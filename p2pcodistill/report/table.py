@@ -180,6 +180,14 @@ def site_table(summary: Summary, arms: Sequence[Mapping[str, Any]], figures: Seq
     return FittedTable("", [*columns, *figures], caption=caption, ends=frozenset(ends))
 
 
+def time_lost(site: Mapping[str, Any]) -> str:
+    """The share of a site's time that was not training. Without `time_shares`, only exchanges and waiting are known."""
+    if not site["num_teacher_swaps"]:
+        return ABSENT
+    shares = site.get("time_shares")
+    return percent(1 - shares["training"]) if shares else percent(site["exchange_stall_ratio"], 2)
+
+
 def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
     """A line per arm and site. The caption is the headline, or if the table `follows_story`, what that has left out."""
     sites = [values for arm in summary["arms"] for values in arm["sites"].values()]
@@ -200,11 +208,7 @@ def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
             leaves=4,
         ),
         Column("stale\nsteps", [number(of["mean_staleness_steps"], 1) for of in sites], leaves=6),
-        Column(
-            "time\nlost",
-            [percent(of["exchange_stall_ratio"], 2) if of["num_teacher_swaps"] else ABSENT for of in sites],
-            leaves=3,
-        ),
+        Column("time\nlost", [*map(time_lost, sites)], leaves=3),
         Column("sent", [byte_count(of["bytes_sent"]) for of in sites], leaves=7),
         Column("re-\nceived", [byte_count(of["bytes_received"]) for of in sites], leaves=1),
         Column("vs\nfp16", [times(of["bytes_vs_fp16_ratio"]) for of in sites], leaves=5),

@@ -104,7 +104,7 @@ def test_only_what_there_is_a_figure_of_gets_a_tile(make_arms, write):
     assert "of the gap between" not in page.text
     assert "of the steps to" not in page.text
     assert "dashed horizontal line" not in page.text
-    assert "spent in exchange" in page.text
+    assert "fewer bytes sent" in page.text
 
 
 def test_the_page_of_a_single_site_shows_what_is_known_and_nothing_else(make_arms, tmp_path):

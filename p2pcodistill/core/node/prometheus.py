@@ -61,6 +61,10 @@ def metrics_of(
     yield single("steps_per_second", "Speed of training.", state.steps_per_s)
     yield single("loss", "Training loss, averaged since the last report.", state.loss)
     yield single("held_out_loss", "Loss on held-out data.", state.val_loss)
+    yield for_each(
+        "activity", "time_seconds_total", "What the run's time has gone into.", state.times.seconds
+    )
+    yield for_each("activity", "time_share", "The same, as shares of the run so far.", state.times.shares)
     peers = {
         peer: float(peer in state.connected_peers) for peer in {*state.neighbours, *state.connected_peers}
     }

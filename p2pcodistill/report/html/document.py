@@ -17,6 +17,7 @@ from p2pcodistill.consortium.cards.model_table import ModelTable
 from p2pcodistill.consortium.cards.overview import Overview, metric_in_words
 from p2pcodistill.consortium.cards.page import render_sections
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAIN_METRICS
+from p2pcodistill.core.telemetry.state.times import ACTIVITIES
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.metrics.scores import few_rows_caveat, proportion
 from p2pcodistill.report.against_alone import verdict_table
@@ -46,8 +47,10 @@ from p2pcodistill.report.outgoing import Outgoing
 from p2pcodistill.report.regression import RegressionResults
 from p2pcodistill.report.site_baseline import baseline_lines
 from p2pcodistill.report.summary import Summary
-from p2pcodistill.report.table import has_pooled_read_less, headline, site_table
+from p2pcodistill.report.table import has_pooled_read_less, headline, site_table, time_lost
 from p2pcodistill.report.teaching import teaching_of_arms
+from p2pcodistill.report.terminal.progress import duration
+from p2pcodistill.report.time_shares import shares_in_words
 
 
 def write_report(
@@ -106,6 +109,7 @@ def write_report(
         has_level=not all(history.has_steps for arm in arms for history in arm.sites.values()),
         training=_site_table(summary, lambda values: _training_figures(values, summary)),
         exchange=_site_table(summary, lambda values: _exchange_figures(values, summary["has_global_model"])),
+        times=_site_table(summary, _time_figures),
         teaching=teaching_of_arms(arms, is_compared=summary["is_compared"]),
         models=_models(summary) if any(h.has_steps for arm in arms for h in arm.sites.values()) else "",
         pictures=_pictures(arms, summary)
@@ -184,11 +188,6 @@ def _transport_tiles(summary: Summary) -> list[dict[str, str]]:
             "smaller checkpoints than plain 16-bit weights",
             "as large checkpoints as plain 16-bit weights",
         ),
-        {
-            "value": percent(summary["worst_exchange_stall_ratio"], 2),
-            "meaning": "of training time spent in exchange"
-            + (", at the worst site" if summary["is_compared"] else ""),
-        },
     ]
     return [tile for tile in tiles if tile["value"] != ABSENT]
 
@@ -246,11 +245,17 @@ def _exchange_figures(values: Mapping[str, Any], has_global_model: bool) -> dict
         ),
         "mean staleness, steps": number(values["mean_staleness_steps"], 1),
         "mean lag, steps": number(values["mean_lag_steps"], 1),
-        "time lost": percent(values["exchange_stall_ratio"], 2) if values["num_teacher_swaps"] else ABSENT,
+        "time lost": ABSENT if values.get("time_shares") else time_lost(values),
         "sent": byte_count(values["bytes_sent"]),
         "received": byte_count(values["bytes_received"]),
         "smaller than fp16": times(values["bytes_vs_fp16_ratio"]),
     }
+
+
+def _time_figures(values: Mapping[str, Any]) -> dict[str, str]:
+    shares = shares_in_words(values.get("time_shares") or {})
+    total = duration(sum(values["time_spent_s"].values())) if shares else ABSENT
+    return {"time measured": total} | {name: shares.get(name, ABSENT) for name in ACTIVITIES}
 
 
 def _timeline_adds_something(arm: ArmResult) -> bool:

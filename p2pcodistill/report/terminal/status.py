@@ -41,6 +41,7 @@ from p2pcodistill.report.terminal.progress import (
     refusals_in_words,
     speed_in_words,
 )
+from p2pcodistill.report.time_shares import time_in_words
 
 _PARTS = ("store", "training")
 """Folders of a run folder whose sizes are told."""
@@ -121,6 +122,8 @@ class SiteStatus:
             "steps_per_s": state.steps_per_s,
             "tokens_per_s": state.tokens_per_s,
             "waiting_share": state.waiting_share,
+            "time_spent_s": state.times.seconds or None,
+            "time_shares": state.time_shares or None,
             "waits_for": state.wait.teachers if state.wait else [],
             "stalled_s": state.stalled.silent_s if state.stalled else None,
             "time_left_s": state.time_left_s,
@@ -207,6 +210,8 @@ class SiteStatus:
             yield "step", f"{state.step}{of}{pace}{left}"
             training = "" if state.loss is None and state.counts_steps else f"{number(state.loss, 3)}, "
             yield "loss", f"{training}held-out {number(state.val_loss, 3)}"
+        if shares := time_in_words(state):
+            yield "time", f"{shares} (of {duration(state.times.total_s)} measured)"
         if metric := main_metric_in_words(state):
             yield "metric", metric
         if state.convergence is not None:
