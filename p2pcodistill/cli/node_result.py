@@ -19,6 +19,7 @@ from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.site_baseline import baseline_lines, compare_with_baseline
 from p2pcodistill.report.site_result import figure_lines, gain_lines, site_warnings
 from p2pcodistill.report.terminal.last_screen import LastScreen
+from p2pcodistill.report.time_shares import time_lines
 
 _MAX_ESTIMATE_LINES = 10
 _UNMEASURED = "The gain against training alone is unmeasured: repeat this with --baseline."
@@ -29,7 +30,7 @@ def show_result(config: NodeConfig, folder: Path, file: Path | None, *, has_mode
     state = read_state(folder / EVENTS_FILE)
     tables, result = list[str](), list[str]()
     if state.has_finished and has_model and not config.only_relays:
-        result += figure_lines(state, str(file or "FILE"))
+        result += [*figure_lines(state, str(file or "FILE")), *time_lines(state, config)]
         if state.regression is not None:
             tables.append("\n".join(estimate_lines(state.regression, _MAX_ESTIMATE_LINES)))
         if state.tested or state.consensus:
