@@ -8,11 +8,12 @@ from typing import Any
 
 from rich.filesize import decimal
 
-from p2pcodistill.core.telemetry.state.ending import cautions_of, tell_endings
+from p2pcodistill.core.telemetry.state.ending import cautions_of, has_declined_all, tell_endings
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.report.arms import KINDS, ArmResult
 from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.teaching import never_averaged
 from p2pcodistill.report.terminal.progress import refusals_in_words
 
 
@@ -76,6 +77,8 @@ def _on_training(history: SiteHistory, num_steps: int) -> Iterator[str]:
 
 def _on_exchange(history: SiteHistory) -> Iterator[str]:
     whom, what = ("", "contributions") if history.state.has_global_model else ("its teacher ", "checkpoints")
+    if has_declined_all(history.state):
+        yield from (f"{told}." for told in never_averaged(history.state))
     for teacher, relay in history.relays.items():
         yield f"could not connect to {whom}{teacher}: {relay} relayed its {what}."
     for origin, num_bytes in history.num_bytes_relayed.items():

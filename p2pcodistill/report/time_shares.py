@@ -45,7 +45,9 @@ def _remedy(activity: str, state: SiteState, config: NodeConfig) -> str | None:
         case "exchanges" if state.num_published >= _MANY_EXCHANGES:
             if table.wait_s and state.step < table.min_exchanges * table.exchange_interval_steps:
                 return "lower codistillation.min_exchanges"
-            return f"raise codistillation.exchange_interval_steps{' at all sites' * bool(config.global_model)}"
+            return (
+                f"raise codistillation.exchange_interval_steps{' at all sites' * bool(config.global_model)}"
+            )
         case "waiting":
             return _for_waiting(state.times.main_wait, config)
     return None
