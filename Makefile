@@ -85,7 +85,7 @@ results: $(READY) $(PEERS_READY) ## measure all of benchmarks/RESULTS.md on DATA
 	$(BIN)/python -m benchmarks --store $(if $(DATA),--data "$(DATA)"); \
 	  status=$$?; $(BIN)/python -m tools.benchmark_tables && exit $$status
 
-bench: $(READY) ## the benchmarks that need no data; prints one JSON object per line (ARGS="--store teachers" runs one, and records it for make docs)
+bench: $(READY) ## the benchmarks that need no data; prints one JSON object per line (ARGS="--store fused_loss" runs one, and records it for make docs)
 	$(BIN)/python -m benchmarks $(ARGS)
 
 bench-peers: $(READY) $(PEERS_READY) ## against Flower (with BANKING77=FOLDER, which has train.csv and test.csv, and CIFAR10=download), torchft (with TEXTS=FOLDER of .txt files) and hivemind

@@ -40,14 +40,14 @@ _MODULES = (
     "survival.disjoint_labels",
     "privacy",
     "traffic.head_membership",
-    "cost.teachers",
+    "cost.price",
     "cost.fused_loss",
     "large_models.large_exchange",
     "traffic.wan_goodput",
 )
 BENCHMARKS = {module.rpartition(".")[2]: f"benchmarks.{module}" for module in _MODULES}
 """The module of each benchmark, by its name."""
-_WITHOUT_ARGUMENTS = ("exchange_vs_hivemind", "unlike_sites", "disjoint_labels", "teachers", "fused_loss")
+_WITHOUT_ARGUMENTS = ("exchange_vs_hivemind", "unlike_sites", "disjoint_labels", "fused_loss")
 
 
 def main(words: list[str]) -> int:

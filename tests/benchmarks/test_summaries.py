@@ -84,7 +84,7 @@ def test_only_what_still_runs_makes_the_machine_busy(
 ) -> None:
     monkeypatch.setattr("os.getloadavg", lambda: (4.0, 4.0, 4.0))
     monkeypatch.setattr("psutil.cpu_percent", lambda *_, **__: percents)
-    assert summary.begin("teachers", []).was_busy == is_busy
+    assert summary.begin("price", []).was_busy == is_busy
 
 
 @pytest.fixture
@@ -115,27 +115,31 @@ def test_a_run_replaces_only_its_figures(program: Callable[[str], None], tmp_pat
 
 def test_a_figure_that_the_same_command_no_longer_prints_is_dropped(program: Callable[[str], None]) -> None:
     program("print_figure('renamed', 1, '', on='')")
-    assert runner.main(["--store", "teachers"]) == 0
-    assert page.row(["{teacher_step:.1%}"], page.stored()) == [page.NOT_MEASURED, ""]
+    assert runner.main(["--store", "fused_loss"]) == 0
+    assert page.row(["{fused_loss_memory frozen head:.1f}"], page.stored()) == [page.NOT_MEASURED, ""]
 
 
 @pytest.mark.parametrize(
     ("words", "code", "status"),
     [
-        (["teachers"], "print_figure('teacher_step', 0.5, '', on='')", 0),
-        (["--store", "teachers"], "print_figure('teacher_step', 0.5, '', on=''); sys.exit(3)", 1),
-        (["--store", "teachers"], "print_figure('teacher_step', None, '', on='', why='it needs root')", 0),
-        (["--store", "teachers", "techers"], "print_figure('teacher_step', 0.5, '', on='')", 2),
+        (["fused_loss"], "print_figure('fused_loss_memory', 0.5, '', on='')", 0),
+        (["--store", "fused_loss"], "print_figure('fused_loss_memory', 0.5, '', on=''); sys.exit(3)", 1),
+        (
+            ["--store", "fused_loss"],
+            "print_figure('fused_loss_memory', None, '', on='', why='it needs root')",
+            0,
+        ),
+        (["--store", "fused_loss", "fused_los"], "print_figure('fused_loss_memory', 0.5, '', on='')", 2),
     ],
     ids=["not asked", "failed", "not measured", "mistyped"],
 )
 def test_other_runs_store_nothing(
     program: Callable[[str], None], words: list[str], code: str, status: int
 ) -> None:
-    before = summary.stored("teachers")
+    before = summary.stored("fused_loss")
     program(code)
     assert runner.main(words) == status
-    assert summary.stored("teachers") == before
+    assert summary.stored("fused_loss") == before
 
 
 def test_a_benchmark_gets_arguments_that_its_part_of_the_plan_lacks(program: Callable[[str], None]) -> None:
@@ -150,7 +154,7 @@ def test_one_command_tells_its_time_and_what_it_lacks_and_resumes(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     parts = [
-        {"command": "teachers", "minutes": 100},
+        {"command": "fused_loss", "minutes": 100},
         {"command": "graphs photos {cifar}", "minutes": 20},
         {"command": "sparse_steps {novels}", "minutes": 500},
     ]
@@ -168,17 +172,17 @@ def test_one_command_tells_its_time_and_what_it_lacks_and_resumes(
     program("print_figure('second', 1, '', on='', given=sys.argv[1:])")
     assert runner.main(words) == 0
     assert "about 20 minutes" in capsys.readouterr().err
-    assert [*summary.stored("teachers")[-1].figures] == ["first"]
+    assert [*summary.stored("fused_loss")[-1].figures] == ["first"]
     assert summary.stored("graphs")[-1].figures["second"]["given"] == ["photos", str(photos)]
 
 
 def test_a_part_that_has_measured_nothing_is_tried_again(
     program: Callable[[str], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(plan.PLAN, "parts", [{"command": "teachers", "minutes": 1}])
+    monkeypatch.setitem(plan.PLAN, "parts", [{"command": "fused_loss", "minutes": 1}])
     monkeypatch.setattr(kept_runs, "FOLDER", tmp_path / "runs")
     program("print_figure('late', None, '', on='', why='it needs root')")
     assert runner.main(["--store"]) == 1
     program("print_figure('late', 1, '', on='')")
     assert runner.main(["--store"]) == 0
-    assert [*summary.stored("teachers")[-1].figures] == ["late"]
+    assert [*summary.stored("fused_loss")[-1].figures] == ["late"]

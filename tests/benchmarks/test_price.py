@@ -1,0 +1,71 @@
+"""The benchmark `price` counts what it says, on rows that the sites do not share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from benchmarks.cost import price
+from benchmarks.cost.price_site import PARTS, PriceSite
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.errors import UserError
+from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.simulation.board import MemoryBoard
+
+TEXT = {"": np.random.default_rng(0).integers(256, size=(3000, 65), dtype=np.uint8)}
+
+
+@pytest.fixture(autouse=True)
+def threads() -> Iterator[None]:
+    num_threads = torch.get_num_threads()
+    yield
+    torch.set_num_threads(num_threads)
+
+
+def test_no_row_is_dealt_twice_and_too_few_are_refused(tmp_path: Path) -> None:
+    price.deal(tmp_path, TEXT, price.Job(100), 0)
+    rows = []
+    for file in tmp_path.glob("*.npz"):
+        with np.load(file) as stored:
+            rows += [row.tobytes() for part in PARTS for row in stored[part]]
+    assert len({*rows}) == len(rows) == 2 * (100 + 256 + 1000)
+    with pytest.raises(UserError, match="3,000 rows"):
+        price.deal(tmp_path, TEXT, price.Job(1000), 0)
+
+
+def test_a_teacher_in_each_step_adds_a_third_to_the_work(tmp_path: Path) -> None:
+    price.deal(tmp_path, TEXT, price.Job(40, num_steps=20), 0)
+    lone, site = (PriceSite(tmp_path / f"site{index}.json") for index in range(2))
+    assert lone.train()["work"] == 1
+    board, config = (
+        MemoryBoard(),
+        CodistillationConfig(burn_in_steps=0, weight=1.0, agreement_interval_steps=1),
+    )
+    teacher = Codistiller(lone.model, config, exchange=board.exchange("a", []), teachers=[])
+    teacher.step()
+    teacher.publish()
+    student = Codistiller(site.model, config, exchange=board.exchange("b", ["a"]), teachers=[{"a": 1.0}])
+    assert 1.25 < site.train(student)["work"] < 1.35  # the first steps have no teacher yet
+
+
+def test_sites_on_photos_run_at_real_nodes(tmp_path: Path) -> None:
+    labels = np.arange(3200) % 10
+    rows = {
+        "": np.broadcast_to(25 * labels[:, None, None, None], (3200, 16, 16, 3)).astype(np.uint8),
+        "_labels": labels,
+    }
+    job = price.Job(100, is_text=False, num_steps=40)
+    price.deal(tmp_path, rows, job, 0)
+    figures = price.measure(tmp_path, job)
+    assert min(figures["work"]) > 1 and figures["teachers"] == [0, 0] and min(figures["exchanges"]) > 0
+    assert max(figures["loss"] + figures["lone_loss"]) < np.log(10)
+
+
+@pytest.mark.parametrize("words", [[], ["text", "photos"], ["txt"]])
+def test_jobs_that_cannot_run_are_refused_before_any_data_are_read(words: list[str]) -> None:
+    with pytest.raises(UserError, match="scarce-photos"):
+        price.main(["missing", *words])
