@@ -72,6 +72,10 @@ class RunClock:
         """The steps of the whole run."""
         return self._length_of(step) or ASSUMED_EXCHANGES * self._config.exchange_interval_steps
 
+    def knows_length(self, step: int) -> bool:
+        """Whether that is more than an assumption."""
+        return bool(self._length_of(step))
+
     def burn_in_steps(self, step: int) -> int:
         """The steps of the site's burn-in, as far as that is known after `step` updates."""
         return self._config.burn_in_of(self._length_of(step), self.burn_in_end)
@@ -85,7 +89,7 @@ class RunClock:
             self.burn_in_end = step + 1
 
     def teachers_wait(self, step: int) -> bool:
-        """Whether the labels still seem to help, so that teachers are only measured."""
+        """Whether the labels still seem to help, so that teachers are not used yet."""
         return not self.has_stalled and step < self._config.teachers_wait_steps
 
     def progress(self, step: int) -> float:

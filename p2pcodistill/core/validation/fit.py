@@ -29,7 +29,6 @@ from p2pcodistill.core.validation.fit_schedule import GROWTH, INTERVAL_STEPS, MA
 from p2pcodistill.core.validation.judge import Judge, UnusableError
 from p2pcodistill.core.validation.predictions import Predictions, mean_of_ranks
 from p2pcodistill.core.validation.repeats import Repeats
-from p2pcodistill.core.validation.time_budget import Purpose
 from p2pcodistill.core.validation.weighing import (
     MAX_AVERAGING_WEIGHT,
     MAX_WEIGHT,
@@ -129,10 +128,14 @@ class TeacherFit:
             self._try_mixing(may_teach)
         if not teachers or step < self._clock.burn_in_steps(step):
             return
+        if self.is_waiting and judge.has_function:
+            self._look_for_stall(step)
+            if self._clock.teachers_wait(step) and judge.has_function:
+                return
         is_outdated = schedule.is_outdated(step, teachers) or (judge.can_mix and not self._is_from_validation)
         is_due = is_outdated or step >= schedule.due_step
-        purpose: Purpose = "outdated fit" if is_outdated or step > GROWTH * schedule.fit_step else "fit"
-        has_time = is_due and judge.time.allows(purpose)
+        share = 1.0 if schedule.lacks_any(teachers) else self._extra_share(step, is_outdated=is_outdated)
+        has_time = is_due and judge.time.allows("fit", extra_share=share)
         judge.expect(teachers if has_time or not self._is_from_validation else ())
         if not is_due:
             return
@@ -140,7 +143,7 @@ class TeacherFit:
             is_outdated or judge.shown_step >= schedule.fit_step or step >= schedule.fit_step + MAX_REST_STEPS
         )
         if judge.can_mix and has_time and (judge.has_function or has_news):
-            self._fit_by_judge(step, teachers, purpose)
+            self._fit_by_judge(step, teachers)
         if not judge.can_mix and self._probe is None:
             # Even after a restart, the next validation is better than batches that the student may know by heart.
             is_better = judge.awaits_batches or (self._has_repeated and step < 2 * schedule.fit_step)
@@ -157,8 +160,29 @@ class TeacherFit:
             most = max(([name for name in table if name in teachers] for table in self._tables), key=len)
             loss_of(dict.fromkeys(most, 1.0))
 
-    def _fit_by_judge(self, step: int, teachers: dict[str, int], purpose: Purpose) -> None:
-        with self._judge.asking(purpose), contextlib.suppress(UnusableError):  # which the judge has told
+    def _extra_share(self, step: int, *, is_outdated: bool) -> float:
+        """Of the budget's extra passes, what may be gone by now. A teacher often only helps once the student overfits, so
+        they have to last. More go to the start, where the models change fastest."""
+        if self._clock.knows_length(step):
+            return min(1.0, math.sqrt(self._clock.progress(step)))
+        return float(is_outdated or step > GROWTH * self._schedule.fit_step)
+
+    def _look_for_stall(self, step: int) -> None:
+        """While teachers wait, their weights are of no use, so only the student's own loss is measured."""
+        judge, share = self._judge, self._extra_share(step, is_outdated=False)
+        is_due = self._clock.teachers_wait(step) and step >= self._schedule.due_step
+        if is_due and judge.time.allows("stall", extra_share=share / 2):
+            with judge.asking("stall"):
+                self._note_own_loss(judge.loss(), "own validation")
+            self._schedule.note_fit(step, {}, rest_steps=step // 4)
+
+    def _note_own_loss(self, loss: float, source: str) -> None:
+        if self.is_waiting and source.endswith("validation") and source == self._last[0]:
+            self._clock.has_stalled |= loss > self._last[1]
+        self._last = source, loss
+
+    def _fit_by_judge(self, step: int, teachers: dict[str, int]) -> None:
+        with self._judge.asking("fit"), contextlib.suppress(UnusableError):  # which the judge has told
             loss_of, source = self._judge.mixtures(teachers, self._num_classes)
             self._fit(loss_of, step, teachers, source)
             rest_steps = INTERVAL_STEPS + self._ranks.min_max(len(self._judge.shown.kept))[1]
@@ -295,9 +319,8 @@ class TeacherFit:
         self._is_from_function = source == "own validation"
         if self.is_reliable:
             self._gate.outdated = frozenset()
-        if self.is_waiting and self._is_from_validation and source == self._last[0]:
-            self._clock.has_stalled |= own_loss > self._last[1]
-        self._last, self.is_waiting = (source, own_loss), self._clock.teachers_wait(step)
+        self._note_own_loss(own_loss, source)
+        self.is_waiting = self._clock.teachers_wait(step)
         self._tell(step)
 
     def _waiting(self) -> set[str]:

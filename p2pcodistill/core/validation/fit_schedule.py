@@ -20,9 +20,13 @@ class FitSchedule:
         self.due_step = 0
         self._measured: dict[str, int] = {}
 
+    def lacks_any(self, teachers: Mapping[str, int]) -> bool:
+        """Whether one of these teachers has never been measured."""
+        return bool(teachers.keys() - self._measured.keys())
+
     def is_outdated(self, step: int, teachers: Mapping[str, int]) -> bool:
         """Whether the last fit says little of one of these teachers, or nothing."""
-        if teachers.keys() - self._measured.keys():
+        if self.lacks_any(teachers):
             return True
         has_grown = any(made > GROWTH * self._measured[name] for name, made in teachers.items())
         return has_grown and step >= self.fit_step + INTERVAL_STEPS

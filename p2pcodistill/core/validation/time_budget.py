@@ -18,12 +18,14 @@ from typing import Any, Literal, TypeAlias
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.stopwatch import Stopwatch
 
-Purpose: TypeAlias = Literal["fit", "outdated fit", "mean", "curve", "score"]
+Purpose: TypeAlias = Literal["fit", "stall", "mean", "curve", "score"]
 
 TIME_SHARE = 0.03
 """Of the training time."""
 EXTRA_PASSES = 15
-"""Over the validation, in a whole run. They go to outdated fits, or else the first fit would decide a short run."""
+"""Over the validation, in a whole run, or else the first fit would decide a short one."""
+_OF_FITS: tuple[Purpose, ...] = ("fit", "stall")
+"""The second looks whether the student's loss has risen, for which its teachers wait."""
 _MINOR: tuple[Purpose, ...] = ("curve", "score")
 _MINOR_SHARE = 1 / 3
 """Of the budget, at a site that `is_learning`. These purposes are cheap, so they would otherwise leave nothing."""
@@ -66,14 +68,15 @@ class TimeBudget:
         self._account.credit += TIME_SHARE
         self._account.minor_credit += TIME_SHARE * self._minor_share
 
-    def allows(self, purpose: Purpose, *, times: int = 1) -> bool:
-        """Whether `purpose` could be paid for so many `times`. Its first time, which shows the cost, is always allowed."""
+    def allows(self, purpose: Purpose, *, times: int = 1, extra_share: float = 0.0) -> bool:
+        """Whether `purpose` could be paid for so many `times`. Its first time, which shows the cost, is always allowed.
+        All fits up to this one may take an `extra_share` of their passes."""
         account = self._settled()
-        if (cost := account.last_costs.get(purpose.removeprefix("outdated "))) is None:
+        if (cost := account.last_costs.get(purpose)) is None:
             return True
         credit = min(account.credit, account.minor_credit) if purpose in _MINOR else account.credit
-        extra = account.extra_passes * account.pass_cost if purpose == "outdated fit" else 0.0
-        return times * cost <= max(0.0, credit) + extra
+        num_passes = account.extra_passes - (1 - extra_share) * EXTRA_PASSES if purpose in _OF_FITS else 0.0
+        return times * cost <= max(0.0, credit) + num_passes * account.pass_cost
 
     @contextlib.contextmanager
     def spending(self, purpose: Purpose | None) -> Iterator[None]:
@@ -107,8 +110,8 @@ class TimeBudget:
 
     @staticmethod
     def _charge(account: _Account, purpose: Purpose, cost: float, pass_cost: float) -> None:
-        account.last_costs[purpose.removeprefix("outdated ")], account.pass_cost = cost, pass_cost
-        if purpose == "outdated fit" and pass_cost:
+        account.last_costs[purpose], account.pass_cost = cost, pass_cost
+        if purpose in _OF_FITS and pass_cost:
             num_passes = min(account.extra_passes, cost / pass_cost)
             account.extra_passes -= num_passes
             cost -= num_passes * pass_cost

@@ -12,6 +12,7 @@ from core.validation.test_fit import Site, model
 from torch import Tensor, nn
 from torch.nn import functional
 
+from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.telemetry.training_events import Evaluated, TeacherGated, TeachersWeighed, WorkerWarned
 from p2pcodistill.core.validation.weighing import weigh
 from p2pcodistill.errors import ConfigError
@@ -351,3 +352,20 @@ def test_under_a_dice_loss_only_a_clear_lead_earns_a_high_weight(skill: float, w
 def test_a_forward_that_the_mixtures_lack_is_told(change: Any, is_told: bool) -> None:
     site = taught(LOSSES["classes"], forward=lambda net, inputs, _: (change(net(inputs)), None))
     assert any("forward= changes" in event.why for event in site.all(WorkerWarned)) == is_told
+
+
+def test_the_extra_passes_last_until_late_in_a_run_whose_length_is_known() -> None:
+    seconds = [0.0]
+
+    def validate(net: nn.Module) -> Tensor:
+        seconds[0] += 30
+        return LOSSES["classes"](net)
+
+    site = Site(
+        model(1), {"a": model(3)}, validate=validate, clock=lambda: seconds[0], progress=Progress(300)
+    )
+    for _ in range(300):
+        seconds[0] += 1
+        site.train(1, validates=False)
+    first, second, last = (each.step for each in site.all(TeachersWeighed))
+    assert first < 5 < 50 < second < 150 < last

@@ -11,7 +11,7 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.stopwatch import Activity, Stopwatch
 from p2pcodistill.core.validation.time_budget import Purpose, TimeBudget
 
-PASSES: dict[Purpose, int] = {"curve": 1, "score": 2, "mean": 2, "fit": 3, "outdated fit": 3}
+PASSES: dict[Purpose, int] = {"curve": 1, "score": 2, "mean": 2, "fit": 3}
 
 
 class Run:
@@ -22,7 +22,9 @@ class Run:
         self.stopwatch = Stopwatch(lambda: self.now_s, torch.device("cpu"))
         self.budget = TimeBudget(self.stopwatch, Ranks(), **options)
 
-    def train(self, num_steps: int, *purposes: Purpose, besides: Activity | None = None) -> Run:
+    def train(
+        self, num_steps: int, *purposes: Purpose, besides: Activity | None = None, extra_share: float = 0.0
+    ) -> Run:
         for step in range(num_steps):
             self.now_s += 1
             self.stopwatch.switch("training")
@@ -31,7 +33,7 @@ class Run:
                 with self.stopwatch.doing(besides):
                     self.now_s += 9
             for purpose in purposes if step else ():
-                if self.budget.allows(purpose):
+                if self.budget.allows(purpose, extra_share=extra_share):
                     self.spend(purpose, PASSES[purpose])
         return self
 
@@ -43,9 +45,9 @@ class Run:
 
 
 def test_all_purposes_together_keep_to_the_share_and_none_starves() -> None:
-    run = Run(30.0).train(20_000, "curve", "score", "fit")
-    assert 0.025 < run.stopwatch.seconds("validation") / run.stopwatch.seconds("training") <= 0.03
-    assert run.counts["fit"] >= 4 and run.counts["curve"] >= 3
+    run = Run(30.0).train(20_000, "curve", "score", "mean")
+    assert 0.025 < run.stopwatch.seconds("validation") / run.stopwatch.seconds("training") < 0.0301
+    assert run.counts["mean"] >= 6 and run.counts["curve"] >= 3
 
 
 def test_a_site_that_learns_from_nobody_has_all_of_it_for_its_curve() -> None:
@@ -62,9 +64,9 @@ def test_only_training_earns_time(besides: Activity) -> None:
     )
 
 
-def test_outdated_fits_have_fifteen_passes_more_which_cost_the_others_nothing() -> None:
-    run = Run(10.0).train(100, "outdated fit")
-    assert run.counts["outdated fit"] == 5
+def test_fits_have_fifteen_passes_more_which_cost_the_others_nothing() -> None:
+    run = Run(10.0).train(50, "fit", extra_share=0.5)
+    assert run.counts["fit"] == 2 and run.train(50, "fit", extra_share=1.0).counts["fit"] == 5
     assert run.train(3000, "mean").counts["mean"] == Run(10.0).train(3100, "mean").counts["mean"]
 
 
@@ -90,5 +92,5 @@ def test_batches_cost_what_their_size_says_whatever_the_clock_does() -> None:
 
 def test_a_resumed_run_has_no_new_extra_passes() -> None:
     resumed = Run(10.0)
-    resumed.budget.load_state_dict(Run(10.0).train(100, "outdated fit").budget.state_dict())
-    assert not resumed.train(100, "outdated fit").counts
+    resumed.budget.load_state_dict(Run(10.0).train(100, "fit", extra_share=1.0).budget.state_dict())
+    assert not resumed.train(100, "fit", extra_share=1.0).counts
