@@ -128,6 +128,12 @@ class CrashLoopError(GroupError):
     exit_status = 3
 
 
+class UnfinishedError(GroupError):
+    """The script has exited with 0 in the middle of its training. The node keeps that status."""
+
+    exit_status = 0
+
+
 class MachineError(UserError):
     """The machine failed, for example a disk or the network. Another start may help, as after any crash."""
 

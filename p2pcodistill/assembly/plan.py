@@ -91,6 +91,7 @@ class SitePlan(CorePlan[NodeConfig]):
 
     def __init__(self, config: NodeConfig, *, base_folder: Path) -> None:
         super().__init__(config, base_folder=base_folder)
+        self.may_be_corrected = config.part_of_study is None
         self.script_digest = digest_script(self.script, config.group.module)
         self.logged_at_start |= {
             "script_digest": self.script_digest,

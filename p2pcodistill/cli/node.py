@@ -189,10 +189,13 @@ def _node(options: argparse.Namespace) -> int:
     with _importing_quickly():
         import asyncio
 
+        from p2pcodistill.assembly.config import run_folder_of
         from p2pcodistill.cli.describe import describing, print_table_one, require_describable
         from p2pcodistill.cli.models.evaluate_together import evaluating, print_evaluation, require_evaluable
         from p2pcodistill.core.node import Node
         from p2pcodistill.core.node.process import RESTARTING
+        from p2pcodistill.core.node.workers.program import require_program
+        from p2pcodistill.core.runfolder import RunPaths
         from p2pcodistill.report.terminal.progress import gain_in_words
         from p2pcodistill.report.terminal.view import make_view
         from p2pcodistill.services.features import FEATURES
@@ -218,7 +221,7 @@ def _node(options: argparse.Namespace) -> int:
         for warning in overview_of(config.task.located_in(base_folder)).warnings:
             print(f"p2pcodistill: {escaped(warning)}", file=sys.stderr)
     elif config.trains:
-        _require_program_of_new_run(config, base_folder)
+        require_program(config.group, RunPaths(run_folder_of(config, base_folder)).group_spec, base_folder)
 
     baseline = None
     if config.trains_baseline and config.group.program is not None:
@@ -295,18 +298,6 @@ def _node(options: argparse.Namespace) -> int:
         baseline.comparing() if baseline else contextlib.nullcontext(),
     ):
         return asyncio.run(run())
-
-
-def _require_program_of_new_run(config: NodeConfig, base_folder: Path) -> None:
-    """Raise GroupError before a new run folder records a misspelt name, and so refuses the right one."""
-    from p2pcodistill.assembly.config import run_folder_of
-    from p2pcodistill.core.node.workers.group_process import require_module, require_script
-    from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
-
-    paths, script = RunPaths(run_folder_of(config, base_folder)), config.group.script
-    if not (paths.path / CONFIG_FILE).exists():
-        require_script(script and (base_folder / script).absolute(), paths.group_spec)
-        require_module(config.group.module)
 
 
 def _show_result(options: argparse.Namespace, config: NodeConfig, base_folder: Path) -> None:

@@ -80,7 +80,7 @@ def _privacy(options: argparse.Namespace) -> int:
 
 def _open_ledger(spec: PrivacySpec, run_folder: Path) -> Balance:
     """The run's ledger. It is made if the run has not begun, and follows the site's file until then."""
-    from p2pcodistill.core.runfolder import CONFIG_FILE
+    from p2pcodistill.core.runfolder import guards_privacy
     from p2pcodistill.federated.privacy.accounting import noise_multiplier_for
     from p2pcodistill.federated.privacy.ledger import read_current, require_plan, write_ledger
     from p2pcodistill.federated.privacy.traces import logged_spending
@@ -90,7 +90,7 @@ def _open_ledger(spec: PrivacySpec, run_folder: Path) -> Balance:
         if balance.num_charged or balance.header.plan == spec.plan:
             require_plan(balance, spec)
             return balance
-    elif (run_folder / CONFIG_FILE).exists() or logged_spending(run_folder):
+    elif guards_privacy(run_folder) or logged_spending(run_folder):
         raise ConfigError(
             f"this run has begun in {run_folder}, but there is no ledger {spec.ledger}, and a new one would hide what has "
             "been sent: move the ledger back if it was moved, or begin a run with another name"

@@ -1,7 +1,7 @@
 """The folder that holds everything of one run at one site. Only one node at a time can have it open.
 
 <run folder>/
-  config.json        what this run is; a node with another configuration is refused
+  config.json        what this run is; once it has begun (run_state.py), a node with another configuration is refused
   events.jsonl       every event of the node and its ranks, one JSON object per line (telemetry/)
   group.log          output of the ranks
   group.json         what the node told its ranks at the last launch
@@ -36,11 +36,14 @@ import os
 import shutil
 import tempfile
 import time
+import zlib
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any
 
 from p2pcodistill.core.files.atomic import sync, write_durably
+from p2pcodistill.core.run_state import is_new
+from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.errors import DataError, DeviceError, FolderInUseError, MachineError, RunFolderError
 
 START_FILE = "initial-weights.frame"
@@ -62,6 +65,9 @@ RECOMMENDATION_FILE = "recommendation.json"
 PREDICTIONS_FILE = "predictions.safetensors"
 _TRAINING = "training"
 _SAVED_MODELS = ("model", "model.safetensors", KEPT_MODEL_FILE, GLOBAL_MODEL_FILE, "own-model*")
+_OF_A_BEGUN_RUN = (*_SAVED_MODELS, "training/step-*[1-9]*", "training/added-*", "checkpoints/*")
+_OF_A_START = ("training/*", "vocabulary.json", "token-ids", "classes-from-label2id")
+"""What the workers may derive from their settings before the first step."""
 _OF_A_LONGER_RUN = ("members", "stage", "task.data", "task.held_out", "training.num_steps")
 _FORMER_DEFAULTS = {"task.max_tokens": 256}
 """Of keys that are now left open by default. A run that has begun with such a value keeps it without the key."""
@@ -115,6 +121,20 @@ def is_locked(path: Path) -> bool:
     return False
 
 
+def is_bound(path: Path) -> bool:
+    """Whether the folder `path` belongs to the configuration that it has recorded, because its run is no longer new. Only
+    the log can show that it still is."""
+    events = path / EVENTS_FILE
+    if not (path / CONFIG_FILE).exists():
+        return False
+    if not events.exists() or any(any(path.glob(pattern)) for pattern in _OF_A_BEGUN_RUN):
+        return True
+    try:
+        return not is_new(EventTail(events).read())
+    except (OSError, EOFError, zlib.error):
+        return True
+
+
 @contextlib.contextmanager
 def blame_machine_if_trained(path: Path) -> Iterator[None]:
     """Turn errors about missing data or GPUs into a MachineError if the run in the folder `path` has trained before.
@@ -151,7 +171,9 @@ class RunPaths:
     def set_aside(self, *also: Path) -> None:
         """Move the training checkpoints, and `also` these paths, into a new folder of `aside`. The saved models stay in
         use until new ones replace them, so they are linked there. Raises OSError."""
-        moved = [*sorted(self.training.glob("step-*")), self.training / OWN_PROGRESS_FOLDER, *also]
+        moved = sorted(
+            {*self.training.glob("step-*"), self.training / OWN_PROGRESS_FOLDER, *also} - {self.aside}
+        )
         linked = [path for pattern in _SAVED_MODELS for path in self.path.glob(pattern)]
         if not (found := [path for path in (*linked, *moved) if path.exists()]):
             return
@@ -187,13 +209,16 @@ class RunFolder(RunPaths):
         *,
         defaults: Mapping[str, Any] | None = None,
         may_change: Collection[str] = (),
+        may_be_corrected: bool = False,
     ) -> None:
         """Create or reopen the folder `path`.
 
         `description` must be the same at every start in one folder, except for the tables and keys in `may_change`. Keys
-        that an older release did not write are taken to have had their value in `defaults`. Raises RunFolderError if another
-        node uses the folder, if this user cannot change it, or if it belongs to another configuration (naming the first key
-        that differs), and MachineError if its disk is missing.
+        that an older release did not write are taken to have had their value in `defaults`. If the run `may_be_corrected`
+        and is still new, all else may change, too, and what the earlier start has left is set aside.
+
+        Raises RunFolderError if another node uses the folder, if this user cannot change it, or if it belongs to another
+        configuration (naming the first key that differs), and MachineError if its disk is missing.
         """
         super().__init__(path)
         try:
@@ -201,7 +226,15 @@ class RunFolder(RunPaths):
             self._lock = lock_folder(path, "node")
             try:
                 require_access(path)
-                if require_same_run(path, description, defaults=defaults or {}, may_change=may_change):
+                try:
+                    is_news = require_same_run(
+                        path, description, defaults=defaults or {}, may_change=may_change
+                    )
+                except RunFolderError:
+                    if not (is_news := may_be_corrected and takes_correction(path, description)):
+                        raise
+                    self._clear_start(description)
+                if is_news:
                     write_durably(path / CONFIG_FILE, (json.dumps(description, indent=2) + "\n").encode())
                 for folder in (self.outbox, self.training):
                     folder.mkdir(exist_ok=True)
@@ -219,9 +252,41 @@ class RunFolder(RunPaths):
                     ) from None
             raise RunFolderError(f"cannot use the run folder {path}: {error.strerror}") from None
 
+    def _clear_start(self, description: Mapping[str, Any]) -> None:
+        """The store only has what other sites have sent, which stays of use to the same site in the same run."""
+        left = [path for pattern in _OF_A_START for path in self.path.glob(pattern)]
+        self.set_aside(*left, *([] if _is_same_site(_recorded(self.path), description) else [self.store]))
+
     def close(self) -> None:
         """Release the lock."""
         self._lock.close()
+
+
+def takes_correction(path: Path, description: Mapping[str, Any]) -> bool:
+    """Whether this `description` may replace the one in the folder `path`. A private run stays private, and keeps the names
+    by which its ledger is found."""
+    before = _recorded(path)
+    keeps_privacy = not before.get("privacy") or (
+        description.get("privacy") and _is_same_site(before, description)
+    )
+    return bool(before and keeps_privacy) and not is_bound(path)
+
+
+def guards_privacy(path: Path) -> bool:
+    """Whether the run in the folder `path` may have sent something that a new privacy ledger would hide."""
+    return (path / CONFIG_FILE).exists() and not takes_correction(path, {})
+
+
+def _recorded(path: Path) -> dict[str, Any]:
+    """The description in the folder `path`; empty if there is none that can be read."""
+    try:
+        return {**json.loads((path / CONFIG_FILE).read_bytes())}
+    except (OSError, ValueError, TypeError):
+        return {}
+
+
+def _is_same_site(before: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
+    return all(before.get(key) == now.get(key) for key in ("run", "name"))
 
 
 def require_same_run(
@@ -269,11 +334,12 @@ def require_same_run(
 
 
 def fixed_weight_of(path: Path) -> float | None:
-    """The number that `codistillation.weight` was when the folder `path` was last used, as it always was up to 0.3.0."""
+    """The number that `codistillation.weight` was when the run in `path` last trained, as it always was up to 0.3.0."""
     try:
-        return float(json.loads((path / CONFIG_FILE).read_bytes())["codistillation"]["weight"])
-    except (OSError, ValueError, TypeError, KeyError):
+        weight = float(_recorded(path)["codistillation"]["weight"])
+    except (ValueError, TypeError, KeyError):
         return None
+    return weight if is_bound(path) else None
 
 
 def stage_of(path: Path) -> int:

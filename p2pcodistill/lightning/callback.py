@@ -265,8 +265,12 @@ class Codistillation(Callback):  # type: ignore[misc]
         assert self._updates is not None and self._checkpoints is not None, "training has begun"
         if self._bracket is not None:
             self._bracket.restore()
-        if not pl_module.codistiller.stop_requested:
-            if trainer.checkpoint_callbacks and may_checkpoint(pl_module.codistiller.context):
+        if not (codistiller := pl_module.codistiller).ending.is_cut_short:
+            if (
+                not codistiller.stop_requested
+                and trainer.checkpoint_callbacks
+                and may_checkpoint(codistiller.context)
+            ):
                 self._checkpoints.offer_final_weights(are_new=self._has_new_weights)
                 save_results(trainer, pl_module)
             with (

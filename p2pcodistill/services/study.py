@@ -138,7 +138,9 @@ class StudyService(Service[NodeConfig, SiteState]):
 
     async def finish(self, node: Node[NodeConfig, SiteState]) -> None:
         """A script that has come to its end is never launched again in this run."""
-        if self._number is not None and not self._stop.requested.is_set():
+        state = node.state
+        would_start_anew = state.has_finished and not (state.has_checkpoints or state.abandoned)
+        if self._number is not None and (would_start_anew or not self._stop.requested.is_set()):
             self._follower.mark(self._number, "trained")
         await self._speak()
 

@@ -50,7 +50,8 @@ def end_training(trainer: Any) -> None:
     try:
         with on_trial(trainer):
             updates.finish(evaluate if can_evaluate else None)
-        if codistiller.stop_requested:
+        if codistiller.stop_requested:  # the trainer may have made all of its steps
+            updates.conclude()
             return
         if codistiller.has_global_model:
             _end_at_home(trainer, evaluate() if can_evaluate else math.nan)

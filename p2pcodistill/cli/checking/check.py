@@ -27,8 +27,8 @@ from p2pcodistill.core.config.strict import Flags, parse_or_list
 from p2pcodistill.core.group.host_memory import require_memory
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.node.plan import UNKNOWN_MODEL
-from p2pcodistill.core.node.workers.group_process import require_module, require_script
-from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths, is_locked, require_access
+from p2pcodistill.core.node.workers.program import require_program
+from p2pcodistill.core.runfolder import RunPaths, is_bound, is_locked, require_access
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.transport.base import check_address, split_address
 from p2pcodistill.core.transport.sockets import explain_bind_error
@@ -140,9 +140,7 @@ def _checks(
             yield lambda: require_library("transformers")
         if trains_adapters(config.task):
             yield lambda: require_library("peft")
-    script = config.group.script and (base_folder / config.group.script).absolute()
-    yield lambda: require_script(script, run_folder / "group.json")
-    yield lambda: require_module(config.group.module)
+    yield lambda: require_program(config.group, RunPaths(run_folder).group_spec, base_folder)
     yield lambda: require_placed(config)
     yield lambda: _require_folder(run_folder)
     if not doubtful:
@@ -186,7 +184,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         yield f"members, by list {membership.statement.serial} of {membership.listed.lead_name}: {names}"
         if membership.awaited is not None:
             yield f"it {membership.awaited}"
-    is_known = (plan.run_folder / CONFIG_FILE).exists()
+    is_known = is_bound(plan.run_folder)
     held = "whose run it continues" if is_known else "with a new run"
     yield f"run folder: {plan.run_folder}, {'with a folder for each run of the study' if config.study else held}"
     if training:

@@ -34,7 +34,7 @@ from p2pcodistill.consortium.study.membership import StudyMembership
 from p2pcodistill.core.gossip.statements import sign_statement
 from p2pcodistill.core.node import Node
 from p2pcodistill.core.node.plan import upload_caps_of
-from p2pcodistill.core.node.workers.group_process import require_module, require_script
+from p2pcodistill.core.node.workers.program import require_program
 from p2pcodistill.core.node.workers.supervise import StopSwitch
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths, lock_folder
 from p2pcodistill.core.statement_store import StatementStore
@@ -74,10 +74,7 @@ class Following:
                 "each run gets a mirror of the current folder, which is /: start in the script's (WorkingDirectory=)"
             )
         self._folder = StudyFolder(config, self._file)
-        require_script(
-            config.group.script and base_folder / config.group.script, RunPaths(self._folder.idle).group_spec
-        )
-        require_module(config.group.module)
+        require_program(config.group, RunPaths(self._folder.idle).group_spec, base_folder)
         membership = StudyMembership(config, self._base_folder)
         self._identity = membership.identity
         self._follower = self._folder.follower(self._identity, membership.newest.listed)

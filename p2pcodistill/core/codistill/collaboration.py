@@ -26,6 +26,8 @@ class Collaboration:
     """The codistiller sets it before `setup`, and takes it before each `step`. Whoever waits has to poll it."""
     has_start = False
     """Whether the initial weights are settled, by `fix_start` or by a training checkpoint."""
+    is_trained = False
+    """Whether the site has made all of its steps. The ending sets it."""
 
     def strategies(self, config: CodistillationConfig, shared: Predictions | None) -> list[Strategy]:
         """The built-in strategies, which are called before those of the script. Raises ConfigError."""
@@ -112,6 +114,11 @@ class Collaboration:
     def stop_requested(self) -> bool:
         """Whether the ranks have agreed to stop."""
         return self.stop_vote.is_carried
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether they stop before the site `is_trained`."""
+        return self.stop_requested and not self.is_trained
 
     def publish_last(self, step: int, *, has_changed: bool) -> float:
         """Publish at the end of training; see `Codistiller.publish`. Returns the seconds that count as exchange."""

@@ -3,6 +3,8 @@
 choose   publish, wait for the others, combine, record the loss, (a trainer saves), publish what is kept
 write    the kept model goes into a file, which all later figures are about
 test     and tell the node the figures
+
+A stop ends all waiting and testing. If the run is trained by then (see `run_state`), its model is still written.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from typing import Any, Literal, TypeAlias
 
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.validations import Validations
+from p2pcodistill.core.run_state import RunState, after_loop, after_step
 from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy, unmeasured
 from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
 from p2pcodistill.core.telemetry.training_events import Evaluated, FinalMeanTried
@@ -42,6 +45,8 @@ class Conclusion:
 
     only_tests = False
     """Whether the site has trained nothing, so that there is nothing to choose or publish."""
+    needs_others = False
+    """Whether `test` exchanges models with other sites, which another start has to make up for after a stop."""
 
     def recall(self, step: int) -> bool:
         """Load the weights that an interrupted ending has chosen after this step, and return whether there are any."""
@@ -51,8 +56,13 @@ class Conclusion:
         """On rank 0: the members that are known to have ended without last weights."""
         return []
 
-    def write(self, step: int, *, has_changed: bool) -> bool:
-        """Returns whether there is a file now. If the ending `has_changed` the weights, earlier files differ."""
+    def is_written(self, step: int) -> bool:
+        """On rank 0: whether an earlier launch has written a model after this step."""
+        return False
+
+    def write(self, step: int, *, has_changed: bool, is_partial: bool) -> bool:
+        """Returns whether there is a file now. If the ending `has_changed` the weights, earlier files differ. If it
+        `is_partial`, a stop has kept the model from taking in the others' last weights."""
         return False
 
     def test(self, step: int) -> Iterator[None]:
@@ -86,6 +96,40 @@ class Ending:
         self._is_unpublished = self._has_trainer = self._has_changed = False
         self._ended_step: int | None = None  # a restart from its weights does not choose again
         self._concluded_step: int | None = None
+        self._state = RunState.NEW
+        self._tell: Callable[[RunState], None] = lambda _: None
+
+    def tell_states(self, tell: Callable[[RunState], None]) -> None:
+        """Call `tell` with the state of the run, now and whenever it changes."""
+        self._tell = tell
+        tell(self._state)
+
+    def note_progress(self, done_share: float | None, *, is_last: bool = False) -> None:
+        """So much of the planned length is done, if that is known."""
+        self._enter(after_step(done_share, is_last=is_last))
+
+    def leave_loop(self, *, has_failed: bool = False) -> None:
+        """The script makes no more updates."""
+        self._enter(
+            after_loop(self._state, is_stopped=self._collaboration.stop_requested, has_failed=has_failed)
+        )
+
+    def _enter(self, state: RunState) -> None:
+        if state is not self._state:
+            self._state, self._collaboration.is_trained = state, state is RunState.TRAINED
+            self._tell(state)
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether a stop has ended the training before its time, so that there is no result."""
+        return self._collaboration.is_cut_short
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run needs no other start: it was not stopped, or only when it had nothing left but to wait for a
+        mean."""
+        owes = self._conclusion.needs_others or (self._combiners and self._collaboration.endings)
+        return not self._collaboration.stop_requested or (self._concluded_step is not None and not owes)
 
     def state_dict(self) -> dict[str, Any]:
         """Entries for the codistiller's state."""
@@ -126,6 +170,7 @@ class Ending:
     def begin(self, evaluate: Evaluate, step: int, *, has_trainer: bool, has_script: bool = True) -> None:
         """End after `step` updates; see `Codistiller.finish`. `poll` does the work."""
         self._has_trainer = has_trainer
+        self.leave_loop()
         self._running = (
             self._conclude(step)
             if self._conclusion.only_tests
@@ -140,8 +185,11 @@ class Ending:
 
     def poll(self) -> None:
         """Go on until the ending has to wait for other sites."""
-        if self._running is not None and next(self._running, True):
-            self._running = None
+        while self._running is not None:
+            if next(self._running, True):
+                self._running = None
+            elif not self._collaboration.stop_requested:
+                return
 
     def _sequence(self, given: Evaluate, step: int, has_script: bool) -> Iterator[None]:
         collaboration = self._collaboration
@@ -166,11 +214,12 @@ class Ending:
                 yield
             if has_script:
                 collaboration.after_finish()
-        if collaboration.stop_requested:
+        if self.is_cut_short:
             return
-        if not collaboration.endings and (has_changed or (self._averages and evaluate is not unmeasured)):
+        has_chosen = self._averages and evaluate is not unmeasured and not self._combiners
+        if not collaboration.endings and (has_changed or has_chosen):
             self._ended_step, self._is_unpublished = step, bool(has_changed)
-        if is_judged and (has_changed or is_renewed or logged is None):
+        if is_judged and (has_changed or is_renewed or (logged is None and not collaboration.stop_requested)):
             self._record(given if has_changed or is_recalled or is_renewed else unmeasured, logged, step)
         if not self._has_trainer:
             yield from self._conclude(step)
@@ -181,7 +230,7 @@ class Ending:
 
     def _conclude(self, step: int) -> Iterator[None]:
         collaboration = self._collaboration
-        if collaboration.stop_requested:
+        if self.is_cut_short:
             return
         if self._is_unpublished:
             self._is_unpublished = False
@@ -189,9 +238,24 @@ class Ending:
         if self._concluded_step == step:
             return
         self._concluded_step = step
-        has_file = self._conclusion.write(step, has_changed=self._has_changed and not self._has_trainer)
+        is_partial = collaboration.stop_requested and bool(self._combiners)
+        if is_partial and self._context.ranks.broadcast_object(self._conclusion.is_written(step)):
+            return  # that one may have the others' last weights
+        has_changed = self._has_changed and not self._has_trainer
+        has_file = self._conclusion.write(step, has_changed=has_changed, is_partial=is_partial)
         if has_file or self._has_trainer or collaboration.endings:
             self._validations.fix_result(step, is_scripts=not self._has_trainer)
+        if is_partial and (self._averages or collaboration.endings):
+            advice = (
+                "the same command takes the global model"
+                if collaboration.endings
+                else "it has tried no final mean"
+            )
+            self._context.warn(
+                f"the site was stopped, so its result lacks the other sites' last weights: {advice}"
+            )
+        if collaboration.stop_requested:
+            return
         for _ in self._conclusion.test(step):
             collaboration.stop_vote.poll()
             yield

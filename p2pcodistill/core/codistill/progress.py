@@ -73,6 +73,12 @@ class Progress:
         self.counts_sequences |= told_tokens is not None
         return num_tokens
 
+    def known_share(self, num_steps: int) -> float | None:
+        """The same as `done_share`, but None if the length is not known, and above 1 after more steps than planned."""
+        if self.budget_tokens:
+            return self.done_share(num_steps)
+        return num_steps / self.planned_steps if self.planned_steps else None
+
     def done_share(self, num_steps: int) -> float:
         """The share of the training that is done after `num_steps`. Raises ConfigError if its length is not known."""
         if self.budget_tokens:

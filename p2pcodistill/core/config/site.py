@@ -495,6 +495,11 @@ class LaunchSpec(CoreSpec):
         return self.error_path.with_name("group-terminated")
 
     @property
+    def unfinished_path(self) -> Path:
+        """The mark that rank 0 keeps while its run has only begun, so that it outlasts any kind of exit."""
+        return self.error_path.with_name("group-unfinished")
+
+    @property
     def warnings_path(self) -> Path:
         """Where any rank appends its own warnings, as events, for the node to pass on."""
         return self.error_path.with_name("group-warnings.jsonl")

@@ -38,6 +38,7 @@ from p2pcodistill.core.losses.outputs import Outputs
 from p2pcodistill.core.models.local import patterns_of
 from p2pcodistill.core.models.part import ModelPart, feature_names
 from p2pcodistill.core.models.sharding import has_shards
+from p2pcodistill.core.run_state import RunState
 from p2pcodistill.core.strategies.counts import steps_of, tokens_of
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
@@ -175,6 +176,8 @@ def join(
     )
     codistiller.tells_progress = True
     codistiller.tell_times()
+    if launch is not None and is_rank_zero:
+        codistiller.ending.tell_states(functools.partial(_mark_state, launch))
     preemption.listen()
     atexit.register(codistiller.close_at_exit)
     sys.excepthook = functools.partial(_tell_last_step, weakref.ref(codistiller), sys.excepthook)
@@ -190,6 +193,14 @@ def _leaving(reached: LaunchSpec | Attachment, why: str) -> Iterator[None]:
         if isinstance(reached, Attachment) and reached.link is not None:
             reached.link.close(0, why)
         raise
+
+
+def _mark_state(launch: LaunchSpec, state: RunState) -> None:
+    with contextlib.suppress(OSError):  # a full disk must not end the training
+        if state is RunState.BEGUN:
+            launch.unfinished_path.touch()
+        else:
+            launch.unfinished_path.unlink(missing_ok=True)
 
 
 def _tell_last_step(

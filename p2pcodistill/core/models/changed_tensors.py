@@ -2,8 +2,34 @@
 
 from __future__ import annotations
 
+import contextlib
+
 from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
+from p2pcodistill.core.models.copying import in_training_mode
+from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.models.trial_runs import may_pass
 from p2pcodistill.core.words import some_of
+from p2pcodistill.errors import ConfigError
+
+TENSOR_ERRORS = (RuntimeError, ValueError, LookupError)
+"""What PyTorch and the library raise about tensors that are missing, or do not fit."""
+
+
+class TensorWatch:
+    """Explains the errors that the library meets once the tensors of `part` have changed. As long as it meets none, such a
+    site trains on, and only ceases to publish."""
+
+    def __init__(self, part: ModelPart | None) -> None:
+        self._joined = None if part is None else (part, part.schema())
+
+    def explain(self, error: Exception) -> None:
+        """Raise ConfigError if such a change explains the `error`, so that the node restarts nothing."""
+        if self._joined is None or may_pass(error):
+            return
+        part, before = self._joined
+        with contextlib.suppress(*TENSOR_ERRORS), in_training_mode(part.module):
+            if (state := part.read()).schema != before:
+                raise ConfigError(describe_change(before, state)) from error
 
 
 def describe_change(before: Schema, model: Snapshot) -> str:

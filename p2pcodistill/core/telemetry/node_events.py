@@ -442,6 +442,8 @@ class GroupExited(Event):
     were_starting: bool = False
     exception: str | None = None
     """The type of the one that has ended them, without its message."""
+    is_unfinished: bool = False
+    """Whether they have exited with 0 although training was not over."""
 
     @property
     def how(self) -> str:

@@ -48,7 +48,7 @@ class WriteAndTest(Conclusion):
         self.cross_site = None
         if testing.spec is not None:
             self.cross_site = CrossSite(testing.site, testing.spec, context, self.tester, testing.unlike)
-            self.only_tests = self.cross_site.only_tests
+            self.only_tests, self.needs_others = self.cross_site.only_tests, True
 
     def recall(self, step: int) -> bool:
         """The node of a global model holds all that the model is made of."""
@@ -58,11 +58,17 @@ class WriteAndTest(Conclusion):
         """See `Conclusion`."""
         return [] if self.cross_site is None else self.cross_site.diverged()
 
-    def write(self, step: int, *, has_changed: bool) -> bool:
+    def is_written(self, step: int) -> bool:
+        """See `Conclusion`."""
+        return self._kept.has_earlier_file(step)
+
+    def write(self, step: int, *, has_changed: bool, is_partial: bool) -> bool:
         """See `Conclusion`. A built-in task has written its model already."""
         if self._kept.step != step and not self.only_tests:
             with awaiting_rank_zero(self._context.ranks):
-                self._kept.save(step, has_changed=has_changed, is_global=self._global is not None)
+                self._kept.save(
+                    step, has_changed=has_changed, is_global=self._global is not None and not is_partial
+                )
         return self._kept.is_fixed
 
     def test(self, step: int) -> Iterator[None]:

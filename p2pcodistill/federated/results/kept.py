@@ -72,6 +72,15 @@ class KeptModel:
         """On rank 0: whether the last `save` has written its weights, or will write no others."""
         return self.path is not None or self._deferred is not None
 
+    def has_earlier_file(self, step: int) -> bool:
+        """Whether an earlier launch has written the model after this `step`."""
+        with contextlib.suppress(OSError, MalformedError):
+            if (spec := self._spec) is not None and self.step != step:
+                return weights.WeightsFile(spec.run_folder / KEPT_MODEL_FILE).header.steps == {
+                    spec.site: step
+                }
+        return False
+
     def save(
         self,
         step: int,

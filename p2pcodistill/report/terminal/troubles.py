@@ -94,7 +94,8 @@ def warnings_of(state: SiteState) -> list[str]:
 
 def unsaved_stop(state: SiteState) -> str | None:
     """What follows from stopping a script that has not shown the node a training checkpoint."""
-    if state.has_checkpoints or state.has_finished or state.abandoned or not state.counts_steps:
+    is_trained = state.has_finished or state.mean_awaited is not None or state.step == state.num_steps
+    if state.has_checkpoints or is_trained or state.abandoned or not state.counts_steps:
         return None
     return (
         f"{next_start_in_words(state)}. A script should save codistiller.state_dict() with its model once "

@@ -210,7 +210,8 @@ class JobRun:
             if not site.is_expected_to_end:
                 self._read_events()
                 # A node that has finished also complains if nothing came of the exchange. The report says so.
-                if status != 0 and not (status == UserError.exit_status and name in self._ended):
+                has_failed = status != 0 or (name in self._crashes and self._crashes[name].is_unfinished)
+                if has_failed and not (status == UserError.exit_status and name in self._ended):
                     if name in self._crashes:
                         raise GroupError(script_failure(self._job, site.place, self._crashes[name]))
                     raise GroupError(failure(self._job, site.place, describe_exit(status)))
@@ -275,7 +276,7 @@ class JobRun:
             case TrainingEnded(step=step, finished=finished):
                 if finished and self._scripts is None:  # a script may go on, to test or save its model
                     self._finished.add(name)
-            case GroupExited(exit_status=0) if self._scripts is not None:
+            case GroupExited(exit_status=0, is_unfinished=False) if self._scripts is not None:
                 self._finished.add(name)
                 return
             case GroupExited(restart_in_s=None) if self._scripts is not None:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from p2pcodistill.assembly.mirror.originals import Originals
-from p2pcodistill.core.node.workers.group_process import require_module
+from p2pcodistill.core.node.workers.program import require_program
 from p2pcodistill.core.runfolder import lock_folder
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.report.terminal.run_progress import JobProgress, RunProgress
@@ -97,7 +97,7 @@ def simulate(
     scenario = load_scenario(path, overrides, data=data, table=table)
     if scenario.group.script is not None and not scenario.group.script.is_file():
         raise ConfigError(f"no such script: {scenario.group.script}")
-    require_module(scenario.group.module)
+    require_program(scenario.group)
     if in_namespaces:
         if scenario.mode == "virtual":
             raise ConfigError('--namespaces is for mode = "processes": sites in virtual time have no network')

@@ -148,6 +148,7 @@ def script_failure(job: Job, place: NodeFiles, exited: GroupExited) -> str:
     lines = log_tail(log, max_lines=200).replace(mirror, "").splitlines()
     first = next((index for index, line in enumerate(lines) if _TRACEBACK in line), -12)
     how = exited.signal or f"status {exited.exit_status}"
+    how += ", but without finish()" * exited.is_unfinished
     return "\n".join(
         [
             f"{script_at(job, place)} failed ({how}); its output is in {log}",

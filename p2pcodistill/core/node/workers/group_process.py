@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import math
 import os
 import random
@@ -21,12 +20,11 @@ import signal
 import socket
 import sys
 from datetime import datetime
-from importlib.machinery import PathFinder
-from importlib.util import find_spec
 from pathlib import Path
 
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, RUN_FOLDER_VARIABLE, LaunchSpec
-from p2pcodistill.core.node.workers.traceback_type import exception_in
+from p2pcodistill.core.node.workers.program import require_program
+from p2pcodistill.core.node.workers.traceback_type import exception_in, library_error_in
 from p2pcodistill.errors import GroupError, MachineError
 
 MAX_RESTART_DELAY_S = 60.0
@@ -77,10 +75,9 @@ class Group:
     async def start(cls, spec: LaunchSpec, spec_path: Path, log_path: Path) -> Group:
         """Write `spec` to `spec_path` and launch the workers. Their output is appended to `log_path`.
 
-        Raises GroupError if the user's script does not exist, and MachineError if it was there at an earlier launch.
+        Raises what `require_program` raises.
         """
-        require_script(spec.group.script, spec_path)
-        require_module(spec.group.module)
+        require_program(spec.group, spec_path)
         exported = spec.group.exported_threads()
         spec = spec.model_copy(update={"group": spec.group.with_exported_threads()})
         spec_path.write_text(spec.model_dump_json(indent=2), encoding="utf-8")
@@ -89,6 +86,7 @@ class Group:
             spec.machine_error_path,
             spec.begin_again_path,
             spec.terminated_path,
+            spec.unfinished_path,
             spec.warnings_path,
         ):
             path.unlink(missing_ok=True)
@@ -156,38 +154,20 @@ class Group:
 
     def exception(self) -> str | None:
         """The type of the exception with which this launch's log ends, if any."""
-        return exception_in(
-            log_tail(self._log_path, max_lines=_LOG_TAIL_BYTES, from_bytes=self._log_offset_bytes)
-        )
+        return exception_in(self._long_tail())
+
+    def library_error(self) -> str | None:
+        """The message of that exception, if it is one of the library's that a restart would repeat."""
+        return library_error_in(self._long_tail())
+
+    def _long_tail(self) -> str:
+        return log_tail(self._log_path, max_lines=_LOG_TAIL_BYTES, from_bytes=self._log_offset_bytes)
 
     def fatal_signal(self, status: int) -> str | None:
         """The name of the signal that ended a worker, given the exit status of the group; None if none did."""
         told = _RANK_WAS_KILLED.findall(_end_of(self._log_path, self._log_offset_bytes))
         number = status - 128 if status > 128 else int(told[-1]) if status and told else 0
         return signal.Signals(number).name if number in {*signal.Signals} else None
-
-
-def require_script(script: Path | None, spec_path: Path) -> None:
-    """Raise GroupError if the user's script does not exist, or MachineError if the last launch had it (`spec_path`)."""
-    if script is None or script.is_file():
-        return
-    missing = f"the training script {script} does not exist"
-    if spec_path.exists() and json.dumps(str(script), ensure_ascii=False) in spec_path.read_text(
-        encoding="utf-8"
-    ):
-        raise MachineError(f"{missing}, but this run has used it before: is its disk mounted?")
-    raise GroupError(f"{missing}: correct group.script or --script")
-
-
-def require_module(name: str | None) -> None:
-    """Raise GroupError unless `python -m` would find the outermost package of this name. To look inside a package, the
-    node would have to import it, and with it PyTorch."""
-    package = name and name.partition(".")[0]
-    if package and not (PathFinder.find_spec(package, [str(Path.cwd())]) or find_spec(package)):
-        raise GroupError(
-            f"{package} is neither installed for {sys.executable} nor in the folder {Path.cwd()}: install it, start the "
-            "node in its folder, or correct group.module"
-        )
 
 
 def command_of(spec: LaunchSpec) -> list[str]:

@@ -43,7 +43,10 @@ class LaunchedWorkers:
         self._plan, self._folder, self._events, self._stop, self._node = plan, folder, events, stop, node
         self._has_script = config.has_own_training
         self._link = NodeLink(folder.link_pointer, node.event_types)
-        self._supervisor = Supervisor(config.group, events, folder.group_spec, folder.group_log, stop)
+        has_to_join = self._has_script and bool(plan.teachers or plan.students)
+        self._supervisor = Supervisor(
+            config.group, events, folder.group_spec, folder.group_log, stop, has_to_join
+        )
         self._left = asyncio.Event()
         self._attempts = Attempts(folder)
 
@@ -97,6 +100,7 @@ class LaunchedWorkers:
             match message:
                 case Joined():
                     self._left.clear()  # only now has all been heard of the launch before
+                    self._supervisor.note_join()
                     self._events.write(GroupJoined())
                     await self._link.send(self._node.welcome())
                     if self._stop.requested.is_set():

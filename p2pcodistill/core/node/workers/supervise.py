@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 from p2pcodistill.core.config.site import GroupConfig, LaunchSpec
 from p2pcodistill.core.group.orphans import kill_descendants
 from p2pcodistill.core.node.workers.group_process import Group, restart_delay_s, shorten_log
+from p2pcodistill.core.node.workers.spawning import SpawnWatch
+from p2pcodistill.core.run_state import RunState, after_exit
 from p2pcodistill.core.telemetry.log import EventLog, EventTail
 from p2pcodistill.core.telemetry.node_events import (
     GroupExited,
@@ -25,7 +27,8 @@ from p2pcodistill.core.telemetry.node_events import (
     NodeStopping,
 )
 from p2pcodistill.core.telemetry.records import CORE_EVENTS
-from p2pcodistill.errors import CrashLoopError, GroupError, MachineError
+from p2pcodistill.core.telemetry.training_events import WarningWithdrawn, WorkerWarned
+from p2pcodistill.errors import CrashLoopError, GroupError, MachineError, UnfinishedError
 
 HANG_CHECK_INTERVAL_S = 1.0
 STALL_TOLD_S = 90.0
@@ -148,6 +151,16 @@ class GroupEnd(NamedTuple):
     signal: str | None = None
     were_starting: bool = False
     exception: str | None = None
+    library_error: str | None = None
+    state: RunState = RunState.ADVANCED
+    """How far workers that have exited with 0 have come."""
+
+
+def _known_reason(spec: LaunchSpec, end: GroupEnd) -> str | None:
+    """Why another launch would fail in the same way, if the library knows that."""
+    if spec.error_path.exists():
+        return spec.error_path.read_text(encoding="utf-8").strip()
+    return None if spec.machine_error_path.exists() else end.library_error
 
 
 class _RankWarnings:
@@ -166,20 +179,50 @@ class _RankWarnings:
 
 
 class Supervisor:
-    """Runs the workers until they finish, the switch is pressed, or they have failed too often."""
+    """Runs the workers until they finish, the switch is pressed, or they have failed too often.
+
+    A script that `has_to_join` has not finished unless it has."""
 
     def __init__(
-        self, config: GroupConfig, events: EventLog, spec_path: Path, log_path: Path, stop: StopSwitch
+        self,
+        config: GroupConfig,
+        events: EventLog,
+        spec_path: Path,
+        log_path: Path,
+        stop: StopSwitch,
+        has_to_join: bool = False,
     ) -> None:
         self._config, self._events, self._stop = config, events, stop
+        self._has_to_join, self._has_joined = has_to_join, False
         self._spec_path, self._log_path = spec_path, log_path
         self._silent_s: float | None = None  # since the last sign of life; None while none is expected
         self._has_trained = False
+
+    def note_join(self) -> None:
+        """Rank 0 of this launch has joined the exchange."""
+        self._has_joined = True
 
     def note_step(self, is_training: bool = True) -> None:
         """Note a sign of life from the workers. While they train, each has to follow the last within the configured time."""
         self._silent_s = 0.0 if is_training else None
         self._has_trained |= is_training
+
+    def _state_at_exit(self, spec: LaunchSpec) -> RunState:
+        if self._has_to_join and not self._has_joined:
+            return RunState.NEW
+        return RunState.BEGUN if spec.unfinished_path.exists() else RunState.ADVANCED
+
+    def _unfinished(self, state: RunState, last_line: str) -> GroupError:
+        said = f". The last line of {self._log_path}: {last_line}" if last_line else ""
+        if state is RunState.NEW:
+            return GroupError(
+                "the script has exited, but never joined the exchange, so there is no result: let it call "
+                f"p2pcodistill.join(model), and start it again{said}"
+            )
+        return UnfinishedError(
+            "warning: the script has exited in the middle of its training, so there is no result: correct it, and run the "
+            f"same command again. If it stops early on purpose, let it call finish(){said}"
+        )
 
     def _launch_advice(self, end: GroupEnd) -> str:
         """For a script that has failed at its start, with last words about several ranks."""
@@ -201,7 +244,8 @@ class Supervisor:
         is anyone to wait for. Workers that have run for long (STEADY_S) start counting their restarts again from zero.
         Workers that have to `begin_again` are launched anew after that call, unless they gave the same reason the last time.
 
-        Raises GroupError if a rank met a problem that only the user can fix, and MachineError if workers cannot be killed.
+        Raises GroupError if a rank met a problem that only the user can fix, UnfinishedError if the script has left its
+        training unfinished, and MachineError if workers cannot be killed.
         After `max_restarts` restarts, raises MachineError if the machine was at fault the last time, and otherwise
         CrashLoopError, with the end of their log.
         """
@@ -222,16 +266,23 @@ class Supervisor:
                     return False
                 last_reason = reason
                 continue
-            if status != 0 and spec.error_path.exists():  # another launch would fail in the same way
-                # The file is empty if the disk was full.
-                why = spec.error_path.read_text(encoding="utf-8").strip() or last_words
-                self._events.write(
-                    GroupExited(status, None, why.rpartition("\n")[2], exception=end.exception)
-                )
-                raise GroupError(why)
-            if self._stop.requested.is_set() or status == 0:
-                self._events.write(GroupExited(status, None, were_starting=end.were_starting))
-                return not self._stop.requested.is_set()
+            why = _known_reason(spec, end)
+            match after_exit(
+                end.state, status, is_stopped=self._stop.requested.is_set(), would_repeat=why is not None
+            ):
+                case "failed":
+                    why = why or last_words  # the file is empty if the disk was full
+                    self._events.write(
+                        GroupExited(status, None, why.rpartition("\n")[2], exception=end.exception)
+                    )
+                    raise GroupError(why)
+                case "unfinished":
+                    error = self._unfinished(end.state, last_words.rpartition("\n")[2])
+                    self._events.write(GroupExited(0, None, str(error), is_unfinished=True))
+                    raise error
+                case "finished" | "stopped" as how:
+                    self._events.write(GroupExited(status, None, were_starting=end.were_starting))
+                    return how == "finished"
             if time.monotonic() - begun_s - (self._silent_s or 0.0) >= STEADY_S:
                 num_restarts = 0
             if num_restarts >= self._config.max_restarts:
@@ -257,11 +308,12 @@ class Supervisor:
     async def _run_once(
         self, spec: LaunchSpec, num_restarts: int, ask_to_stop: Callable[[], Awaitable[bool]]
     ) -> GroupEnd:
-        self._silent_s = 0.0
+        self._silent_s, self._has_joined = 0.0, False
         group = await Group.start(spec, self._spec_path, self._log_path)
         self._events.write(GroupStarted(attempt=num_restarts, num_ranks=spec.group.num_ranks, pid=group.pid))
         ended = asyncio.create_task(group.wait(), name="group")
         warnings = _RankWarnings(spec.warnings_path, self._events)
+        spawning = asyncio.create_task(self._warn_of_spawning(group), name="spawning")
         try:
             hung = asyncio.create_task(self._wait_until_hung(group, warnings), name="hung")
             await first_of(ended, self._stop.requested, hung)
@@ -278,14 +330,28 @@ class Supervisor:
             fatal_signal = group.fatal_signal(status) if ended_by_itself else None
             # A rank that fails may abort on its way out. Before any other signal, a traceback was only logged.
             has_raised = ended_by_itself and status != 0 and fatal_signal in (None, "SIGABRT")
-            exception = group.exception() if has_raised else None
-            return GroupEnd(status, group.last_words(), fatal_signal, were_starting, exception)
+            raised = (group.exception(), group.library_error()) if has_raised else (None, None)
+            end = GroupEnd(status, group.last_words(), fatal_signal, were_starting, *raised)
+            return end if status else end._replace(state=self._state_at_exit(spec))
         finally:
+            spawning.cancel()
             await group.kill()
             await ended
             warnings.pass_on()
             if group.guard_was_killed:  # its processes are now children of this process
                 await asyncio.to_thread(kill_descendants)
+
+    async def _warn_of_spawning(self, group: Group) -> None:
+        if self._config.num_ranks == 1 or self._config.program is None:
+            return
+        watch, has_warned = SpawnWatch(group.pid, self._config.num_ranks), False
+        while not self._has_joined:
+            if not has_warned and await asyncio.to_thread(watch.is_stuck, HANG_CHECK_INTERVAL_S):
+                self._events.write(WorkerWarned(watch.warning))
+                has_warned = True
+            await asyncio.sleep(HANG_CHECK_INTERVAL_S)
+        if has_warned:
+            self._events.write(WarningWithdrawn(watch.warning))
 
     async def _wait_until_hung(self, group: Group, warnings: _RankWarnings) -> None:
         next_told_s = STALL_TOLD_S

@@ -11,6 +11,9 @@ _TYPE = re.compile(
 )
 """The name may leave the site, and another process may print a row of data into a traceback. So only what is named like an
 exception counts."""
+_OF_LIBRARY = re.compile(
+    r"(?m)^(?:\[rank\d+\]: ?)?p2pcodistill\.errors\.(ConfigError|GroupError|SecondTrainingError): (.+)"
+)
 
 
 def exception_in(log: str) -> str | None:
@@ -26,3 +29,9 @@ def exception_in(log: str) -> str | None:
             in_frames.remove(rank)
             found[rank] = named[1] if (named := _TYPE.match(line)) else None
     return next((name for rank, name in found.items() if rank), found.get(""))
+
+
+def library_error_in(log: str) -> str | None:
+    """The message of the exception that has ended the workers, if only the user can mend it. A rank usually tells its node
+    itself, but not before `join`, under `mp.spawn`, or if a framework prints the exception and exits."""
+    return dict(_OF_LIBRARY.findall(log)).get(exception_in(log))

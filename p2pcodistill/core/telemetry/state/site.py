@@ -430,7 +430,7 @@ class CoreState:
             case GroupExited():
                 if event.restart_in_s is not None:
                     self.state, self.last_crash = "restarting", event
-                elif event.exit_status != 0 and self.state != "stopping":
+                elif event.is_unfinished or (event.exit_status != 0 and self.state != "stopping"):
                     self.state, self.failure = "failed", printable(event.last_line)
                 elif self.state != "stopping":
                     self.has_finished = True
@@ -449,7 +449,8 @@ class CoreState:
                 self.state, self.num_steps = "training", event.num_steps or None
                 self._smooth_step_s, self.counts_steps = None, event.is_counted
             case TrainingEnded():
-                self.state = ("serving" if self.neighbours else "finished") if event.finished else "stopping"
+                is_stopping = self.state == "stopping" or not event.finished
+                self.state = "stopping" if is_stopping else "serving" if self.neighbours else "finished"
                 self.step, self.has_finished = event.step, event.finished
             case FinalMeanAwaited():
                 self.state = "stopping" if self.state == "stopping" else "averaging"

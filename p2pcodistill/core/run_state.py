@@ -1,0 +1,71 @@
+"""How far a site's run has come, and what follows from that. The run folder, the ending and the supervisor ask here.
+
+    NEW ── a step, or anything sent ──> BEGUN ── near the planned length ──> ADVANCED ── the last step ──> TRAINED
+                                          └──────── finish() or close(), unless a stop or an error came first ───┘
+
+A NEW run binds nothing, and a TRAINED one has a result that no stop takes away. `after_exit` says what the node does once
+the workers have gone. Nothing here does I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import Enum, auto
+from typing import Literal, TypeAlias
+
+from p2pcodistill.core.telemetry.records import CORE_EVENTS, Record
+
+NEAR_END_SHARE = 0.1
+"""A script may miscount its steps by this share of them."""
+_BINDING_EVENTS = ("frame-published", "part-published", "sum-served", "sum-taken", "state-saved")
+"""Something has left the site, or is ready to. The last one sums up a long log, whose beginning may be gone."""
+
+
+class RunState(Enum):
+    """See the module. A run of unknown length is ADVANCED from the start, since it may end at any step."""
+
+    NEW = auto()
+    BEGUN = auto()
+    ADVANCED = auto()
+    TRAINED = auto()
+
+
+Exit: TypeAlias = Literal["finished", "stopped", "unfinished", "failed", "crashed"]
+"""Only workers that have `crashed` are launched again."""
+
+
+def is_new(log: Iterable[Record]) -> bool:
+    """Whether the run with this `log` is still NEW."""
+    return not any(
+        record.get("event") in _BINDING_EVENTS
+        or record.get("num_charged")  # of a privacy budget
+        or (record.get("step") and CORE_EVENTS.is_training_record(record))
+        for record in log
+    )
+
+
+def after_step(done_share: float | None, *, is_last: bool = False) -> RunState:
+    """The state after this share of the planned length, if there is one. A plan that is far exceeded says nothing."""
+    if is_last or (done_share is not None and 1 <= done_share <= 1 + NEAR_END_SHARE):
+        return RunState.TRAINED
+    is_far = done_share is not None and done_share < 1 - NEAR_END_SHARE
+    return RunState.BEGUN if is_far else RunState.ADVANCED
+
+
+def after_loop(state: RunState, *, is_stopped: bool, has_failed: bool = False) -> RunState:
+    """The state once the script calls `finish` or `close`. It may end its training whenever it likes."""
+    if state is RunState.TRAINED or not (is_stopped or has_failed):
+        return RunState.TRAINED
+    return RunState.BEGUN if has_failed else state
+
+
+def after_exit(state: RunState, status: int, *, is_stopped: bool, would_repeat: bool) -> Exit:
+    """What it means that the workers have ended with this `status`. `would_repeat`: the library knows why they have
+    failed, and only the user can change that."""
+    if status != 0 and would_repeat:
+        return "failed"
+    if is_stopped:
+        return "stopped"
+    if status != 0:
+        return "crashed"
+    return "unfinished" if state in (RunState.NEW, RunState.BEGUN) else "finished"
