@@ -24,7 +24,14 @@ from p2pcodistill.core.gossip.handshake import MismatchAdvice
 from p2pcodistill.core.gossip.messages import MODEL_DIGEST_BYTES
 from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.identity import Identity, PublicIdentity
-from p2pcodistill.core.runfolder import RunFolder, RunPaths, fixed_weight_of, require_same_run
+from p2pcodistill.core.runfolder import (
+    RunFolder,
+    RunPaths,
+    fixed_weight_of,
+    is_locked,
+    require_same_run,
+    takes_correction,
+)
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.flooded import flooded_neighbours
 from p2pcodistill.core.topology.graph import Topology
@@ -77,6 +84,9 @@ class CorePlan(Generic[ConfigT]):
     Relative paths in `config` start from `base_folder`. Raises UserError if parts of the configuration do not fit together.
     A subclass adds what follows from the tables of features.
     """
+
+    may_be_corrected = True
+    """Whether a run that is still new accepts other settings than those of its first start."""
 
     def __init__(self, config: ConfigT, *, base_folder: Path) -> None:
         self._config, self._base_folder = config, base_folder
@@ -206,12 +216,17 @@ class CorePlan(Generic[ConfigT]):
     def open_run_folder(self) -> RunFolder:
         """Open and lock the folder of this run. Raises UserError if the run cannot go on there with this configuration."""
         self._require_ready()
-        return RunFolder(self.run_folder, self._describe().model_dump(mode="json"), **self._tolerance())
+        described = self._describe().model_dump(mode="json")
+        return RunFolder(
+            self.run_folder, described, **self._tolerance(), may_be_corrected=self.may_be_corrected
+        )
 
     def check_run_folder(self) -> None:
         """Raise what `open_run_folder` would raise about the configuration. Changes nothing."""
         self._require_ready()
-        require_same_run(self.run_folder, self._describe().model_dump(mode="json"), **self._tolerance())
+        folder, described = self.run_folder, self._describe().model_dump(mode="json")
+        if is_locked(folder) or not (self.may_be_corrected and takes_correction(folder, described)):
+            require_same_run(folder, described, **self._tolerance())
 
     def _require_ready(self) -> None:
         """Raise UserError if what the site keeps outside its run folder does not fit the configuration."""
