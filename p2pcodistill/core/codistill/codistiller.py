@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
-from typing import Any, Self, cast
+from typing import Any, Self, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -50,6 +50,7 @@ from p2pcodistill.core.distributed.stopping import StopVote
 from p2pcodistill.core.losses.criterion import Criterion
 from p2pcodistill.core.losses.head_logits import HeadLogits, gather_logits
 from p2pcodistill.core.losses.outputs import OutputKind, Outputs
+from p2pcodistill.core.models.changed_tensors import TENSOR_ERRORS, TensorWatch
 from p2pcodistill.core.models.forward import Forward, forward_stateless
 from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.models.sharding import has_shards
@@ -64,7 +65,7 @@ from p2pcodistill.core.teachers.generation import Write
 from p2pcodistill.core.teachers.schedule import agreement_is_due
 from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import Evaluated, StateKept
+from p2pcodistill.core.telemetry.training_events import Evaluated, StateKept, StepsCounted
 from p2pcodistill.core.validation.judge import Judge, Validate, check_validate
 from p2pcodistill.errors import ConfigError, GroupError
 
@@ -73,6 +74,21 @@ POLL_S = 0.01
 _POLL_GROWTH = 1.05
 """A wait then ends a twentieth late at most, and leaves the interpreter to the threads that it waits for."""
 _MAX_POLL_S = 0.1
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+
+
+def _explained(method: _Method) -> _Method:
+    """For the methods that fail if the script has changed the model's tensors."""
+
+    @functools.wraps(method)
+    def explained(self: CoreCodistiller, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return method(self, *args, **kwargs)
+        except TENSOR_ERRORS as error:
+            self._tensors.explain(error)
+            raise
+
+    return cast("_Method", explained)
 
 
 class CoreCodistiller:
@@ -162,6 +178,7 @@ class CoreCodistiller:
                 *checks_of_weights(part, self._ranks, self._optimizers, warn, takes_weights=takes_weights)
             )
 
+        self._tensors = TensorWatch(part if exchange is not None and stand_in is None else None)
         self._num_steps = 0
         self._has_ended = self._has_told_state = False
         self._stop_vote = StopVote(self._ranks, self.hears_stop, config.agreement_interval_steps, clock)
@@ -249,6 +266,13 @@ class CoreCodistiller:
             is_compared=self._is_compared,
         )
         """For trainers: what `finish` goes through."""
+        self._note_progress()
+
+    def _note_progress(self, *, is_last: bool = False) -> None:
+        of_all = self._collaboration.progress
+        self.ending.note_progress(
+            self._progress.known_share(self._num_steps) if of_all is None else of_all, is_last=is_last
+        )
 
     def tell_times(self) -> None:
         """For a site whose clock is real: tell the node, until `close`, what the run's time goes into."""
@@ -405,6 +429,7 @@ class CoreCodistiller:
         """The distillation loss of the last batch, unweighted and detached; None during burn-in and without teachers."""
         return self._teaching.last_loss
 
+    @_explained
     def loss(
         self,
         logits: Tensor | HeadLogits | None,
@@ -484,6 +509,7 @@ class CoreCodistiller:
         self._checks.after_loss(batch, terms.get(self._teaching.name))
         return [*terms.values()]
 
+    @_explained
     def step(self, *, is_last: bool = False, num_tokens: int | None = None) -> None:
         """Call this after every update, on every rank. When it is time, it publishes a snapshot and swaps teachers. With a
         global model, it takes the outer step instead. It may change the weights in place, and may wait for other sites.
@@ -521,6 +547,7 @@ class CoreCodistiller:
             self.exchange_s += time.perf_counter() - start_s
         if self.context.fit is not None and not (is_last or self.stop_requested):
             self.context.fit.after_step(self._num_steps)
+        self._note_progress(is_last=is_last)
         if self.tells_progress:
             self._tell_progress(is_last=is_last)
         self._stop_vote.before_script()
@@ -598,6 +625,7 @@ class CoreCodistiller:
     def _check_call(self, method: str) -> None:
         """A subclass raises ConfigError here if `method`, which reads or changes the weights, must not be called now."""
 
+    @_explained
     def poll(self) -> None:
         """While the site `is_held`, on every rank: look for what it waits for, once."""
         if self.ending.is_running:
@@ -643,7 +671,8 @@ class CoreCodistiller:
         site's final model in the model. Under a node, it is also written to the run folder, for `load_weights`.
 
         A member of a global model waits for the others, and calls `eval` of a schedule-free optimizer. A site that averages
-        does `try_final_mean` and publishes the result, or says why it cannot. Nothing waits if training was stopped early.
+        does `try_final_mean` and publishes the result, or says why it cannot. After a stop, nothing waits, and only a site
+        that has made all of its steps writes its model.
 
         If the site has used `validate`, or the weights change here, the final model's loss is logged, unless the script has
         logged one for these weights.
@@ -669,6 +698,7 @@ class CoreCodistiller:
         if self._finished_in == os.getpid():
             self.close()
         elif not self.stop_requested:
+            self.report(StepsCounted(self._num_steps, 0.0, 0.0, 0.0))
             self.validations.settle(self._num_steps)
 
     def start_from_teacher(self, *, last_step: int) -> int | None:
@@ -706,9 +736,11 @@ class CoreCodistiller:
         """
         self._progress.plan(num_steps)
         self._collaboration.plan_steps(self._planned_steps)
+        self._note_progress()
 
     def _count_from(self, step: int) -> None:
         self._num_steps = step
+        self._note_progress()
         self._log = TrainingLog(
             self.context.model,
             self.report,
@@ -922,6 +954,10 @@ class CoreCodistiller:
         """
         atexit.unregister(self.close_at_exit)
         self._start.stop_watching()
+        error = sys.exception()
+        has_failed = error is not None and not (isinstance(error, SystemExit) and not error.code)
+        if not self.validations.is_closed:
+            self.ending.leave_loop(has_failed=has_failed)
         if sys.exception() is None and not self.stop_requested:
             self.validations.settle(self._num_steps)
             if not self.validations.is_closed:
@@ -932,7 +968,7 @@ class CoreCodistiller:
         if self.time_log is not None:
             self.time_log.tell(self._num_steps, is_last=True)
         if self._exchange is not None:
-            is_finished = not self.stop_requested and sys.exception() is None
+            is_finished = self.ending.is_over and not has_failed
             self._log.end(self._num_steps, is_finished=is_finished, exchange_s=self.exchange_s)
             self._exchange.close()
             preemption.stop_listening()

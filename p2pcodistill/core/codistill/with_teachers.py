@@ -365,14 +365,14 @@ class WithTeachers(Collaboration):
     def publish_last(self, step: int, *, has_changed: bool) -> float:
         """Publish the student at the end of training. Returns the seconds that it took."""
         self._is_held = False
-        if self._at_end is None and not self.stop_requested:
+        if self._at_end is None and not self.is_cut_short:
             self._deliveries.tell(step, is_last=True)
         self._at_end = self._at_end or (step, self.rounds.newest)
-        if self._publisher is None or (self.stop_requested and step < self._run_clock.burn_in_steps(step)):
+        if self._publisher is None or (self.is_cut_short and step < self._run_clock.burn_in_steps(step)):
             return 0.0
         self._wait_for_training()
         start_s = time.perf_counter()
-        is_last, last_step = not self.stop_requested, self._publisher.last_step or 0
+        is_last, last_step = not self.is_cut_short, self._publisher.last_step or 0
         # While this site waits for the others' last weights, its node cannot tell them that it has finished.
         waits = any(strategy.tries_weights and strategy.has_ending for strategy in self._strategies)
         if has_changed or (is_last and waits and last_step == step and not self._publisher.has_told_last):
