@@ -4,7 +4,7 @@ import pytest
 
 from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.core.config.strict import parse_model
-from p2pcodistill.core.node.workers.group_process import require_module
+from p2pcodistill.core.node.workers.program import require_program
 from p2pcodistill.errors import ConfigError, GroupError
 
 TRAIN = """
@@ -40,7 +40,7 @@ def test_a_module_beside_a_script_or_a_missing_one_is_refused():
     with pytest.raises(ConfigError, match="remove one"):
         parse_model(GroupConfig, {"module": "lab", "script": "train.py"}, source="a file")
     with pytest.raises(GroupError, match="absent_lab is neither installed"):
-        require_module("absent_lab.train")
+        require_program(GroupConfig(module="absent_lab.train"))
 
 
 async def test_a_script_that_fails_on_rank_is_told_of_the_plain_launch(sites, monkeypatch):

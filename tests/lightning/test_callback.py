@@ -115,6 +115,13 @@ def test_a_step_for_each_update_and_none_is_lost_by_a_stop(
     assert not hasattr(model, "codistiller"), "it could not be copied or saved with the model"
 
 
+def test_a_stop_at_the_last_step_leaves_a_finished_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fit(exchange := ScriptedExchange(stop_requested=True), tmp_path, monkeypatch, max_steps=1)
+    assert [event.finished for event in exchange.events if isinstance(event, TrainingEnded)] == [True]
+
+
 @pytest.mark.parametrize(("hook", "num_rows"), [("validation", 24), ("train", None)])
 def test_num_rows_counts_if_validation_has_logged_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hook: str, num_rows: int | None

@@ -702,6 +702,14 @@ def test_a_stop_saves_and_ends_without_evaluating(site: Site, tmp_path: Path) ->
     assert [event.finished for event in exchange.events if isinstance(event, TrainingEnded)] == [False]
 
 
+def test_a_stop_at_the_last_step_leaves_a_finished_run(site: Site, tmp_path: Path) -> None:
+    site.exchange = exchange = ScriptedExchange(stop_requested=True)
+    trainer = Trainer(gpt2(), arguments(tmp_path, max_steps=1), train_dataset=texts(second_half))
+    integration.codistil(trainer)
+    trainer.train()
+    assert [event.finished for event in exchange.events if isinstance(event, TrainingEnded)] == [True]
+
+
 def test_the_best_model_is_published_last(site: Site, tmp_path: Path) -> None:
     site.exchange = exchange = ScriptedExchange()
     losses = iter([0.1, 0.2, 0.3])

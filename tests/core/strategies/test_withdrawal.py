@@ -113,6 +113,22 @@ def test_a_site_whose_tensors_are_as_before_takes_part_again() -> None:
     assert [pair.told(site, FinalMeanTried)[-1].teachers for site in "ab"] == [["b"], ["a"]]
 
 
+@pytest.mark.parametrize("keys", [{}, {"averaging_share": 0.0, "weight": 1.0, "burn_in_steps": 0}])
+def test_a_head_of_another_shape_is_named_in_place_of_the_raw_error(
+    keys: dict[str, float], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    update = Pruner.update
+
+    def update_with_new_head(site: Pruner) -> bool:
+        if site.codistiller.num_steps == 12:
+            site.model[2] = nn.Linear(8, 5)
+        return update(site)
+
+    monkeypatch.setattr(Pruner, "update", update_with_new_head)
+    with pytest.raises(ConfigError, match=r"another shape: '2\.bias', '2\.weight'"):
+        Pair({}, **keys)
+
+
 def test_earlier_releases_read_a_withdrawal_as_the_last_step() -> None:
     pace = Pace.decode(WITHDRAWN)
     assert pace is not None and pace.is_last and pace.progress == 0
