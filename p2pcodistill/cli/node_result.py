@@ -41,7 +41,8 @@ def show_result(config: NodeConfig, folder: Path, file: Path | None, *, has_mode
         result += _verdict_and_files(config, folder, state)
     warnings = site_warnings(state) if state.has_finished else []
     if not state.has_finished and state.kept_model is not None and state.kept_model.step == state.step:
-        result, warnings = [*model_lines(folder, state, None)], state.warnings  # a stop has ended its waiting
+        # A stop has ended its wait for other sites.
+        result, warnings = [*model_lines(folder, state, None)], site_warnings(state)
     headline = []
     if state.unsaved_model is not None and not config.uses_task:  # which has a file of its own
         headline = [*unsaved_lines(folder, state, config.run if config.consortium is None else None)]

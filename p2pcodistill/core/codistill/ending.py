@@ -243,11 +243,13 @@ class Ending:
             return  # that one may have the others' last weights
         has_changed = self._has_changed and not self._has_trainer
         has_file = self._conclusion.write(step, has_changed=has_changed, is_partial=is_partial)
+        if collaboration.stop_requested and self.needs_validate and not self._validations.is_current(step):
+            self.record_by(unmeasured, step)  # only now, as the time may run out
         if has_file or self._has_trainer or collaboration.endings:
             self._validations.fix_result(step, is_scripts=not self._has_trainer)
         if is_partial and (self._averages or collaboration.endings):
             advice = (
-                "the same command takes the global model"
+                "resume it to take the global model"
                 if collaboration.endings
                 else "it has tried no final mean"
             )

@@ -13,7 +13,7 @@ from torch import nn
 from p2pcodistill import CodistillationConfig, Codistiller, load_weights
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.run_state import RunState
-from p2pcodistill.core.telemetry.training_events import TrainingEnded
+from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded
 from p2pcodistill.federated.results.events import ResultSpec
 
 INPUTS, LABELS = torch.ones(2, 3), torch.tensor([0, 1])
@@ -71,6 +71,7 @@ def test_a_script_that_ignores_the_stop_has_a_result_and_nobody_waits_for_more(t
     site = Site(tmp_path, keys=keys).train(1).stop().train(3)
     assert site.end() == (True, True)
     assert site.exchange.published[-1].is_last or not keys
+    assert [each.step for each in site.exchange.events if isinstance(each, Evaluated)][-1] == 4
     assert "ended_step" not in site.codistiller.ending.state_dict(), "a resumed script still tries the mean"
 
 
