@@ -60,7 +60,11 @@ codistiller = p2pcodistill.join(  # 1
 )
 accelerator.register_for_checkpointing(codistiller)
 if saved := sorted(folder.glob("step-*")):
+    groups = optimizer.state_dict()[
+        "param_groups"
+    ]  # the checkpoint must not override a corrected learning rate
     accelerator.load_state(str(saved[-1]))
+    optimizer.load_state_dict(optimizer.state_dict() | {"param_groups": groups})
 
 while codistiller.num_steps < NUM_STEPS and not codistiller.stop_requested:
     for batch in loader:

@@ -88,6 +88,8 @@ def train(options, device):
     checkpoint = site.folder / "checkpoint.pt"
     if checkpoint.exists():
         saved = torch.load(checkpoint, map_location="cpu", weights_only=True)
+        # The checkpoint has the old --lr, which must not override a corrected one.
+        saved["optimizer"]["param_groups"] = optimizer.state_dict()["param_groups"]
         for name, part in parts.items():
             part.load_state_dict(saved[name])
 

@@ -63,6 +63,8 @@ def save(checkpoint):
 for checkpoint in complete_checkpoints()[-1:]:
     state = sharded_state()
     dcp.load(state, checkpoint_id=checkpoint)
+    # The checkpoint has the old learning rate, which must not override a corrected one.
+    state["optimizer"]["param_groups"] = sharded_state()["optimizer"]["param_groups"]
     set_state_dict(model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
     codistiller.load_state_dict(torch.load(checkpoint / "codistiller.pt", weights_only=True))
 

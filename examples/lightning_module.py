@@ -58,6 +58,10 @@ class Classifier(lightning.LightningModule):
     def configure_optimizers(self):
         return torch.optim.AdamW(self.parameters(), lr=3e-4)
 
+    def on_load_checkpoint(self, checkpoint):  # it must not override a corrected learning rate
+        for saved in checkpoint.get("optimizer_states", ()):
+            saved["param_groups"] = self.configure_optimizers().state_dict()["param_groups"]
+
 
 lightning.seed_everything(0)  # all sites begin with the same new layer
 classifier = Classifier()

@@ -36,6 +36,8 @@ parts = {"model": model, "optimizer": optimizer, "codistiller": codistiller}
 common_steps = set.intersection(*(set(checkpoints(other)) for other in range(num_ranks)))
 if common_steps:
     saved = torch.load(checkpoints(rank)[max(common_steps)], map_location="cpu", weights_only=True)
+    # The checkpoint has the old learning rate, which must not override a corrected one.
+    saved["optimizer"]["param_groups"] = optimizer.state_dict()["param_groups"]
     for name, part in parts.items():
         part.load_state_dict(saved[name])
 for step, file in checkpoints(rank).items():

@@ -22,6 +22,7 @@ class Site:
     def join(self, model, optimizers, schedulers, checkpointer, training):
         self.model = model
         self.schedulers = schedulers
+        self.peak_rates = [[*scheduler.base_lrs] for scheduler in schedulers]
         self.checkpointer = checkpointer
         self.schedule_steps = training.steps
         training.steps = sys.maxsize  # or torchtitan would save the site's own weights as the final ones
@@ -54,8 +55,9 @@ class Site:
             return False
         # The schedule follows the whole run, which jumps after an absence or a rollback.
         position = min(round(self.codistiller.progress * self.schedule_steps), self.schedule_steps - 1)
-        for scheduler in self.schedulers:
-            if scheduler.last_epoch != position:
+        for scheduler, rates in zip(self.schedulers, self.peak_rates, strict=True):
+            if (scheduler.last_epoch, scheduler.base_lrs) != (position, rates):
+                scheduler.base_lrs = rates  # a checkpoint must not override a corrected learning rate
                 scheduler.last_epoch = position - 1
                 scheduler.step()
         return True

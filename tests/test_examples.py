@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import functools
+import os
 import re
 import runpy
+import subprocess
 import sys
 import textwrap
 import warnings
@@ -260,3 +262,37 @@ def test_the_example_of_restarts_does_not_begin_anew_with_another_number_of_rank
     with pytest.raises(SystemExit, match="number of ranks"):
         runpy.run_path(str(EXAMPLES / "restarts.py"))
     assert not (tmp_path / "checkpoints-of-1-ranks").exists()
+
+
+@pytest.mark.parametrize("name", ["ddp", "restarts", "fsdp", "accelerate_loop", "lightning_module"])
+def test_an_example_that_resumes_takes_a_corrected_learning_rate(name: str, tmp_path: Path) -> None:
+    """Each trains alone for two steps, and then for two more with another rate."""
+    code = (EXAMPLES / f"{name}.py").read_text().replace("length=64", "length=16")
+    code = re.sub(
+        r"% (250|100)\b|(?<=every_n_train_steps=)100", lambda found: "% 2" if found[1] else "2", code
+    )
+    code = re.sub(r"(Adam|AdamW)\((\w+\.parameters\(\))(, lr=3e-4)?\)", r"\1(\2, lr=RATE)", code)
+    for num_steps, rate in ((2, 0.5), (4, 0.001)):
+        script = re.sub(r"\b(1000|400|300)\b", str(num_steps), code.replace("3e-3", "RATE"))
+        (tmp_path / f"{num_steps}.py").write_text(script.replace("RATE", str(rate)))
+    twice = """
+import os, runpy, sys, torch
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+torch.distributed.init_process_group = torch.distributed.destroy_process_group = lambda *_, **__: None
+rates = []
+register_optimizer_step_pre_hook(lambda each, *_: rates.append(each.param_groups[0]["lr"]))
+for file in ("2.py", "4.py"):
+    runpy.run_path(file, run_name="__main__")
+print([rate for rate in rates if rate], flush=True)  # `get_state_dict` makes a step with the rate 0
+os._exit(0)
+"""
+    variables = {"P2PCODISTILL_RUN_FOLDER": str(tmp_path), "PYTHONPATH": str(EXAMPLES), "LOCAL_RANK": "0"}
+    run = subprocess.run(
+        [sys.executable, "-c", twice],
+        cwd=tmp_path,
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+    )
+    assert run.stdout.endswith("[0.5, 0.5, 0.001, 0.001]\n"), run.stdout + run.stderr

@@ -155,7 +155,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         self.codistillation_site, self._head = site, head
         self._comparison, self._has_plain_loss = comparison, has_plain_loss
         self._checkpoint: Path | None = None
-        self._has_trained = self.is_trying_weights = False
+        self._has_trained = self.is_trying_weights = self._resumes_unasked = False
         self.own_model: OwnModel | None = None
         """While the site's own model is made, after the global one."""
         self._divides: bool | None = None  # the label loss by the number of labels in the update
@@ -183,7 +183,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             raise GroupError(
                 "trainer.train() was called twice, but a node trains one model, once: use a separate run for each training"
             )
-        self._has_trained = True
+        self._has_trained, self._resumes_unasked = True, resume_from_checkpoint is None
         if isinstance(resume_from_checkpoint, os.PathLike):
             resume_from_checkpoint = os.fspath(resume_from_checkpoint)
         checkpoint = choose_checkpoint(
@@ -201,6 +201,17 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             if self._codistiller is not None:
                 self._codistiller.close()
         return output
+
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        """A checkpoint that the script has not asked for must not override a corrected learning rate."""
+        scheduler = getattr(self.lr_scheduler, "scheduler", self.lr_scheduler)
+        peaks = [*getattr(scheduler, "base_lrs", ())] if self._resumes_unasked else []
+        super()._load_optimizer_and_scheduler(checkpoint)
+        for index, peak in enumerate(peaks):
+            if (loaded := scheduler.base_lrs[index]) != peak:
+                group = scheduler.optimizer.param_groups[index]
+                group["lr"] = group["lr"] * peak / loaded if loaded else peak
+                group["initial_lr"] = scheduler.base_lrs[index] = peak
 
     def set_initial_training_values(self, *args: Any, **kwargs: Any) -> Any:
         """Only a budget ends the epochs of a run that has one. With FSDP2, it is not yet known whether it has."""

@@ -158,6 +158,27 @@ async def test_both_sites_save_the_same_model_with_the_newest_release(sites, fol
     assert "lm_head.weight" in weights
 
 
+def test_a_checkpoint_does_not_override_a_corrected_rate(monkeypatch):
+    def scheduled(rate):
+        optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=rate)
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 10)
+        optimizer.step()
+        return scheduler
+
+    for name in ("config", "tools.logging", "train"):
+        monkeypatch.setitem(sys.modules, f"torchtitan.{name}", Mock(Trainer=object))
+    monkeypatch.setattr("p2pcodistill.join", lambda *_, **__: Mock(progress=0.5, updates=lambda: iter([5])))
+    site, old, new = runpy.run_path(RECIPE)["Site"](), scheduled(3.0), scheduled(0.02)
+    site.tokenizer = site.metrics_processor = Mock()
+    site.join(Mock(), [new.optimizer], [new], MagicMock(), Mock(steps=10))
+    for _ in range(5):
+        old.step()
+    new.optimizer.load_state_dict(old.optimizer.state_dict())
+    new.load_state_dict(old.state_dict())
+
+    assert site.should_continue_training() and new.optimizer.param_groups[0]["lr"] == 0.01
+
+
 def test_another_release_is_refused_in_one_line(monkeypatch):
     monkeypatch.setattr("importlib.metadata.version", lambda _: "0.3.0")
     with pytest.raises(SystemExit, match=r"^.*0\.4\.0 and 0\.2\.0.*0\.3\.0.*$"):

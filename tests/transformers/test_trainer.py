@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import json
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,6 +15,7 @@ import torch
 from core.codistill.scripted import ScriptedExchange
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from transformers import (
     AutoTokenizer,
     BertConfig,
@@ -654,6 +656,28 @@ def test_a_restarted_site_resumes_from_its_newest_complete_checkpoint(site: Site
         assert site.all(TrainingStarted)[-1].start_step == 4, name
         for one, other in zip(model.parameters(), expected.parameters(), strict=True):
             torch.testing.assert_close(one, other)
+
+
+@pytest.mark.parametrize(("asked", "peak"), [(None, 0.01), (True, 1.0)])
+def test_only_a_checkpoint_that_was_asked_for_overrides_a_corrected_rate(
+    asked: bool | None, peak: float, site: Site, tmp_path: Path
+) -> None:
+    site.start_node()
+    options = {"save_strategy": "steps", "save_steps": 2, "max_steps": 4, "lr_scheduler_type": "linear"}
+    for rate, checkpoint in ((1.0, None), (0.01, asked)):
+        shutil.rmtree(tmp_path / "checkpoint-4", ignore_errors=True)
+        trainer = Trainer(
+            gpt2(), arguments(tmp_path, learning_rate=rate, **options), train_dataset=texts(second_half)
+        )
+        integration.codistil(trainer)
+        rates: list[float] = []
+        with register_optimizer_step_pre_hook(
+            lambda each, *_, to=rates: to.append(each.param_groups[0]["lr"])
+        ):
+            trainer.train(checkpoint)
+        del trainer
+        gc.collect()  # it has locked the folder
+    assert sorted({*rates}) == pytest.approx([peak / 4, peak / 2])
 
 
 def test_a_site_begins_anew_if_asked_and_leaves_the_checkpoints_of_others(site: Site, tmp_path: Path) -> None:
