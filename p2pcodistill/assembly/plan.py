@@ -26,10 +26,11 @@ from p2pcodistill.assembly.config.sums import has_head
 from p2pcodistill.assembly.config.tasks import TaskConfig
 from p2pcodistill.assembly.config.tasks.language_model import KEYS_OF_THE_TEXT
 from p2pcodistill.assembly.model_digest import digest_model
-from p2pcodistill.assembly.script import digest_script, ignored_in_words
+from p2pcodistill.assembly.script import ignored_in_words
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.config.strict import StrictModel, defaults_of, parse_model
 from p2pcodistill.core.gossip.handshake import MismatchAdvice
+from p2pcodistill.core.group.program import digest_script
 from p2pcodistill.core.node.plan import CorePlan, WorkersDescription
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunFolder, RunPaths, stage_of
 from p2pcodistill.core.topology.flooded import FloodedTopology

@@ -1,12 +1,8 @@
-"""What a site's file says of its own training code: which code that is, and which keys it never reads."""
+"""What a site's file says of its own training code: which keys it never reads."""
 
 from __future__ import annotations
 
-import codecs
-import hashlib
-import sys
 from collections.abc import Iterable
-from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
 
@@ -14,22 +10,6 @@ _SEEDS = ("training.seed", "training.order_seed")
 """A script gets them as `site().seed`."""
 _OF_PRIVACY = ("training.num_steps", "training.batch_size", "training.gradient_accumulation_steps")
 """They decide the noise, and the batches that a private script is given."""
-
-
-def digest_script(script: Path | None, module: str | None) -> str | None:
-    """The first digits of the SHA-256 of the file that the node launches, whatever line ends an editor has given it; None
-    if there is no such file. What that file imports is not covered."""
-    paths = [script] if script else []
-    if module is not None:  # importing its package would import PyTorch
-        stems = [Path(folder, *module.split(".")) for folder in ("", *sys.path)]
-        paths = [path for stem in stems for path in (stem / "__main__.py", stem.with_suffix(".py"))]
-    for path in paths:
-        try:
-            code = path.read_bytes()
-        except OSError:
-            continue
-        return hashlib.sha256(code.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n")).hexdigest()[:12]
-    return None
 
 
 def unread_by_scripts(keys: Iterable[str], *, is_private: bool) -> list[str]:

@@ -6,7 +6,12 @@ from dataclasses import dataclass, field
 
 from p2pcodistill.assembly.script_events import CardNoticed, FiguresAwaited, ScriptCompared
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.node_events import GroupExited, NodeStarted, NodeStopped
+from p2pcodistill.core.telemetry.node_events import (
+    EarlierTrainingFound,
+    GroupExited,
+    NodeStarted,
+    NodeStopped,
+)
 from p2pcodistill.core.telemetry.state.site import CoreState, printable
 
 
@@ -20,6 +25,8 @@ class ScriptStatus(CoreState):
     notices: dict[str, str] = field(default_factory=dict)
     """The words of each `CardNoticed` that holds, by its kind and member."""
     figures_awaited: FiguresAwaited | None = None
+    earlier_training: EarlierTrainingFound | None = None
+    """What the weights contain that their user may have meant to get rid of."""
     _script_compared: ScriptCompared | None = None
 
     def take(self, event: Event) -> None:
@@ -37,6 +44,8 @@ class ScriptStatus(CoreState):
                 self.notices.pop(f"{event.kind} {event.member}", None)
             case CardNoticed():
                 self.notices[f"{event.kind} {event.member}"] = printable(event.words)
+            case EarlierTrainingFound():
+                self.earlier_training = event if event.changed or event.is_abandoned else None
             case FiguresAwaited():
                 self.figures_awaited = event
             case ScriptCompared():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -107,6 +107,21 @@ class PacedExchange(Protocol):
 
     def links(self) -> Links:
         """Rank 0, once it has called `tell_pace`, if only with no bytes."""
+
+
+@runtime_checkable
+class AttemptExchange(Protocol):
+    """An exchange that knows which attempts its teachers have aborted."""
+
+    attempt: int
+    """Rank 0: the number of an attempt that begins in this launch."""
+
+    def doubt(self, teachers: Collection[str]) -> None:
+        """Rank 0: from now on, the inbox leaves out the unfinished checkpoints of these `teachers`, until they are known
+        to run the attempt that made them."""
+
+    def begin_attempt(self, number: int, *, is_resumed: bool) -> None:
+        """Rank 0, before anything is published: training is under way. The first call counts."""
 
 
 @runtime_checkable

@@ -27,7 +27,7 @@ RESERVED_KEYS = (
     _AT_THE_TOP
     | _OF_RANK_ZERO
     | {_ANY_RANK, _RANK_ZERO, "masked_sums", "teachers", "ages", "teacher_batch_share", "gate"}
-    | {"told_start", "first_step", "ended_step", "burn_in_end", "has_stalled", "start_checksums"}
+    | {"told_start", "first_step", "ended_step", "burn_in_end", "has_stalled", "start_checksums", "attempt"}
 )
 """No strategy can have these names."""
 

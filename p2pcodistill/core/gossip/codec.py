@@ -27,6 +27,7 @@ packed array.
     19    Pace      -                                                                       what the ranks have told
     20    AskReceipt      number
     21    Receipt   number
+    22    Attempt   origin, its signature, hops (nil: not known to run)                     its body
     24    Outdated  member, is it?
     32    ServiceMessage  -                                                                 the service's own bytes
     33    ServicePiece    id of a body, index                                               the piece
@@ -70,6 +71,7 @@ from p2pcodistill.core.gossip.messages import (
     MODEL_DIGEST_BYTES,
     Announce,
     AskReceipt,
+    Attempt,
     Ballast,
     CatchUp,
     Chunk,
@@ -105,6 +107,7 @@ _MAX_SERVICE_BYTES = 1 << 20
 _T = TypeVar("_T")
 _FINISHED_DOMAIN = b"p2pcodistill finished 1\0"
 _STATEMENT_DOMAIN = b"p2pcodistill statement 1\0"
+_ATTEMPT_DOMAIN = b"p2pcodistill attempt 1\0"
 _PACKER = msgpack.Packer()
 _TERMS_MARK = b"p2pcodistill"
 _TERMS = struct.Struct(f">{len(_TERMS_MARK)}sHH{MODEL_DIGEST_BYTES}s")
@@ -133,6 +136,7 @@ class _Code(IntEnum):
     PACE = 19
     ASK_RECEIPT = 20
     RECEIPT = 21
+    ATTEMPT = 22
     SERVICE_MESSAGE = 32
     SERVICE_PIECE = 33
     OUTDATED = 24
@@ -200,6 +204,8 @@ def encode_message(message: Message) -> Payload:
             return _pack(_Code.ASK_RECEIPT, number)
         case Receipt(number):
             return _pack(_Code.RECEIPT, number)
+        case Attempt(origin, body, signature, num_hops):
+            return *_pack(_Code.ATTEMPT, origin, signature, num_hops), body
         case Outdated(member, is_outdated):
             return _pack(_Code.OUTDATED, member, is_outdated)
 
@@ -270,6 +276,12 @@ def finished_text(run: str, member: str, incarnation: int) -> bytes:
     """What `member` signs when its training in `run` is over. It is not sent: both ends derive it."""
     packed: bytes = msgpack.packb((run, member, incarnation))
     return _FINISHED_DOMAIN + packed
+
+
+def attempt_text(run: str, origin: str, body: bytes) -> bytes:
+    """What the signature of an `Attempt` covers."""
+    packed: bytes = msgpack.packb((run, origin, body))
+    return _ATTEMPT_DOMAIN + packed
 
 
 def _split(held: Version | None) -> tuple[int | None, int | None]:
@@ -487,6 +499,16 @@ _FORMS: dict[int, _Form] = {
     _Code.PACE: _Form(0, Pace, MAX_PACE_BYTES),
     _Code.ASK_RECEIPT: _Form(1, lambda number: AskReceipt(_number(number, "receipt's number"))),
     _Code.RECEIPT: _Form(1, lambda number: Receipt(_number(number, "receipt's number"))),
+    _Code.ATTEMPT: _Form(
+        3,
+        lambda origin, signature, num_hops, body: Attempt(
+            _origin(origin),
+            body,
+            _raw(signature, SIGNATURE_BYTES, "signature"),
+            None if num_hops is None else _number(num_hops, "number of hops"),
+        ),
+        MAX_STATEMENT_BYTES,
+    ),
     _Code.OUTDATED: _Form(2, lambda member, is_it: Outdated(_origin(member), _exactly(is_it, bool, "claim"))),
     _Code.PING: _Form(1, lambda nonce: Ping(_number(nonce, "nonce"))),
     _Code.PONG: _Form(1, lambda nonce: Pong(_number(nonce, "nonce"))),

@@ -7,12 +7,13 @@ before it feeds the next. `peer` is always the member name of the key that the t
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from p2pcodistill.core.checkpoint.manifest import SignedManifest, Version
 from p2pcodistill.core.gossip.messages import Lane, Payload, ServiceMessage, ServicePiece, Statement
 from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.core.telemetry.event import Event as TelemetryEvent
+from p2pcodistill.core.telemetry.training_events import AttemptBegun, TeacherSwapped
 from p2pcodistill.core.transport.base import Cause
 
 # --- events ------------------------------------------------------------------------------------------------
@@ -174,6 +175,18 @@ class PaceChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class RanksReported:
+    """The ranks have begun to train, or have loaded a teacher's checkpoint."""
+
+    event: AttemptBegun | TeacherSwapped
+
+
+@dataclass(frozen=True, slots=True)
+class RanksStopped:
+    """The ranks have ended before their training was over."""
+
+
+@dataclass(frozen=True, slots=True)
 class Ticked:
     """Time has passed; fed about once a second, so that stalled requests are noticed."""
 
@@ -198,6 +211,8 @@ Event: TypeAlias = (
     | Declared
     | StatementFound
     | PaceChanged
+    | RanksReported
+    | RanksStopped
     | Ticked
 )
 
@@ -326,6 +341,13 @@ class KeepFinish:
 
 
 @dataclass(frozen=True, slots=True)
+class KeepAttempts:
+    """Remember this across restarts, for `StoredState.attempts`."""
+
+    record: dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
 class PassToService:
     """Give this message of a ready peer to the service that takes it, or refuse it if the site has no such service."""
 
@@ -357,6 +379,7 @@ Action: TypeAlias = (
     | OfferFrame
     | KeepStatement
     | KeepFinish
+    | KeepAttempts
     | PassToService
     | Report
 )

@@ -11,7 +11,7 @@ from typing import TypeAlias
 from p2pcodistill.core.checkpoint.manifest import DIGEST_BYTES, MAX_MANIFEST_BYTES, Version
 from p2pcodistill.core.transport.bandwidth import Lane as Lane
 
-PROTOCOL_VERSION = 11
+PROTOCOL_VERSION = 12
 """The newest version of the protocol that this release speaks."""
 OLDEST_PROTOCOL_VERSION = 6
 """The oldest version that this release speaks, so that sites can be updated one at a time. Each release speaks at least
@@ -28,6 +28,8 @@ ROUTES_VERSION = 10
 """The first version that has `Route`."""
 PACING_VERSION = 11
 """The first version that has `Pace`, `AskReceipt` and `Receipt`."""
+ATTEMPTS_VERSION = 12
+"""The first version that has `Attempt`."""
 HELLO_VERSION = 6
 """What every `Hello` says first. Nodes that only speak version 6 insist on it; newer ones add `Terms`."""
 MODEL_DIGEST_BYTES = 16
@@ -222,6 +224,20 @@ class Receipt:
 
 
 @dataclass(frozen=True, slots=True)
+class Attempt:
+    """Which checkpoints belong to the last attempt of `origin`, and whose training is in them; see `attempts`.
+
+    `body` is neither verified nor parsed yet; see `codec.attempt_text`. If the attempt is running, `num_hops` is the number
+    of sessions between the origin and the sender. Since version 12.
+    """
+
+    origin: str
+    body: bytes
+    signature: bytes
+    num_hops: int | None
+
+
+@dataclass(frozen=True, slots=True)
 class Ping:
     """Asks for a sign of life: a `Pong` with the same nonce."""
 
@@ -310,6 +326,7 @@ Message: TypeAlias = (
     | Pace
     | AskReceipt
     | Receipt
+    | Attempt
     | Ping
     | Pong
     | Ballast

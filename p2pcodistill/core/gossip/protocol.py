@@ -7,7 +7,7 @@ is refused, reported and forgotten.
 This module hands each event to whoever keeps the state that it concerns: `sessions` who may speak, `announcements`,
 `finishing` and `statements` what others have signed, `fetching` and `serving` which chunks are under way, and `publishing`
 and `relaying` who is told of frames, and `withholding`, `relay_filter` and `finished_run` who must not be.
-`pacing` knows how far the teachers are, and which students are still fetching.
+`pacing` knows how far the teachers are, and which students are still fetching. `attempts` knows what has been aborted.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from p2pcodistill.core.checkpoint.manifest import (
 )
 from p2pcodistill.core.gossip import events, messages
 from p2pcodistill.core.gossip.announcements import Accepted, Announcements, Verify
+from p2pcodistill.core.gossip.attempts import Attempts
 from p2pcodistill.core.gossip.codec import send
 from p2pcodistill.core.gossip.events import Action, Report
 from p2pcodistill.core.gossip.fetching.transfers import Transfers
@@ -144,6 +145,8 @@ class Gossip:
         self._retired: set[str] = set()  # those of the revoked whose frames still travel
         self._withholding = Withholding(self.statements, self._ready)
         self.pacing = Pacing(role, self._is_fetching, lambda peer: self._ready[peer].is_suspect)
+        """Callers only read it."""
+        self.attempts = Attempts(role, members, stored_state.attempts)
         """Callers only read it."""
         is_student = frozenset(role.students)
         students = [member for member in members if member in is_student]
@@ -276,7 +279,8 @@ class Gossip:
             if type(action) is events.AbandonFrame:
                 actions += self._sharing.abandon(action.frame_id)
         actions += self.pacing.next_actions(now_s)
-        return self._relay_filter.screen(self._withholding.screen(self._finished_run.screen(actions), now_s))
+        actions = self._withholding.screen(self._finished_run.screen(actions), now_s)
+        return self._relay_filter.screen(self.attempts.screen(actions, self.incarnation, now_s))
 
     def _handle(self, event: events.Event, now_s: float) -> list[Action]:
         match event:
@@ -309,6 +313,10 @@ class Gossip:
                 return actions if signed.part is Part.FRAGMENT else actions + self.pacing.publish()
             case events.PaceChanged(data):
                 self.pacing.own = data
+            case events.RanksReported(reported):
+                self.attempts.observe(reported, self.incarnation)
+            case events.RanksStopped():
+                self.attempts.stop()
             case events.PeerOpened(peer):
                 return self._sessions.open(peer, now_s)
             case events.PeerClosed(peer, why):
@@ -330,11 +338,13 @@ class Gossip:
             case events.KeyframeUnavailable():
                 return self._publishing.forgo_keyframe()
             case events.TrainingFinished():
+                self.attempts.finish()
                 kept = self._finished_run.finish()
                 return [*kept, *self._sharing.finish_training(now_s), *self._publishing.finish()]
             case events.IncarnationRaised(incarnation):
                 self._publishing.incarnation = max(self.incarnation, incarnation)
                 self.pacing.own = None
+                self.attempts.launch()
             case events.Declared(topic, body):
                 return self.statements.declare(topic, body)
             case events.StatementFound(statement):
@@ -355,6 +365,7 @@ class Gossip:
                 former, self._members[member] = self._members[member], public
                 self._announcements.disown(member, former)
                 self._finishing.disown(member)
+                self.attempts.forget(member)
                 for session in self._ready.values():
                     session.disputed.discard(member)
                 if member in self._teachers:
@@ -414,6 +425,8 @@ class Gossip:
                 self._on_detour[peer] = is_slow
             case messages.Pace() | messages.AskReceipt() | messages.Receipt():
                 self.pacing.hear(peer, message)
+            case messages.Attempt():
+                self.attempts.hear(peer, message)
             case messages.Finished():
                 return [*self._sharing.finish(peer, message), *self._finished_run.hear(peer, message, now_s)]
             case messages.Outdated():
@@ -492,6 +505,8 @@ class Gossip:
         """Pass on what `peer` has announced, and report it if it is a new version of a teacher."""
         passed = self._sharing.announce(peer, accepted, has_all=has_all)
         manifest = accepted.frames[-1].manifest
+        if accepted.is_new:
+            self.attempts.note_new_frame(manifest.origin)
         if accepted.is_new and peer != manifest.origin and not self._transfers.is_slow(manifest.origin):
             # Its origin may have lost its memory, and `peer` may have no session in which to remind it.
             passed += self._remind(manifest.origin)
@@ -525,6 +540,7 @@ class Gossip:
         said = self._finishing.ever.get(peer)
         version = self._spoken[peer] = common_version(self._handshake.terms, hello.terms) or 0
         self._transfers.open(peer, knows_routes=version >= messages.ROUTES_VERSION)
+        self.attempts.open(peer, knows_attempts=version >= messages.ATTEMPTS_VERSION)
         may_hold_own = (
             self._is_flooded
             and peer in self._teachers
@@ -550,6 +566,7 @@ class Gossip:
         self._publishing.close(peer)
         self._recovery.close(peer)
         self.pacing.close(peer)
+        self.attempts.close(peer)
         self._serving.close(peer, now_s)
         gone = node_events.PeerDisconnected(peer, why, self._finishing.statement_of(peer) is not None)
         return [*self._sharing.close(peer, now_s), Report(gone)]

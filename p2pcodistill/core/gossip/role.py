@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from p2pcodistill.core.checkpoint.manifest import MAX_FRAME_BYTES, SignedManifest, Version
 from p2pcodistill.core.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
@@ -62,3 +63,5 @@ class StoredState:
     statements: Collection[Statement] = ()
     has_finished: bool = False
     """Whether the site has finished this run at any time."""
+    attempts: Mapping[str, Any] = field(default_factory=dict)
+    """See `attempts`."""

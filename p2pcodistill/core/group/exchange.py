@@ -18,7 +18,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
@@ -43,6 +43,7 @@ from p2pcodistill.core.group.job.broadcast import FrameBroadcast
 from p2pcodistill.core.group.job.link import JobLink
 from p2pcodistill.core.group.link import RankLink
 from p2pcodistill.core.group.link_messages import (
+    AttemptsKnown,
     CheckpointWanted,
     CopyWanted,
     FragmentArrived,
@@ -64,12 +65,14 @@ from p2pcodistill.core.group.link_messages import (
     VersionKnown,
     Welcome,
 )
+from p2pcodistill.core.group.program import digest_program
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.runfolder import START_FILE
 from p2pcodistill.core.series.base import Series
 from p2pcodistill.core.series.teachers import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import AttemptBegun
 
 CONNECT_TIMEOUT_S = 30.0
 CLOSE_TIMEOUT_S = 10.0
@@ -107,6 +110,10 @@ class RankExchange:
     """See `StartExchange`."""
     folder: Path | None = None
     """See `MemberExchange`."""
+    attempt = 0
+    """See `AttemptExchange`."""
+    program = ""
+    """See `AttemptBegun`."""
 
     def __init__(
         self, sender: FrameSender | None, receiver: FrameReceiver, clock: Callable[[], float]
@@ -123,6 +130,9 @@ class RankExchange:
         self._revoked: set[str] = set()
         self._trusted_from: dict[str, Version] = {}
         self._finished: frozenset[str] = frozenset()
+        self._doubted: Collection[str] = ()
+        self._proven: dict[str, tuple[int, ...]] = {}  # the last proof of each teacher holds for this launch
+        self._begun: AttemptBegun | None = None
         self._stop_requested = self._has_recovered = False
         self._run_finished: RunFinished | None = None
         self._pace: bytes | None = None
@@ -149,15 +159,31 @@ class RankExchange:
                 for teacher, since_s in self._known_since_s.items()
             }
             return Inbox(
-                dict(self._offers),
+                {name: offer for name, offer in self._offers.items() if self._counts(name, offer.version)},
                 self._stop_requested,
-                dict(self._announced),
+                {name: version for name, version in self._announced.items() if self._counts(name, version)},
                 self._trusted_from | dict.fromkeys(self._revoked, NO_VERSION),
                 known_ages_s,
                 self._finished,
                 self._has_recovered,
                 self._run_finished if self.trains else None,
             )
+
+    def _counts(self, teacher: str, version: Version) -> bool:
+        span = self._proven.get(teacher)
+        if span is None or teacher not in self._doubted or not self.trains:
+            return True
+        return bool(span) and span[0] <= version.incarnation <= span[-1]
+
+    def doubt(self, teachers: Collection[str]) -> None:
+        """See `AttemptExchange`."""
+        self._doubted = frozenset(teachers)
+
+    def begin_attempt(self, number: int, *, is_resumed: bool) -> None:
+        """See `AttemptExchange`."""
+        if self._begun is None:
+            self._begun = AttemptBegun(number, is_resumed, self.program)
+            self.report(self._begun)
 
     def tell_pace(self, data: bytes) -> None:
         """See `PacedExchange`."""
@@ -285,6 +311,9 @@ class RankExchange:
             self._revoked.update(welcome.revoked)
             self._finished = frozenset()
             self._run_finished = welcome.finished
+            if welcome.attempts is not None:
+                self.attempt = self.attempt or welcome.attempts.incarnation
+                self._note_proofs(welcome.attempts)
 
     def obey(self, order: NodeOrder) -> None:
         """Take a message of the node."""
@@ -298,6 +327,9 @@ class RankExchange:
                 self._sender.set_link_rate(rate_bytes_per_s)
             case LinksKnown():
                 self._links = order
+            case AttemptsKnown():
+                with self._lock:
+                    self._note_proofs(order)
             case KeyframeWanted():
                 self._sender.want_keyframe()
             case CopyWanted():
@@ -315,7 +347,9 @@ class RankExchange:
                     self._take(offer)
             case FragmentArrived(offer):
                 newest = self._offers.get(offer.teacher)
-                self._receiver.decode_ahead(offer, None if newest is None else newest.version)
+                after = newest.version if newest and self._counts(offer.teacher, newest.version) else None
+                if self._counts(offer.teacher, offer.version):
+                    self._receiver.decode_ahead(offer, after)
             case VersionKnown():
                 with self._lock:
                     self._note(order)
@@ -325,6 +359,9 @@ class RankExchange:
             case TrustChanged(teacher, is_trusted):
                 with self._lock:
                     (self._revoked.discard if is_trusted else self._revoked.add)(teacher)
+
+    def _note_proofs(self, known: AttemptsKnown) -> None:
+        self._proven = {name: span or self._proven.get(name, ()) for name, span in known.proven.items()}
 
     def _note(self, known: VersionKnown) -> None:
         version = Version(known.incarnation, known.step)
@@ -382,6 +419,10 @@ class GroupExchange(RankExchange):
             self._link = node.link
             self._frame_broadcast = FrameBroadcast(node.group, node.link, max_frame_bytes)
         self.folder = self._outbox
+        if not isinstance(node, LaunchSpec):
+            self.program = digest_program(Path(sys.argv[0]), None, sys.argv[1:])
+        elif (group := node.group).program is not None:
+            self.program = digest_program(group.script, group.module, group.script_arguments)
         self.start_path = (self._outbox.parent if isinstance(node, LaunchSpec) else self._outbox) / START_FILE
         send = self._link.send if self._link else None
         receiver = FrameReceiver(
@@ -466,6 +507,8 @@ class GroupExchange(RankExchange):
         """The node of a job is back, and may have forgotten everything."""
         assert self._sender is not None and isinstance(self._link, JobLink)
         self.greet(welcome)
+        if self._begun is not None:
+            self.report(replace(self._begun, is_resumed=True))
         if self._pace is not None:
             self.tell_pace(self._pace)
         self._sender.begin_again(self._link.take_frames)

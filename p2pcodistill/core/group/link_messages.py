@@ -98,6 +98,14 @@ class VersionKnown:
 
 
 @dataclass(frozen=True, slots=True)
+class AttemptsKnown:
+    """node -> rank, at each change: the `incarnation` of this launch, and `gossip.attempts.Attempts.proven`."""
+
+    incarnation: int
+    proven: dict[str, tuple[int, ...]]
+
+
+@dataclass(frozen=True, slots=True)
 class Welcome:
     """node -> rank, answer to `Joined`: the checkpoints of teachers that the node holds, the versions that teachers have
     announced, and which teachers have had their key `revoked`. A member of a global model is also offered its own
@@ -107,6 +115,7 @@ class Welcome:
     known: tuple[VersionKnown, ...] = ()
     revoked: tuple[str, ...] = ()
     finished: RunFinished | None = None
+    attempts: AttemptsKnown | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,7 +262,9 @@ _FirstNodeOrder: TypeAlias = (
     | OwnFramesRecovered
     | CopyWanted
 )
-NodeOrder: TypeAlias = _FirstNodeOrder | RunFinished | LinksKnown | StartWanted | FragmentArrived
+NodeOrder: TypeAlias = (
+    _FirstNodeOrder | RunFinished | LinksKnown | StartWanted | FragmentArrived | AttemptsKnown
+)
 """What the node sends after its welcome."""
 NodeMessage: TypeAlias = Welcome | NodeOrder
 _TYPES: tuple[type[Any], ...] = (
@@ -266,6 +277,7 @@ _TYPES: tuple[type[Any], ...] = (
     LinksKnown,
     StartWanted,
     FragmentArrived,
+    AttemptsKnown,
 )
 """New types go last, since a job and its node may be of different releases."""
 _PLAIN_TYPES: dict[str, tuple[type, ...]] = {
@@ -286,7 +298,7 @@ def encode_link_message(message: RankMessage | NodeMessage) -> bytes:
         fields = (offer_fields(message.offer),)
     elif isinstance(message, Welcome):
         fields = ([*map(offer_fields, message.offers)], [*map(astuple, message.known)], message.revoked)
-        fields += () if message.finished is None else astuple(message.finished)
+        fields += tuple(each and astuple(each) for each in (message.finished, message.attempts))
     else:
         fields = astuple(message)
     return bytes(msgpack.packb([_TYPES.index(type(message)), *fields]))
@@ -302,13 +314,16 @@ def decode_link_message(data: bytes, event_types: EventTypes = CORE_EVENTS) -> R
             raise ValueError("unknown type")
         cls = _TYPES[index]
         if cls is Welcome:
-            offers, known, revoked, *finished = fields
+            offers, known, revoked, finished, attempts = fields
             return Welcome(
                 tuple(_read_offer(*offer) for offer in offers),
                 tuple(VersionKnown(*version) for version in known),
                 tuple(map(str, revoked)),
                 RunFinished(*finished) if finished else None,
+                _read_attempts(*attempts) if attempts else None,
             )
+        if cls is AttemptsKnown:
+            return _read_attempts(*fields)
         if cls is FrameOffered:
             return FrameOffered(_read_offer(*fields[0]))
         if cls is FragmentArrived:
@@ -336,6 +351,10 @@ def _read_offer(*fields: Any) -> Offer:
     if not 0 < len(offer.frames) <= MAX_SERIES_CHAIN_FRAMES:
         raise ValueError(f"a chain has 1 to {MAX_SERIES_CHAIN_FRAMES} frames")
     return offer
+
+
+def _read_attempts(incarnation: int, proven: Any) -> AttemptsKnown:
+    return AttemptsKnown(incarnation, {name: tuple(span) for name, span in dict(proven).items()})
 
 
 def _check_types(message: RankMessage | NodeMessage) -> None:

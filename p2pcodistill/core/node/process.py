@@ -63,6 +63,7 @@ from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.core.telemetry.state.saving import read_state_of, saved
 from p2pcodistill.core.telemetry.state.site import StateT
+from p2pcodistill.core.telemetry.training_events import AttemptBegun, TeacherSwapped
 from p2pcodistill.core.transport.buffers import keep_freed_buffers
 from p2pcodistill.core.transport.sockets import Timing
 from p2pcodistill.core.transport.zeromq import ZeroMQTransport
@@ -416,18 +417,24 @@ class Node(Generic[ConfigT, StateT]):
         void = self.trust.roster.having(Status.KEYLESS, Status.REVOKED)
         offers = self._site.offers
         known = (*offers.known(), *offers.loose(self._site.role.name))
-        return Welcome(offers.newest(), known, void, self._site.run_finished(self.state.refused_step))
+        finished = self._site.run_finished(self.state.refused_step)
+        return Welcome(offers.newest(), known, void, finished, self._site.attempts_known())
 
     async def _hear(self, message: RankNews) -> None:
         match message:
             case EventHappened(record):
                 self._events.write_record(record)
+                event = self._features.state_type.event_types.from_record(record)
+                if isinstance(event, AttemptBegun | TeacherSwapped):
+                    await self._site.feed(gossip.RanksReported(event))
             case FrameReady() | ReferenceReady():
                 self._site.signer.submit(message, self._folder.outbox / Path(message.path).name)
             case ChainBroken():
                 await self._site.break_chain(message)
             case Left():
                 await self._site.feed(gossip.KeyframeUnavailable())
+                if not self.state.has_finished:  # otherwise, the script may still evaluate its model
+                    await self._site.feed(gossip.RanksStopped())
             case _:
                 await self._site.pass_to_services(message)
 
@@ -440,6 +447,11 @@ class Node(Generic[ConfigT, StateT]):
     async def _pump_ticks(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
+            if self.state.state in (
+                "restarting",
+                "failed",
+            ):  # ranks that crash do not say that they have left
+                await self._site.feed(gossip.RanksStopped())
             await self._site.tick()
 
     async def _pump_uploads(self) -> None:

@@ -37,6 +37,7 @@ from p2pcodistill.core.gossip import withholding
 from p2pcodistill.core.gossip.protocol import Gossip
 from p2pcodistill.core.gossip.role import Role, StoredState
 from p2pcodistill.core.group.link_messages import (
+    AttemptsKnown,
     ChainBroken,
     FragmentArrived,
     FrameOffered,
@@ -115,6 +116,7 @@ class Site:
             pinned_schemas=store.pinned_schemas,
             statements=kept.load() if kept else (),
             has_finished=store.finished_with is not None,
+            attempts=store.attempts,
         )
         self.gossip = Gossip(
             role, stored_state, topics=topics, window_bytes=world.window_bytes, verify=world.verify
@@ -159,6 +161,7 @@ class Site:
         )
         self._finished_teachers: tuple[str, ...] = ()
         self._told_links: LinksKnown | None = None
+        self._told_proven = self.gossip.attempts.proven
         self._told_of_finish_by = ""
         self._series_bytes: dict[str, int] = {}  # by origin: the size of its checkpoints in fp16
         self._fitting: set[str] = set()  # those of these origins for which the store has room
@@ -177,6 +180,10 @@ class Site:
         is_complete = bool(finished_with) and {*finished_with} == {role.name, *role.teachers}
         why = f"{run_named(role.run)} has finished before{where}"
         return RunFinished(why, "" if role.has_lead else next_run_name(role.run), is_complete, refused_step)
+
+    def attempts_known(self) -> AttemptsKnown:
+        """What ranks have to know of their own attempt and of their teachers'."""
+        return AttemptsKnown(self.gossip.incarnation, self.gossip.attempts.proven)
 
     # --- what happens to it ------------------------------------------------------------------------------------------
 
@@ -299,6 +306,9 @@ class Site:
                     world.transport.send(action.peer, action.lane, action.payload)
                 else:
                     events += await self.perform(action)
+        if self.gossip.attempts.proven != self._told_proven:
+            self._told_proven = self.gossip.attempts.proven
+            await world.ranks.send(self.attempts_known())
         if (pacing := self.gossip.pacing).own is not None:
             links = LinksKnown(dict(pacing.paces), pacing.students, pacing.lacking, pacing.fetching)
             if links != self._told_links:
@@ -400,6 +410,12 @@ class Site:
                 await world.aside(store.save_finish)
                 if told_by and (finished := self.run_finished()) is not None:
                     await world.ranks.send(finished)
+            case gossip.KeepAttempts(record):
+                try:
+                    await world.aside(store.save_attempts, record)
+                except OSError as error:  # as for a frame, a full disk does not stop training
+                    if not is_full_disk(error):
+                        raise
             case gossip.KeepStatement(statement):
                 if self._kept is not None:
                     await world.aside(self._kept.keep, statement)

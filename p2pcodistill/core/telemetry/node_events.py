@@ -35,6 +35,16 @@ class NodeStarted(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class EarlierTrainingFound(Event):
+    """The site's weights contain training from before these members `changed` their script or its arguments. It
+    `is_abandoned` if all members that have trained the weights have begun anew since. This replaces the last such event."""
+
+    name: ClassVar[str] = "earlier-training-found"
+    changed: list[str]
+    is_abandoned: bool
+
+
+@dataclass(frozen=True, slots=True)
 class StateSaved(Event):
     """Sums up everything before it: the `state` of the site (see state/saving.py) in a `format` that may change with each
     version. It is there for speed, and says nothing new."""

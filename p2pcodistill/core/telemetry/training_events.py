@@ -447,6 +447,18 @@ class StateKept(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class AttemptBegun(Event):
+    """A launch has made its first update: from step 0, unless it `is_resumed`. The `number` of its attempt is the
+    incarnation that began at step 0, or 0 if a checkpoint does not tell. `program` is a digest of the script and its
+    arguments."""
+
+    name: ClassVar[str] = "attempt-begun"
+    number: int
+    is_resumed: bool
+    program: str
+
+
+@dataclass(frozen=True, slots=True)
 class TrainingRefused(Event):
     """A second training has been stopped after `step` updates, of which its script may have saved a checkpoint."""
 

@@ -18,6 +18,7 @@ from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.messages import Payload
 from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.group.link_messages import (
+    AttemptsKnown,
     ChainBroken,
     CheckpointWanted,
     CopyWanted,
@@ -42,7 +43,7 @@ from p2pcodistill.core.telemetry.node_events import (
     NodeStopped,
     VersionAnnounced,
 )
-from p2pcodistill.core.telemetry.training_events import TrainingRefused
+from p2pcodistill.core.telemetry.training_events import AttemptBegun, TeacherSwapped, TrainingRefused
 from p2pcodistill.core.transport.base import Closed, Opened, Rejected
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.sums.records import SumId
@@ -78,6 +79,8 @@ class VirtualNode:
         """To be set before the run, for a site with `[sums]`."""
         self.global_model: Callable[[], GlobalModelConfig | None] = lambda: None
         """The table with which the site starts next."""
+        self.program = ""
+        """Stands for the script and the arguments of the next launch."""
         self._sum_store: dict[SumId, StoredSum] = {}
         self.num_starts = self._refused_step = 0
         self.shut_out: dict[str, bool] = {}
@@ -196,6 +199,12 @@ class VirtualNode:
         if isinstance(event, TrainingRefused):
             self._refused_step = max(self._refused_step, event.step)
         self._around.on_event(self._clock.now_s, self.name, event)
+        if isinstance(event, AttemptBegun | TeacherSwapped):
+            self._run(Site.feed, gossip.RanksReported(event))
+
+    def attempts_known(self) -> AttemptsKnown | None:
+        """See `Site`."""
+        return None if self._site is None else self._site.attempts_known()
 
     def loose_fragments(self) -> tuple[VersionKnown, ...]:
         """See `Offers.loose`: those of this site."""

@@ -51,7 +51,10 @@ class VirtualExchange(RankExchange):
             machine.clock,
         )
         self.ask_service = node.ask_service
-        self.greet(Welcome(tuple(offers), node.loose_fragments(), finished=node.run_finished()))
+        self.program = node.program
+        self.greet(
+            Welcome(tuple(offers), node.loose_fragments(), (), node.run_finished(), node.attempts_known())
+        )
 
     def publish(self, checkpoint: Snapshot | Series) -> int | None:
         """See `codistill.exchange.Exchange`."""

@@ -17,10 +17,11 @@ from helpers.ports import free_ports
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.cards import FIELDS
-from p2pcodistill.assembly.script import digest_script, ignored_keys
+from p2pcodistill.assembly.script import ignored_keys
 from p2pcodistill.consortium.cards import notices
 from p2pcodistill.consortium.cards.card import Card
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.group.program import digest_script
 from p2pcodistill.core.node import Node, process
 from p2pcodistill.core.node.workers.traceback_type import exception_in
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingStarted

@@ -37,9 +37,9 @@ def test_sites_that_agree_accept_each_others_hello(handshake: Handshake) -> None
     [
         (
             {"protocol_version": 1},
-            "tokyo .* version 1 .* 6 to 11.* newer release",
+            "tokyo .* version 1 .* 6 to 12.* newer release",
         ),
-        ({"terms": Terms(12, 12)}, "tokyo .* version 12 .* 6 to 11"),
+        ({"terms": Terms(13, 13)}, "tokyo .* version 13 .* 6 to 12"),
         ({"run": "other\x1b"}, r"run 'other\\x1b'.* run 'run'"),
         (
             {"members_digest": bytes(32), "topology_digest": bytes(32)},

@@ -17,6 +17,7 @@ from p2pcodistill.core.gossip.messages import (
     MAX_WHY_CHARS,
     Announce,
     AskReceipt,
+    Attempt,
     Ballast,
     CatchUp,
     Chunk,
@@ -66,6 +67,7 @@ messages = st.one_of(
     st.builds(Have, frame_ids, st.integers(0, 2**100)),
     st.builds(Follow, names, versions, numbers),
     st.builds(Unfollow, names),
+    st.builds(Attempt, st.just("tokyo"), st.binary(), st.just(bytes(64)), st.none() | st.integers(0, 8)),
     st.builds(Pace, st.binary(max_size=128)),
     st.builds(AskReceipt, numbers),
     st.builds(Receipt, numbers),
@@ -122,7 +124,7 @@ def test_a_message_survives_the_wire(message: Message) -> None:
     assert len(payload[0]) <= MAX_HEADER_BYTES
     assert (
         len(payload) == 2
-        if isinstance(message, Announce | Ballast | Chunk | Pace | Statement | Subscribe)
+        if isinstance(message, Announce | Attempt | Ballast | Chunk | Pace | Statement | Subscribe)
         else len(payload) == 1
     )
 

@@ -16,6 +16,7 @@ from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.group.link import NodeLink, RankLink
 from p2pcodistill.core.group.link_messages import (
+    AttemptsKnown,
     ChainBroken,
     CopyWanted,
     EventHappened,
@@ -85,6 +86,8 @@ MESSAGES = [
     LinksKnown({"tokyo": b"pace"}, ("tokyo", "oslo"), ("oslo",), ()),
     TeachersFinished(("tokyo", "oslo")),
     Welcome((), (), ("oslo",)),
+    Welcome((), attempts=AttemptsKnown(3, {"oslo": (1, 2), "lima": ()})),
+    AttemptsKnown(3, {"oslo": (1, 2), "lima": ()}),
     Welcome((), finished=RunFinished("it has finished", "run-2", is_complete=True)),
     RunFinished("it has finished", "run-2"),
     TrustChanged("tokyo", is_trusted=False),

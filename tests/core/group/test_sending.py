@@ -457,7 +457,7 @@ def test_a_node_that_is_back_need_not_answer_for_the_last_and_gets_what_has_wait
 class Simulated:
     """Ranks in virtual time, and a node that takes all of their frames."""
 
-    store = None
+    store, program = None, ""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -471,6 +471,8 @@ class Simulated:
 
     def run_finished(self) -> None:
         return None
+
+    attempts_known = run_finished
 
     def ask_service(self, request):
         raise AssertionError("these ranks sum nothing")

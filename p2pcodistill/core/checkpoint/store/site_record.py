@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from p2pcodistill.core.checkpoint.manifest import DIGEST_BYTES
 from p2pcodistill.core.files.atomic import write_durably
@@ -15,8 +16,8 @@ _FORMAT_VERSION = 1
 
 
 class SiteRecord:
-    """The site's incarnation, the schema hash pinned for each origin, the members' keys, present and past, and whether
-    the run has finished.
+    """The site's incarnation, the schema hash pinned for each origin, the members' keys, present and past, whether the
+    run has finished, and what is known of attempts.
 
     Everything saved is durable.
     """
@@ -24,8 +25,8 @@ class SiteRecord:
     def __init__(self, path: Path | None) -> None:
         """Read `path` if it exists; with None, nothing is written. Raises RunFolderError if it is damaged, OSError."""
         self._path = path
-        self._incarnation, self._pins, self._keys, self._former_keys, self._finished_with = (
-            _read(path) if path else (0, {}, {}, {}, None)
+        self._incarnation, self._pins, self._keys, self._former_keys, self._finished_with, self.attempts = (
+            _read(path) if path else (0, {}, {}, {}, None, {})
         )
 
     @property
@@ -63,6 +64,11 @@ class SiteRecord:
         if members != self._finished_with:
             self._finished_with = members
             self._write(self._incarnation, self._pins, self._keys)
+
+    def save_attempts(self, attempts: Mapping[str, Any]) -> None:
+        """Replace `attempts`, which only `gossip.attempts` reads. It holds for this process even if it raises OSError."""
+        self.attempts = dict(attempts)
+        self._write(self._incarnation, self._pins, self._keys)
 
     def members_with_new_keys(self, keys: Mapping[str, PublicIdentity]) -> frozenset[str]:
         """Those in `keys` that had other keys when `save_keys` was last called."""
@@ -102,13 +108,15 @@ class SiteRecord:
             "public_identities": dict(sorted(keys.items())),
             "former_public_identities": dict(sorted(self._former_keys.items())),
             "finished_with": self._finished_with,
-        }
+        } | ({"attempts": self.attempts} if self.attempts else {})
         write_durably(self._path, (json.dumps(record, indent=2) + "\n").encode())
 
 
 def _read(
     path: Path,
-) -> tuple[int, dict[str, bytes], dict[str, str], dict[str, list[str]], tuple[str, ...] | None]:
+) -> tuple[
+    int, dict[str, bytes], dict[str, str], dict[str, list[str]], tuple[str, ...] | None, dict[str, Any]
+]:
     try:
         record = json.loads(path.read_bytes())
         incarnation = record["incarnation"]
@@ -116,6 +124,7 @@ def _read(
         # Older releases did not save these.
         keys = dict(record.get("public_identities", {}))
         former_keys = dict(record.get("former_public_identities", {}))
+        attempts = dict(record.get("attempts", {}))
         finished_with = (
             None if record.get("finished_with") is None else tuple(map(str, record["finished_with"]))
         )
@@ -127,10 +136,10 @@ def _read(
         ):
             raise ValueError("its values are not those that this version writes")
     except FileNotFoundError:
-        return 0, {}, {}, {}, None
+        return 0, {}, {}, {}, None, {}
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise RunFolderError(
             f"{path} is damaged or was written by another version ({type(error).__name__}: {error}): "
             "remove it to start as a new incarnation, with no schema pinned"
         ) from None
-    return incarnation, pins, keys, former_keys, finished_with
+    return incarnation, pins, keys, former_keys, finished_with, attempts

@@ -123,6 +123,16 @@ class Store(Generic[F_co, Source]):
         with self._durable_lock:
             self._record.save_finish(members)
 
+    @property
+    def attempts(self) -> Mapping[str, Any]:
+        """See `SiteRecord`."""
+        return self._record.attempts
+
+    def save_attempts(self, attempts: Mapping[str, Any]) -> None:
+        """Save `attempts` durably. Raises OSError."""
+        with self._durable_lock:
+            self._record.save_attempts(attempts)
+
     def save_keys(self, keys: Mapping[str, PublicIdentity]) -> None:
         """Save durably whose keys count now: local keyframes made of what other keys signed are not found again. Raises
         OSError."""

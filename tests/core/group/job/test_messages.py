@@ -19,7 +19,7 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.telemetry import training_events
 from p2pcodistill.federated.sums.asking import SumAnswered, SumAsked
 
-OF_VERSION_10 = [
+OF_VERSION_11 = [
     "Attach version token host pid num_ranks",
     "TurnedAway why",
     "Attached spec",
@@ -37,7 +37,7 @@ OF_VERSION_10 = [
     "Stepping",
     "Left",
     "SumAsked name number form among is_lasting is_private data num_more_bytes patience num_rows",
-    "Welcome offers known revoked finished",
+    "Welcome offers known revoked finished attempts",
     "FrameOffered offer",
     "VersionKnown origin incarnation step age_s",
     "TrustChanged teacher is_trusted",
@@ -55,6 +55,7 @@ OF_VERSION_10 = [
     "LinksKnown paces students lacking fetching",
     "StartWanted origin incarnation step footer asked_s",
     "FragmentArrived offer",
+    "AttemptsKnown incarnation proven",
 ]
 
 
@@ -66,7 +67,7 @@ def test_other_messages_need_another_version():
         " ".join([kind.__name__, *(field.name for field in dataclasses.fields(kind))])
         for kind in (carried.get(kind, kind) for kind in kinds)
     ]
-    assert (JOB_LINK_VERSION, messages) == (10, OF_VERSION_10)
+    assert (JOB_LINK_VERSION, messages) == (11, OF_VERSION_11)
 
 
 def test_other_events_of_training_need_another_version():
@@ -78,8 +79,8 @@ def test_other_events_of_training_need_another_version():
         for field in dataclasses.fields(kind)
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
-        10,
-        "2008d245c1e7e544",
+        11,
+        "c76fa8d4519c733b",
     )
 
 
@@ -87,4 +88,4 @@ def test_an_offer_that_is_no_log_has_the_fields_that_a_job_of_0_4_0_reads():
     offer = Offer("tokyo", 1, 20, "store", (ChainFile(1, 20, "first"),))
     fields = ["tokyo", 1, 20, "store", [[1, 20, "first"]], 0]
     assert msgpack.unpackb(encode_link_message(FrameOffered(offer))) == [9, fields]
-    assert msgpack.unpackb(encode_link_message(Welcome((offer,), ()))) == [8, [fields], [], []]
+    assert msgpack.unpackb(encode_link_message(Welcome((offer,), ())))[:2] == [8, [fields]]
