@@ -1,4 +1,4 @@
-"""The command with which a site begins a new training, once its run has finished."""
+"""The command with which a site begins a new training, once its run has finished or holds earlier training."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pcodistill.cli.parsing import command_with
-from p2pcodistill.core.words import next_run_name
+from p2pcodistill.core.words import named, next_run_name
 from p2pcodistill.errors import GroupError
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import NodeConfig
+    from p2pcodistill.core.telemetry.node_events import EarlierTrainingFound
 
 _REPLACED = ("--run", "--run-folder")
 
@@ -28,18 +29,38 @@ def advising_new_run(
     except GroupError as error:
         if not is_refused():
             raise
-        run = next_run_name(config.run)
-        if config.consortium is not None:
-            raise GroupError(f"{error}. {_with_a_lead(run, config, base_folder, words)}") from None
-        end = words.index("--") if "--" in words else len(words)
-        kept = [
-            word
-            for before, word in zip(["", *words], words[:end], strict=False)
-            if before not in _REPLACED and word.partition("=")[0] not in _REPLACED
-        ]
-        folder = ["--run-folder", f"{base_folder / config.run_folder}-{run}"] if config.run_folder else []
-        command = command_with([*kept, *words[end:]], "--run", run, *folder)
-        raise GroupError(f"{error}. Here, that is:\n  {command}") from None
+        raise GroupError(f"{error}. {_new_run(words, config, base_folder)}") from None
+
+
+def earlier_training_lines(
+    found: EarlierTrainingFound, words: Sequence[str], config: NodeConfig, base_folder: Path
+) -> list[str]:
+    """What the last screen of the command with these `words` says of such a result."""
+    what = "of an earlier attempt, which all sites in it have abandoned"
+    if found.changed:
+        where = " and ".join("this site" if name == config.name else named(name) for name in found.changed)
+        what = f"from before the script or its arguments changed at {where}"
+    told = f"Warning: the result contains training {what}."
+    if config.study is not None:
+        return [f"{told} For a clean start, the lead submits the run again."]
+    who = "all sites begin" if config.peers else "begin"
+    advice = f"For a clean start, {who} a new run, without the script's old checkpoints. "
+    return f"{told} {advice}{_new_run(words, config, base_folder)}".split("\n")
+
+
+def _new_run(words: Sequence[str], config: NodeConfig, base_folder: Path) -> str:
+    """It ends with a command, on a line of its own."""
+    run = next_run_name(config.run)
+    if config.consortium is not None:
+        return _with_a_lead(run, config, base_folder, words)
+    end = words.index("--") if "--" in words else len(words)
+    kept = [
+        word
+        for before, word in zip(["", *words], words[:end], strict=False)
+        if before not in _REPLACED and word.partition("=")[0] not in _REPLACED
+    ]
+    folder = ["--run-folder", f"{base_folder / config.run_folder}-{run}"] if config.run_folder else []
+    return f"Here, that is:\n  {command_with([*kept, *words[end:]], '--run', run, *folder)}"
 
 
 def _with_a_lead(run: str, config: NodeConfig, base_folder: Path, words: Sequence[str]) -> str:

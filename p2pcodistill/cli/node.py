@@ -304,7 +304,13 @@ def _show_result(options: argparse.Namespace, config: NodeConfig, base_folder: P
     from p2pcodistill.assembly.config import run_folder_of
     from p2pcodistill.cli.node_result import show_result
 
-    show_result(config, run_folder_of(config, base_folder), options.file, has_model=not options.describe)
+    show_result(
+        config,
+        run_folder_of(config, base_folder),
+        options.file,
+        has_model=not options.describe,
+        words=options.words,
+    )
 
 
 @contextlib.contextmanager

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import shlex
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState, read_state
+from p2pcodistill.cli.new_run import earlier_training_lines
 from p2pcodistill.cli.output import drop_output
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE
 from p2pcodistill.core.telemetry.state.site import whole
@@ -25,8 +26,11 @@ _MAX_ESTIMATE_LINES = 10
 _UNMEASURED = "The gain against training alone is unmeasured: repeat this with --baseline."
 
 
-def show_result(config: NodeConfig, folder: Path, file: Path | None, *, has_model: bool = True) -> None:
-    """Print what has come of the run in `folder`. `file` is the site's. Without `has_model`, it only took sums."""
+def show_result(
+    config: NodeConfig, folder: Path, file: Path | None, *, has_model: bool = True, words: Sequence[str] = ()
+) -> None:
+    """Print what has come of the run in `folder`. `file` is the site's, and `words` are those of the command. Without
+    `has_model`, it only took sums."""
     state = read_state(folder / EVENTS_FILE)
     tables, result = list[str](), list[str]()
     if state.has_finished and has_model and not config.only_relays:
@@ -43,6 +47,9 @@ def show_result(config: NodeConfig, folder: Path, file: Path | None, *, has_mode
     if not state.has_finished and state.kept_model is not None and state.kept_model.step == state.step:
         # A stop has ended its wait for other sites.
         result, warnings = [*model_lines(folder, state, None)], site_warnings(state)
+    if result and state.earlier_training is not None:
+        base_folder = file.parent if file else Path()
+        warnings[:0] = earlier_training_lines(state.earlier_training, words, config, base_folder)
     headline = []
     if state.unsaved_model is not None and not config.uses_task:  # which has a file of its own
         headline = [*unsaved_lines(folder, state, config.run if config.consortium is None else None)]

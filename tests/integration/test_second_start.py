@@ -106,6 +106,18 @@ async def test_what_a_refused_script_has_saved_on_its_way_out_is_refused_too(sit
         assert ("resumes a start" in (sites.folder / "berlin.log").read_text()) == is_resumed
 
 
+async def test_the_last_screen_tells_of_training_from_before_a_change(sites, monkeypatch):
+    berlin = await finished_pair(sites, monkeypatch, "averaging", "--resume")
+    berlin.set(linger_s=0.0)
+    command = f"  p2pcodistill node {berlin.file} --run test-2\n"
+    for script, num_told in ((TRAIN, 0), (TRAIN.replace("0.5", "0.1").replace(" < 20", " < 22"), 1)):
+        (sites.folder / "train.py").write_text(script)
+        await berlin.start()
+        assert await berlin.wait() == 0, berlin.log()
+        said = (sites.folder / "berlin.log").read_text()
+        assert said.count("arguments changed at this site") == said.count(command) == num_told
+
+
 async def test_a_job_is_refused_and_its_node_waits_for_another(sites):
     (sites.folder / "train.py").write_text(TRAIN)
     address = f"tcp://127.0.0.1:{free_ports(1)[0]}"
