@@ -3,6 +3,7 @@
 PYTHONPATH=tests python -m histories 0 2000       a failure prints its seed, and the fewest faults that cause it
 PYTHONPATH=tests python -m histories 17 18 --tell     also what the sites say
 PYTHONPATH=tests python -m histories 0 1000 --averaging     sites with `--average --wait`, in place of a global model
+PYTHONPATH=tests python -m histories 0 1000 --attempts     such sites that also abort, and start again
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ GLOBAL_MODEL = Way(drawing.draw, playing.Play, checking.broken, checking.notes)
 AVERAGING = Way(
     averaging_drawing.draw, averaging_playing.Play, averaging_checking.broken, averaging_checking.notes
 )
+ATTEMPTS = AVERAGING._replace(draw=averaging_drawing.draw_attempts)
 
 
 def shrunk(history: History, fails: Callable[[History], bool]) -> History:
@@ -64,8 +66,9 @@ def main() -> int:
     parser.add_argument("--tell", action="store_true")
     parser.add_argument("--no-shrink", action="store_true")
     parser.add_argument("--averaging", action="store_true")
+    parser.add_argument("--attempts", action="store_true")
     options = parser.parse_args()
-    way = AVERAGING if options.averaging else GLOBAL_MODEL
+    way = ATTEMPTS if options.attempts else AVERAGING if options.averaging else GLOBAL_MODEL
     torch.set_num_threads(1)
     gc.freeze()
     gc.set_threshold(50_000)

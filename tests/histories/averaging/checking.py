@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
+from histories.averaging import attempts
 from histories.averaging.drawing import ROUND_S
 from histories.averaging.playing import OLD_FINAL_WAIT_S, POLL_S, Launch, Play
 
@@ -30,7 +31,9 @@ def broken(play: Play) -> dict[str, str]:
     found |= _standstills(play)
     for launch in play.launches:
         checks = (_weights, _old_waits) if launch.site == play.history.old else (_weights, _waits, _pace)
-        for check, evidence in itertools.chain(*(each(play, launch) for each in checks)):
+        for check, evidence in itertools.chain(
+            *(each(play, launch) for each in (*checks, attempts.failures))
+        ):
             found.setdefault(check, f"{launch.site}, launched at {launch.begin_s:.1f} s, {evidence}")
     return found
 
@@ -45,6 +48,7 @@ def notes(play: Play) -> set[str]:
     found |= {"second training" for launch in play.launches if launch.training}
     found |= {f"large starts: {len({*play.history.bodies})}" for _ in play.history.bodies}
     found |= {"thin link" for _ in play.history.thin} | {"member of 0.7.0" for _ in play.history.unpaced}
+    found |= attempts.notes(play)
     return found | {"refused" for _ in play.errors} | {"member of 0.6.0" for _ in play.history.old}
 
 
@@ -99,7 +103,7 @@ def _waits(play: Play, launch: Launch) -> _Failures:
             yield "untold", f"waits from {hold.begin_s:.1f} to {hold.end_s:.1f} s without saying for whom"
     # However many waits there are between two signs of progress, they share one limit. A slow link is no stall.
     for teacher in play.topology.teachers_of(launch.site):
-        for quiet in itertools.pairwise([0.0, *sorted(_signs_s(launch, teacher)), math.inf]):
+        for quiet in itertools.pairwise([0.0, *sorted(_signs_s(play, launch, teacher)), math.inf]):
             waited_s = sum(
                 _overlap_s(*quiet, *span[:2]) for span in spans if teacher in span[2] and not span[3]
             )
@@ -130,15 +134,16 @@ def _is_held_by_a_third(play: Play, launch: Launch, name: str, at_s: float) -> b
     return is_waiting and name not in trained and bool(trained - {launch.site})
 
 
-def _signs_s(launch: Launch, teacher: str) -> Iterator[float]:
+def _signs_s(play: Play, launch: Launch, teacher: str) -> Iterator[float]:
     """When a higher step of `teacher` than before was told or announced to the site, or loaded. The site cannot know when
-    that step was made, since a third site may pass it on much later."""
+    that step was made, since a third site may pass it on much later. After an abort, it may not have noticed how far
+    the teacher had come."""
     furthest = 0.0
     for at_s, name, progress in launch.paces:
         if name == teacher and progress > furthest:
             furthest = progress
             yield at_s
-    highest: Counter[str] = Counter()
+    highest: Counter[tuple[str, int]] = Counter()
     for at_s, event in launch.events:
         if event.name == "version-announced" and event.origin == teacher:
             step = event.step
@@ -146,8 +151,8 @@ def _signs_s(launch: Launch, teacher: str) -> Iterator[float]:
             step = event.teacher_step
         else:
             continue
-        if step > highest[event.name]:
-            highest[event.name] = step
+        if step > highest[key := (event.name, event.incarnation if play.history.aborts else 0)]:
+            highest[key] = step
             yield at_s
 
 
@@ -171,7 +176,7 @@ def _overlap_s(begin_s: float, end_s: float, other_begin_s: float, other_end_s: 
 def _is_troubled(play: Play, at_s: float) -> bool:
     """Whether a site or a link has been down during a wait that ends then."""
     history = play.history
-    if any(each <= at_s for each in play.again_s + (play.off_s if history.faults else [])):
+    if any(each <= at_s for each in play.again_s + (play.off_s if history.all_faults else [])):
         return True
     return any(
         fault.at * ROUND_S <= at_s
@@ -180,14 +185,14 @@ def _is_troubled(play: Play, at_s: float) -> bool:
             or at_s
             <= (fault.at + fault.length) * ROUND_S + history.wait_s + _RECONNECT_S * (fault.kind == "hole")
         )
-        for fault in history.faults
+        for fault in history.all_faults
     )
 
 
 def _pace(play: Play, launch: Launch) -> _Failures:
     """Or a site that never waits would pass."""
     history = play.history
-    if history.faults or history.old or history.again:
+    if history.all_faults or history.old or history.again:
         return
     lengths = {name: site.num_steps for name, site in zip(history.names, history.sites, strict=True)}
     fewest = _MIN_EXCHANGES_ON_WEAK_LINKS if history.thin or history.latency_ms > 100 else _MIN_EXCHANGES

@@ -35,6 +35,22 @@ class Again(NamedTuple):
     under way."""
 
 
+class Abort(NamedTuple):
+    """The `site` is ended `at` a time, and gets a command again after `length` rounds. Unless it `resumes`, its training
+    checkpoints are deleted first. If it `changes`, its script has other arguments."""
+
+    site: str
+    at: float
+    length: float
+    resumes: bool = False
+    changes: bool = False
+    is_gentle: bool = False
+
+    @property
+    def fault(self) -> Fault:
+        return Fault("requeue" if self.is_gentle else "kill", self.site, self.at, self.length)
+
+
 class History(NamedTuple):
     """Times are in rounds. A late start is a `kill` at 0."""
 
@@ -58,6 +74,13 @@ class History(NamedTuple):
     """The member that neither tells its pace nor sends receipts, as in 0.7.0. It waits for checkpoints."""
     bodies: tuple[int, ...] = ()
     """For each site, the seed of a large frozen tensor, with which chains begin at step 0. Thin links could not carry it."""
+    aborts: tuple[Abort, ...] = ()
+    averages: bool = True
+    """Otherwise, the sites only codistil."""
+
+    @property
+    def all_faults(self) -> tuple[Fault, ...]:
+        return (*self.faults, *(abort.fault for abort in self.aborts))
 
     @property
     def names(self) -> str:
@@ -107,6 +130,32 @@ def draw(seed: int) -> History:
     if history.thin or rng.random() < 0.5:
         return history
     return history._replace(bodies=tuple(rng.choice([0, 0, 0, 1, 2]) for _ in names))
+
+
+def draw_attempts(seed: int) -> History:
+    """The history of this seed with aborts in place of a second training: of all sites or some, at once or one by one."""
+    history, rng = draw(seed), random.Random(f"attempts {seed}")
+    num_rounds = max(site.num_steps * site.step_s for site in history.sites) / ROUND_S
+    aborts: list[Abort] = []
+    at = 0.0
+    for _ in range(rng.choice([1, 1, 2])):
+        at += rng.uniform(0.5, 0.5 + 0.7 * num_rounds)
+        names = rng.sample(
+            history.names, rng.choice([len(history.sites), rng.randint(1, len(history.sites))])
+        )
+        gap, resuming, changing = (
+            rng.choice([0, 0, 0.3, 2]),
+            rng.choice([0, 0, 0.5, 1]),
+            rng.choice([0, 0.5, 1]),
+        )
+        for name in names:
+            length = round(rng.uniform(0.1, rng.choice([1, 4, 10])), 1)
+            chances = resuming, changing, 0.3
+            aborts.append(Abort(name, round(at, 1), length, *(rng.random() < chance for chance in chances)))
+            at += rng.uniform(0, gap)
+        at = max(abort.at + abort.length for abort in aborts)
+    history = history._replace(again=(), aborts=tuple(aborts))
+    return history if rng.random() < 0.2 else history._replace(old="", unpaced="")
 
 
 def _ratios(rng: random.Random, number: int) -> list[float]:

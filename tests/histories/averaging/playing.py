@@ -1,6 +1,7 @@
 """Plays the README's script with `--average --wait` in virtual time. A site that is told to take a new `--run` does so.
 
 The model has a mark for each training, which only that training's updates raise. So a model shows whose weights are in it.
+In a history with aborts, each launch has a mark, too.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 import torch.nn.functional as F
-from histories.averaging.drawing import ROUND_S, Again, History
+from histories.averaging.drawing import ROUND_S, Abort, Again, History
 from histories.injecting import Injector, without_needless_work
 
 from p2pcodistill.assembly.config import CodistillationConfig
@@ -32,6 +33,7 @@ from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 POLL_S = 0.5
 """How often a site that is held looks for what it waits for."""
 OLD_FINAL_WAIT_S = 10.0
+_MAX_LAUNCHES = 48
 _FRAME_BYTES = 1000
 """With the messages that go with it."""
 _INPUTS, _TARGETS = torch.eye(3), torch.arange(3)
@@ -47,6 +49,7 @@ _TOLD = (
     "wait-ended",
     "final-mean-tried",
     "worker-warned",
+    "earlier-training-found",
 )
 
 
@@ -57,13 +60,25 @@ class Hold(NamedTuple):
     end_s: float
 
 
-@dataclass
+@dataclass(eq=False)
 class Launch:
     """What a script has seen of its site, and the `events` that the site has reported meanwhile, each with its time."""
 
     site: str
     training: int
     begin_s: float
+    number: int
+    """Its place among the launches of all sites."""
+    attempt: int
+    """The number of the launch that began at step 0."""
+    incarnation: int
+    program: str
+    found: Any = None
+    """What the site has last said of earlier training."""
+    contained: list[int] = field(default_factory=list)
+    """The numbers of the launches whose updates are in its weights."""
+    seen_s: float = 0.0
+    """When it has last run."""
     updates: list[tuple[float, int]] = field(default_factory=list)
     """The time of each, and the steps that the site had then."""
     holds: list[Hold] = field(default_factory=list)
@@ -81,10 +96,10 @@ class Launch:
     end_s: float | None = None
 
 
-def _make_model(seed: int) -> torch.nn.Linear:
+def _make_model(seed: int, num_marks: int) -> torch.nn.Linear:
     model = torch.nn.Linear(3, 3, bias=False)
     model.weight.detach().numpy()[:] = np.random.default_rng(seed).normal(size=(3, 3))
-    model.marks = torch.nn.Parameter(torch.zeros(2))
+    model.marks = torch.nn.Parameter(torch.zeros(num_marks))
     return model
 
 
@@ -105,7 +120,9 @@ class _Script:
         self._plan = play.history.site(launch.site)
         self._rng = np.random.default_rng(number)
         self._optimum = (2 * np.eye(3) + 0.2 * self._rng.normal(size=(3, 3))).astype(np.float32)
-        self._model = _make_model(number * play.history.has_own_seeds)
+        self._model = _make_model(
+            number * play.history.has_own_seeds, 2 + _MAX_LAUNCHES * bool(play.history.aborts)
+        )
         self._weight, self._marks = (each.detach().numpy() for each in self._model.parameters())
         if play.history.bodies:
             self._model.body = torch.nn.Parameter(
@@ -119,7 +136,7 @@ class _Script:
         self._site.poll = functools.partial(self._watch, self._site.poll)
         self._site.close = functools.partial(self._close, self._site.close)
         if launch.site in play.saved:
-            weights, state, launch.counted = copy.deepcopy(play.saved[launch.site])
+            weights, state, launch.counted, launch.attempt = copy.deepcopy(play.saved[launch.site])
             self._model.load_state_dict(weights)
             self._site.load_state_dict(state)
 
@@ -137,10 +154,11 @@ class _Script:
             site.loss(self._model(_INPUTS), _INPUTS, _TARGETS)
             self._weight += 0.2 * (self._optimum - self._weight) + 0.1 * self._rng.normal(size=(3, 3))
             self._marks[launch.training] += 1
+            self._marks[2:][launch.number : launch.number + 1] += 1
             launch.updates.append((self._play.clock.now_s, site.num_steps + 1))
             self._watch(site.step)
             if (every := self._plan.save_steps) and (site.num_steps % every == 0 or site.stop_requested):
-                state = self._model.state_dict(), site.state_dict(), launch.counted
+                state = self._model.state_dict(), site.state_dict(), launch.counted, launch.attempt
                 self._play.saved[launch.site] = copy.deepcopy(state)
             return not site.stop_requested
         if not site.stop_requested:
@@ -163,6 +181,7 @@ class _Script:
         finally:
             self._is_watched = False
             launch.first_mark = max(launch.first_mark, abs(float(self._marks[0])))
+            launch.contained, launch.seen_s = self._marks[2:].nonzero()[0].tolist(), now_s
         told = {event.name for _, event in launch.events[num_events:]}
         if not (told & {*_TAKING, "final-mean-tried"} or np.array_equal(before, self._weight)):
             launch.num_untold_moves += 1
@@ -196,9 +215,10 @@ class Play:
         self.unfinished = {*names} - self.leavers
         self._trainings = dict.fromkeys(names, 0)
         self._again = [each for each in history.again if each.site not in self.leavers]
+        self._afresh: set[str] = set()
         self._latest: dict[str, Launch] = {}
-        self._due_s = ROUND_S * max((fault.at + fault.length for fault in history.faults), default=0)
-        keys: dict[str, Any] = {"averaging_share": "auto"}
+        self._due_s = ROUND_S * max((fault.at + fault.length for fault in history.all_faults), default=0)
+        keys: dict[str, Any] = {"averaging_share": "auto"} if history.averages else {"burn_in_steps": 0}
         if history.interval_steps is not None:
             keys["exchange_interval_steps"] = history.interval_steps
         self._copies = Copies(
@@ -227,7 +247,9 @@ class Play:
 
     def _play(self) -> None:
         faults = Injector(self._copies.network, ROUND_S, lambda text: self._say("", text), self._restart)
-        for fault in self.history.faults:
+        for abort in self.history.aborts:
+            faults.at(abort.at + abort.length, self._correct, abort)
+        for fault in self.history.all_faults:
             faults.plan(fault)
         faults.start_all()
         patience_s = len(self._nodes) * self.history.wait_s + OLD_FINAL_WAIT_S
@@ -240,7 +262,20 @@ class Play:
     # --- what the sites do and say -------------------------------------------------------------------------------------
 
     def _launch(self, name: str, join: Any) -> _Script:
-        self._latest[name] = launch = Launch(name, self._trainings[name], self.clock.now_s)
+        node, number, last = self._nodes[name], len(self.launches), self._latest.get(name)
+        self._latest[name] = launch = Launch(
+            name,
+            self._trainings[name],
+            self.clock.now_s,
+            number,
+            number,
+            node.store.incarnation,
+            node.program,
+        )
+        launch.found = last and last.found
+        if name in self._afresh:
+            self._afresh.remove(name)
+            self.saved.pop(name, None)
         self.launches.append(launch)
         self._say(name, f"begins training {launch.training}")
         if name in (self.history.old, self.history.unpaced):
@@ -256,6 +291,8 @@ class Play:
         launch = self._latest[name]
         launch.events.append((time_s, event))
         self._say(name, event)
+        if event.name == "earlier-training-found":
+            launch.found = event
         if event.name in _TAKING and not launch.finish_s:  # the final model is chosen, not added to
             launch.counted.append((event.teacher, event.incarnation, event.teacher_step))
 
@@ -282,6 +319,10 @@ class Play:
             print(f"{self.clock.now_s:6.1f} s {name:1} {what}")
 
     # --- what their users do -------------------------------------------------------------------------------------------
+
+    def _correct(self, abort: Abort) -> None:
+        self._nodes[abort.site].program += "'" * abort.changes
+        self._afresh |= set() if abort.resumes else {abort.site}
 
     def _restart(self, name: str) -> None:
         if name not in self._latest or self._latest[name].end_s is None:
