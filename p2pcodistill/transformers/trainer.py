@@ -204,7 +204,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         """A checkpoint that the script has not asked for must not override a corrected learning rate."""
-        scheduler = getattr(self.lr_scheduler, "scheduler", self.lr_scheduler)
+        scheduler: Any = getattr(self.lr_scheduler, "scheduler", self.lr_scheduler)
         peaks = [*getattr(scheduler, "base_lrs", ())] if self._resumes_unasked else []
         super()._load_optimizer_and_scheduler(checkpoint)
         for index, peak in enumerate(peaks):

@@ -104,7 +104,7 @@ async def test_a_running_node_is_compared_and_hears_only_ballast(
         found = await check(configure("berlin"), tmp_path)
 
     assert found.faults == []
-    assert found.facts[1:4] == ["same run, members and topology", "protocol 11", "same model"]
+    assert found.facts[1:4] == ["same run, members and topology", "protocol 12", "same model"]
     assert found.facts[0].startswith("round trip ") and re.fullmatch(
         r"upload \d+(\.\d+)? Mbit/s", found.facts[4]
     )
