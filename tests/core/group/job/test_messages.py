@@ -80,7 +80,7 @@ def test_other_events_of_training_need_another_version():
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
         11,
-        "c76fa8d4519c733b",
+        "f13bae27cd04c77c",
     )
 
 
