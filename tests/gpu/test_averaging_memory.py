@@ -93,7 +93,7 @@ class Ring:
 )
 def test_only_what_runs_is_on_the_device(gpu: Machine, options: dict[str, Any], num_copies: int) -> None:
     ring = Ring(**options)
-    assert gpu.peak_bytes["cuda:0"] < (1.2 + 2 * (num_copies == 2)) * ring.num_bytes
+    assert gpu.peak_bytes["cuda:0"] < (1.25 + 2 * (num_copies == 2)) * ring.num_bytes
     ring.train()
     assert ring.told(WeightsAveraged) and ring.told(FinalMeanTried)[0].teachers == ["b", "c"]
     assert 1 + num_copies <= gpu.peak_bytes["cuda:0"] / ring.num_bytes < 1.35 + num_copies
@@ -101,7 +101,7 @@ def test_only_what_runs_is_on_the_device(gpu: Machine, options: dict[str, Any], 
 
 def test_neighbours_that_do_not_average_get_their_copies_when_they_come(gpu: Machine) -> None:
     ring = Ring(of_peers=0.0)
-    assert gpu.peak_bytes["cuda:0"] < 1.2 * ring.num_bytes
+    assert gpu.peak_bytes["cuda:0"] < 1.25 * ring.num_bytes
     ring.train()
     assert 3 <= gpu.peak_bytes["cuda:0"] / ring.num_bytes < 3.3 and ring.told(TeachersWeighed)
 

@@ -85,26 +85,29 @@ class Validations:
         return replace(event, is_loss=self._judge.directions.is_loss(event.val_loss))
 
     def extend_curve(self, step: int, planned_steps: int) -> None:
-        """On every rank: validate after `step` of the `planned_steps` (0 if unknown), if a point is due. The ending
-        measures the last one.
+        """On every rank: validate after `step` of the `planned_steps` (0 if unknown), if a point is due. A fit gives
+        one for nothing, and the ending measures the last.
 
         The curve ends for good once the script logs its own losses. A function that fails costs its point, and not the
         training.
         """
         judge = self._judge
         interval_steps = min(max(10, step // 10), planned_steps / NUM_POINTS or math.inf)
-        if step < self._curve_step + interval_steps or step == planned_steps:
+        known_step, loss = judge.known_loss
+        if (step < self._curve_step + interval_steps and step != known_step) or step == planned_steps:
             return
         if judge.ranks.broadcast_object(self.last is not None and self.last.is_logged):
             self._curve_step, self.has_curve = math.inf, False
             return
         self._curve_step = step
-        if judge.has_function and judge.time.allows("curve"):
+        if step != known_step:
+            if not (judge.has_function and judge.time.allows("curve")):
+                return
             with judge.asking("curve"):
                 loss = judge.candidate_loss()
-            self.has_curve |= math.isfinite(loss)
-            if self.has_curve:
-                self._record(Evaluated(step, loss, 0.0, is_logged=False))
+        self.has_curve |= math.isfinite(loss)
+        if self.has_curve:
+            self._record(Evaluated(step, loss, 0.0, is_logged=False))
 
     # --- the kept model ----------------------------------------------------------------------------------------------
 

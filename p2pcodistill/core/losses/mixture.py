@@ -43,6 +43,11 @@ def mix(
         part = (_opposite(outputs, own_part) if is_opposite else _mean(outputs, own_part, pairs)).to(
             own.dtype
         )
+        if (
+            part.is_cpu and part.sum().isfinite()
+        ):  # the quick way, for which a GPU would have to be waited for
+            into.copy_(part)
+            continue
         is_finite = part.isfinite()
         into.copy_(part.where(is_finite, own_part))
         is_broken = (own_part.isfinite() & ~is_finite).any() | is_broken

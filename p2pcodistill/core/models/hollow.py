@@ -7,7 +7,7 @@ the student's own weights, which shows whether it would work as a teacher.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import torch
 from torch import Tensor, nn
@@ -23,42 +23,47 @@ from p2pcodistill.core.models.sharding import replace_shards, reshard
 class HollowCopy:
     """A frozen copy of `student`, whose `part` must not be read or written unless it `is_allocated`.
 
-    Until then, its weights are empty, or else they are the student's own shards: FSDP2 has to know their shapes. It also
+    Until then, its matrices are empty, or else they are the student's own shards: FSDP2 has to know their shapes. It also
     stays in training mode, since `eval` lets some adapters write to the weights."""
 
     def __init__(self, student: ModelPart) -> None:
         self._student = student
         with in_training_mode(student.module):
-            reshard(student.module)
-            own = {
-                name: tensor
-                for name, tensor in own_tensors(student.module)
-                if (student.names is None or name in student.names) and _can_be_lent(tensor, student)
-            }
-            self.part = student.copy(lent=own.values())
+            travelling = student.state().keys()
+            own = {name: each for name, each in own_tensors(student.module) if name in travelling}
+            lent = {name: each for name, each in own.items() if _can_be_lent(each, student)}
+            self.part = student.copy(lent=lent.values())
         self.part.module.train()
         theirs = dict(own_tensors(self.part.module))
         # `make_teacher` may choose other dtypes.
-        self._names = [name for name, tensor in own.items() if theirs[name].dtype == tensor.dtype]
+        self._layouts = {
+            name: torch.empty_like(to_local(each), device="meta")
+            for name, each in lent.items()
+            if theirs[name].dtype == each.dtype
+        }
+        self._small = [name for name, each in own.items() if name not in lent and _is_plain(each)]
         self.is_allocated = False
         self.free()
 
-    def _pairs(self) -> list[tuple[Tensor, Tensor]]:
-        """Each tensor of the copy with the student's. Tied ones come once."""
-        reshard(self.part.module)
+    def _pairs(self, names: Iterable[str]) -> list[tuple[Tensor, Tensor]]:
+        """These tensors of the copy, each with the student's."""
         own, theirs = (dict(own_tensors(each.module)) for each in (self._student, self.part))
-        return [*{id(theirs[name]): (theirs[name], own[name]) for name in self._names}.values()]
+        return [(theirs[name], own[name]) for name in names if name in own and name in theirs]
+
+    def _hollow_tensors(self) -> list[tuple[Tensor, Tensor]]:
+        """Each with a tensor that has its layout at `join`. Tied ones come once."""
+        reshard(self.part.module)
+        theirs = dict(own_tensors(self.part.module))
+        return [*{id(theirs[name]): (theirs[name], like) for name, like in self._layouts.items()}.values()]
 
     @torch.no_grad()
     def allocate(self) -> None:
         """Give the copy weights of its own, with any values, and put it into eval mode."""
         if self._student.is_sharded:
-            reshard(self.part.module)
-            shards = (each for name, each in own_tensors(self.part.module) if name in self._names)
-            replace_shards(self.part.module, {id(each): each.clone() for each in shards})
+            replace_shards(self.part.module, {id(each): each.clone() for each, _ in self._hollow_tensors()})
         else:
-            for theirs, own in self._pairs():
-                theirs.data = own.data.clone()
+            for each, like in self._hollow_tensors():
+                each.data = torch.zeros_like(like, device=each.device)
             for module in self.part.module.modules():
                 if isinstance(module, nn.RNNBase):
                     module.flatten_parameters()
@@ -66,26 +71,38 @@ class HollowCopy:
         self.is_allocated = True
 
     def free(self) -> None:
-        """Between two updates: give that memory back."""
+        """Give that memory back; if the student is sharded, only between two updates."""
         if self.is_allocated:
             self.part.module.train()
         self.is_allocated = False
         if self._student.is_sharded:
-            reshard(self._student.module)
-            replace_shards(self.part.module, {id(theirs): own.detach() for theirs, own in self._pairs()})
+            for each in (self._student, self.part):
+                reshard(each.module)
+            pairs = self._pairs(self._layouts)
+            replace_shards(self.part.module, {id(theirs): own.detach() for theirs, own in pairs})
         else:
-            for theirs, _ in self._pairs():
-                theirs.data = theirs.new_empty(0)
+            self._empty()
+
+    def _empty(self) -> None:
+        for each, _ in self._hollow_tensors():
+            each.data = each.new_empty(0)
+
+    def lent_tensors(self) -> list[Tensor]:
+        """The student's tensors on which the copy would run."""
+        return [own for _, own in self._pairs(self._layouts)]
 
     @contextlib.contextmanager
-    def runnable(self) -> Iterator[None]:
-        """In this context, the copy can be run, on the student's weights if it has none."""
+    def runnable(self, *, follows: bool = True) -> Iterator[None]:
+        """In this context, the copy can be run, on the student's matrices if it has none. Its vectors and small buffers
+        are its own, as a layer may initialise them in its first pass. If it `follows`, they get the student's values."""
         if self.is_allocated:
             yield
             return
-        pairs = [] if self._student.is_sharded else self._pairs()
+        is_whole = not self._student.is_sharded
         try:
-            for theirs, own in pairs:
+            for theirs, own in self._pairs(self._small) if follows and is_whole else ():
+                theirs.data = own.data.clone()
+            for theirs, own in self._pairs(self._layouts) if is_whole else ():
                 theirs.data = own.data
             for module in self.part.module.modules():
                 module.training = False
@@ -93,15 +110,19 @@ class HollowCopy:
         finally:
             for module in self.part.module.modules():
                 module.training = True
-            for theirs, _ in pairs:
-                theirs.data = theirs.new_empty(0)
+            if is_whole:
+                self._empty()
+
+
+def _is_plain(tensor: Tensor) -> bool:
+    return type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
 
 
 def _can_be_lent(tensor: Tensor, student: ModelPart) -> bool:
-    """Small buffers, and tensors with a layout or a class of their own, are really copied."""
     if student.is_sharded:
         return (
             is_sharded(tensor) and isinstance(tensor, nn.Parameter) and type(to_local(tensor).data) is Tensor
         )
-    is_plain = type(tensor) is nn.Parameter or (type(tensor) is Tensor and not is_small_buffer(tensor))
-    return is_plain and tensor.layout == torch.strided
+    if isinstance(tensor, nn.Parameter):
+        return _is_plain(tensor) and tensor.numel() > max(tensor.shape, default=1)
+    return _is_plain(tensor) and not is_small_buffer(tensor)

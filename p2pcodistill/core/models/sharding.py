@@ -169,6 +169,11 @@ def replace_shards(copied: nn.Module, values: Mapping[int, Tensor]) -> None:
     for module in _fsdp_modules(copied):
         for group in _groups_of(module._get_fsdp_state()):
             for own in group.fsdp_params:
+                # FSDP2 would pad an uneven shard in new memory, unless it knows the padding that a student's has already.
+                local = to_local(getattr(own._module_info.module, own._module_info.param_name).detach())
+                size = own.padded_sharded_param_size.numel()
+                if not local.storage_offset() and local.untyped_storage().nbytes() == size * local.itemsize:
+                    own._sharded_param_data = local.as_strided((size,), (1,))
                 own.reset_sharded_param()
 
 

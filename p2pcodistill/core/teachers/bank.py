@@ -311,9 +311,30 @@ class TeacherBank:
 
     def _allocate(self, slot: Teacher) -> bool:
         if slot.hollow is not None and not slot.is_allocated and has_room(self.student, self._copy_bytes):
-            with contextlib.suppress(torch.OutOfMemoryError, MemoryError), torch.inference_mode(False):
-                slot.hollow.allocate()
+            try:
+                with torch.inference_mode(False):
+                    slot.hollow.allocate()
+            except (torch.OutOfMemoryError, MemoryError):
+                if not self.student.is_sharded:  # shards are only replaced once all have been made
+                    slot.hollow.free()
         return slot.is_allocated
+
+    def borrow(self, name: str) -> None:
+        """On any rank: give a teacher on the host a model with weights of its own, if that fits, until `give_back`."""
+        teacher = self.teachers[name]
+        if not teacher.is_allocated and self._allocate(teacher) and (held := teacher.held) is not None:
+            self._fill(teacher, (each for each in held.tensors.items() if each[0] not in held.spread))
+
+    def give_back(self, name: str) -> None:
+        """Free that model, unless it has been put to other use."""
+        teacher = self.teachers[name]
+        if (
+            teacher.hollow is not None
+            and teacher.is_on_host
+            and teacher.is_allocated
+            and not teacher.is_shown
+        ):
+            teacher.hollow.free()
 
     def models(self, names: Iterable[str]) -> dict[str, nn.Module]:
         """For the script, on any rank: the models of these loaded teachers, which follow their checkpoints from now on.
@@ -328,8 +349,8 @@ class TeacherBank:
                         'codistillation.weight = "fitted"'
                     )
                 self.bring_to_device(name)
-            elif held is not None and not teacher.is_allocated and self._allocate(teacher):
-                self._fill(teacher, held.tensors.items())
+            else:
+                self.borrow(name)
             if not teacher.is_allocated:
                 raise ConfigError(
                     f"there is no room for the model of {name} on {self.device}: {ADVICE_ON_ROOM}"
@@ -388,10 +409,11 @@ class TeacherBank:
                 if tensor_name not in of_criteria:
                     target.copy_(kept[tensor_name])
 
-    def dry_run(self, inputs: Any, name: str) -> Tensor:
-        """The logits of a teacher, whatever its weights are, starting without a state. Its own carried state stays."""
+    def dry_run(self, inputs: Any, name: str, *, follows: bool = True) -> Tensor:
+        """The logits of a teacher, whatever its weights are, starting without a state. Its own carried state stays.
+        `follows` is for `HollowCopy.runnable`."""
         teacher = self.teachers[name]
-        with contextlib.nullcontext() if teacher.hollow is None else teacher.hollow.runnable():
+        with contextlib.nullcontext() if teacher.hollow is None else teacher.hollow.runnable(follows=follows):
             logits, state = self._forward(teacher.module, own_containers(inputs), None)
         self.carries_state |= state is not None
         return full_tensor(logits)

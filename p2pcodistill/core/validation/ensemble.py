@@ -66,7 +66,8 @@ class _BeforeLoss(TorchFunctionMode):
 class Ensemble:
     """The models of `bank` while none of them changes. All ranks ask for the same losses, first for `student_loss`.
 
-    Predictions are kept up to `MAX_KEPT_BYTES`, so that a model only runs once on inputs that come again.
+    Predictions are kept up to `MAX_KEPT_BYTES`, so that a model only runs once on inputs that come again. They are
+    mixed in the context `mixing`.
     """
 
     def __init__(
@@ -76,8 +77,9 @@ class Ensemble:
         num_classes: int | None,
         validate: Callable[[], float | None],
         ranks: Ranks,
+        mixing: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
     ) -> None:
-        self._validate, self._ranks = validate, ranks
+        self._validate, self._ranks, self._mixing = validate, ranks, mixing
         self._bank = bank
         self._outputs = outputs
         self._num_classes = num_classes
@@ -222,7 +224,8 @@ class Ensemble:
         if any(logits is None or logits.shape != own.shape for logits, _ in theirs):
             self._has_mismatch = True  # to raise here would leave sharded ranks in the middle of a pass
             return own
-        mixed, is_broken = mix(outputs, own, theirs, is_opposite=self._is_opposite)
+        with self._mixing():
+            mixed, is_broken = mix(outputs, own, theirs, is_opposite=self._is_opposite)
         self._has_predictions = True
         self._is_broken = is_broken | self._is_broken
         return mixed

@@ -39,6 +39,8 @@ from p2pcodistill.core.validation.weighing import (
 
 MIN_LABELS = 256
 """A fit on a sample should have so many."""
+_NEWCOMER_SHARE = 1 / 3
+"""Of the extra passes, what a teacher that has never been measured gets before its time."""
 
 
 class TeacherFit:
@@ -134,8 +136,10 @@ class TeacherFit:
                 return
         is_outdated = schedule.is_outdated(step, teachers) or (judge.can_mix and not self._is_from_validation)
         is_due = is_outdated or step >= schedule.due_step
-        share = 1.0 if schedule.lacks_any(teachers) else self._extra_share(step, is_outdated=is_outdated)
-        has_time = is_due and judge.time.allows("fit", extra_share=share)
+        share = self._extra_share(step, is_outdated=is_outdated) + _NEWCOMER_SHARE * schedule.lacks_any(
+            teachers
+        )
+        has_time = is_due and judge.time.allows("fit", extra_share=min(1.0, share))
         judge.expect(teachers if has_time or not self._is_from_validation else ())
         if not is_due:
             return
@@ -173,10 +177,12 @@ class TeacherFit:
         is_due = self._clock.teachers_wait(step) and step >= self._schedule.due_step
         if is_due and judge.time.allows("stall", extra_share=share / 2):
             with judge.asking("stall"):
-                self._note_own_loss(judge.loss(), "own validation")
+                self._note_own_loss(judge.loss(), step, "own validation")
             self._schedule.note_fit(step, {}, rest_steps=step // 4)
 
-    def _note_own_loss(self, loss: float, source: str) -> None:
+    def _note_own_loss(self, loss: float, step: int, source: str) -> None:
+        if source == "own validation" and self._judge.gives_figure:
+            self._judge.known_loss = step, loss
         if self.is_waiting and source.endswith("validation") and source == self._last[0]:
             self._clock.has_stalled |= loss > self._last[1]
         self._last = source, loss
@@ -295,7 +301,7 @@ class TeacherFit:
             max_weight = MAX_AVERAGING_WEIGHT
         groups = [[name for name in table if name in teachers] for table in self._tables]
         turn = step // self._config.exchange_interval_steps % len(groups)
-        own_loss = loss_of({}) if self.is_waiting else math.inf
+        own_loss = loss_of({}) if self.is_waiting or source == "own validation" else math.inf
         weights = weigh(
             loss_of,
             groups[turn:] + groups[:turn],
@@ -319,7 +325,7 @@ class TeacherFit:
         self._is_from_function = source == "own validation"
         if self.is_reliable:
             self._gate.outdated = frozenset()
-        self._note_own_loss(own_loss, source)
+        self._note_own_loss(own_loss, step, source)
         self.is_waiting = self._clock.teachers_wait(step)
         self._tell(step)
 

@@ -117,6 +117,8 @@ class Judge:
         self._trusts_criterion = True
         self._has_mixed = False
         self.directions = Directions(self)
+        self.known_loss = -1, math.nan
+        """The last step at which a fit has had the function's loss for the student, and that loss."""
 
     # --- what a training loop supplies -----------------------------------------------------------------------------------
 
@@ -148,15 +150,14 @@ class Judge:
     def _doubt_replay(self, last: ShownBatches, batch: Batch) -> None:
         """A sharded model cannot be checked: a replay that fails at one rank would end the job."""
         shown, is_sharded = self.shown, self.bank.student.is_sharded
-        is_due = shown.step >= self._check_step or (
-            last.replay == Replay.UNKNOWN and not self._trusts_forward
-        )
+        is_open = last.replay == Replay.UNKNOWN and not self._trusts_forward
+        is_due = is_open or shown.step >= self._check_step
         if Replay.OTHER in (self._replay, last.replay) or (
             is_sharded and self.forward is not forward_stateless
         ):
             shown.replay = Replay.OTHER
         elif is_due and self.bank.teachers and not is_sharded:
-            shown.check, self._check_step = ReplayCheck(self.bank), 2 * shown.step
+            shown.check, self._check_step = ReplayCheck(self.bank, needs_copy=is_open), 2 * shown.step
         else:
             return
         if self._due:
@@ -424,7 +425,7 @@ class Judge:
     ) -> MixtureLoss:
         """If the student's loss is `expected`, because it has just been measured, the function is checked."""
         call = functools.partial(self._call, may_fail=True)  # it has worked without a mixture
-        ensemble = Ensemble(self.bank, self.gate.outputs, num_classes, call, self.ranks)
+        ensemble = Ensemble(self.bank, self.gate.outputs, num_classes, call, self.ranks, self.time.mixing)
         with self._falling_back():
             own = ensemble.student_loss(expected)
             if self._changes_outputs:

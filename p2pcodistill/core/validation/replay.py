@@ -29,11 +29,14 @@ class Replay(enum.IntEnum):
 
 
 class ReplayCheck:
-    """Call both methods without gradients. They raise what `forward` raises."""
+    """Call both methods without gradients. They raise what `forward` raises. A check `needs_copy` of the weights if
+    the last one has told nothing, as when a loop validates other weights than it trains."""
 
-    def __init__(self, bank: TeacherBank) -> None:
+    def __init__(self, bank: TeacherBank, *, needs_copy: bool = False) -> None:
         self._bank = bank
         self._name = max(bank.versions or bank.teachers, key=lambda name: bank.teachers[name].is_allocated)
+        if needs_copy:
+            bank.borrow(self._name)
         self.needs_student = not bank.teachers[self._name].is_allocated
         """Whether it runs on the student's weights."""
         self._weights = self._identify_weights()
@@ -42,7 +45,7 @@ class ReplayCheck:
     def note(self, batch: KeptBatch) -> None:
         """The loop is at this batch."""
         with same_random_numbers(self._bank.device) as rewind:
-            self.seen[batch] = self._some_logits(batch), rewind
+            self.seen[batch] = self._some_logits(batch, follows=not self.seen), rewind
 
     def compare(self) -> Replay:
         """Run the batches that are still kept. A last layer of zeros tells nothing."""
@@ -53,20 +56,26 @@ class ReplayCheck:
         for batch, (before, rewind) in seen:
             with same_random_numbers(self._bank.device):
                 rewind()
-                now = self._some_logits(batch)
+                now = self._some_logits(batch, follows=False)
             share = max(ROUNDING, 2 * torch.finfo(before.dtype).eps)
             noise = share * float(before.abs().median().clamp_max(1))
             differs |= now.shape != before.shape or not torch.allclose(now, before, share, noise)
             tells |= bool(before.any())
         return Replay.OTHER if differs else Replay.SAME if tells else Replay.UNKNOWN
 
-    def _identify_weights(self) -> object:
-        if self._bank.teachers[self._name].is_allocated:
-            return self._bank.versions.get(self._name)
-        trained = [each for each in self._bank.student.module.parameters() if each.requires_grad]
-        return [float(sample_of(each).float().nan_to_num().sum()) for each in (*trained[:2], *trained[-2:])]
+    def close(self) -> None:
+        """Nothing more is compared."""
+        self.seen.clear()
+        self._bank.give_back(self._name)
 
-    def _some_logits(self, batch: KeptBatch) -> Tensor:
+    def _identify_weights(self) -> object:
+        teacher = self._bank.teachers[self._name]
+        if teacher.hollow is None or teacher.is_allocated:
+            return teacher.version
+        samples = [sample_of(each).float().nan_to_num().sum() for each in teacher.hollow.lent_tensors()]
+        return torch.stack([each.to(samples[0].device) for each in samples]).tolist() if samples else []
+
+    def _some_logits(self, batch: KeptBatch, *, follows: bool) -> Tensor:
         with batch.opened() as (inputs, _, _):
-            logits = self._bank.dry_run(inputs, self._name)
+            logits = self._bank.dry_run(inputs, self._name, follows=follows)
         return sample_of(full_tensor(getattr(logits, "hidden", logits))).nan_to_num(0, 0, 0)

@@ -103,7 +103,7 @@ class ShownBatches:
                 found = self.check.compare()
             self.replay = max(self.replay, found)
             if self._has_moved_on:
-                self.check.seen.clear()
+                self.check.close()
 
     @contextlib.contextmanager
     def _trying(self) -> Iterator[None]:

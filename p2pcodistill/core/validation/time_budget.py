@@ -53,7 +53,7 @@ class TimeBudget:
         self._account = _Account()
         self._num_updates = 0  # in this launch
         self._update_size = self._coming_size = 0
-        self._pass_s = math.inf
+        self._pass_s, self._mixing_s = math.inf, 0.0
         self._of_batches = self._of_pass = 0.0  # what these have cost in the present `spending`
         self._unsettled: list[tuple[Purpose, float, float]] = []  # with this rank's cost, and that of a pass
 
@@ -81,15 +81,23 @@ class TimeBudget:
     @contextlib.contextmanager
     def spending(self, purpose: Purpose | None) -> Iterator[None]:
         """The time in this context is that of the validation. The `purpose`, if any, pays for it."""
-        before_s, self._of_batches = self._stopwatch.seconds("validation"), 0.0
+        before_s, self._of_batches, self._mixing_s = self._stopwatch.seconds("validation"), 0.0, 0.0
         with self._stopwatch.doing("validation", waits_for_device=True):
             yield
-        if purpose is not None and self._of_batches:
+        if purpose is not None and self._of_batches and self._update_size:
             self._unsettled.append((purpose, self._of_batches, self._of_pass))
         elif purpose is not None:
-            spent_s = self._stopwatch.seconds("validation") - before_s
+            spent_s = self._stopwatch.seconds("validation") - before_s - self._mixing_s
             per_s = max(0, self._num_updates - 1) / max(self._stopwatch.seconds("training"), 1e-9)
             self._unsettled.append((purpose, spent_s * per_s, min(self._pass_s, spent_s) * per_s))
+
+    @contextlib.contextmanager
+    def mixing(self) -> Iterator[None]:
+        """Within `spending`: predictions are mixed, which is no pass over the validation, and is not paid for. Only beside
+        a tiny model on a CPU does it take as long, and would then leave a run a single fit."""
+        before_s = self._stopwatch.seconds("validation")
+        yield
+        self._mixing_s += self._stopwatch.seconds("validation") - before_s
 
     def note_call(self, duration_s: float) -> None:
         """The site's function has taken this long for the student alone. Its first call may also have compiled."""

@@ -157,6 +157,73 @@ def test_late_means_take_turns_when_there_is_little_time() -> None:
     assert 3 <= judged.count("c") <= judged.count("b") + 1 <= judged.count("c") + 2 < 10
 
 
+def test_another_start_also_teaches_if_its_site_falls_silent() -> None:
+    site, other = pair(other={"model": network(1), "shift": 1})
+    site.codistiller.context.link.start.adopt(site.codistiller.context.link.start.describe() - 9)
+    train(10, site, other)
+    train(80, site)
+    assert site.told(TeachersWeighed) and not site.told(TeachersIdle)[-1].reasons
+
+
+def test_adoptions_that_keep_failing_come_under_the_budget() -> None:
+    site, other = pair(0.0, other={"model": network(1), "shift": 1}, validation_steps=5, length=40)
+    site.codistiller.context.link.start.adopt(site.codistiller.context.link.start.describe() + 9)
+    train(100, site, other)
+    num_before = site.num_validations
+    train(200, site, other)
+    assert not site.told(WeightsAdopted) and num_before >= 6 and site.num_validations - num_before <= 2
+
+
+def test_a_script_may_ask_for_a_model_after_it_has_changed_its_own() -> None:
+    site, other = pair()
+    train(25, other, site)
+    site.model.double()[2] = nn.Identity()
+    assert site.codistiller.teacher_models["b"](site.inputs).shape == (432, 4)
+
+
+class Centring(nn.Module):
+    """Takes its shift from the first batch, as Glow's ActNorm does."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.shift, self.has_shift = nn.Parameter(torch.zeros(1, 24)), False
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if not self.has_shift:
+            self.shift.data.copy_(inputs.mean(0))
+            self.has_shift = True
+        return inputs - self.shift
+
+
+def test_the_dry_run_does_not_initialise_the_student_again() -> None:
+    site = Site(MemoryBoard(), "a", "b", weight="auto", model=nn.Sequential(Centring(), network()))
+    site.model[0].has_shift = True
+    site.codistiller.loss(site.model(site.inputs), site.inputs, site.labels)
+    assert not site.model[0].shift.any()
+
+
+@pytest.mark.parametrize("swaps_weights", [False, True])
+def test_validation_batches_judge_the_means_without_a_lasting_copy(swaps_weights: bool) -> None:
+    def normalised() -> nn.Module:
+        return nn.Sequential(nn.BatchNorm1d(24), network())
+
+    options = {"validate": None, "forward": lambda model, inputs, _: (model(inputs), None)}
+    site, other = pair(other={"model": normalised()}, model=normalised(), **options)
+    for _ in range(12):
+        train(10, site, other)
+        weight = site.model[1][0].weight
+        with torch.no_grad():
+            weight *= 1 + swaps_weights
+            site.codistiller.loss(
+                site.model.eval()(site.inputs[32:64]), site.inputs[32:64], site.labels[32:64]
+            )
+            weight /= 1 + swaps_weights
+        site.model.train()
+    train(1, site)
+    assert site.codistiller.context.judge.is_available and not has_copy(site)
+    assert not any(each.chosen_by == "gate" for each in site.told(WeightsAveraged))
+
+
 class Merging(nn.Linear):
     """Like LoRA, it adds another weight to its own in eval mode."""
 
@@ -185,6 +252,9 @@ def test_a_hollow_copy_runs_on_the_students_weights_and_never_changes_them(is_tr
         with hollow.runnable():
             torch.testing.assert_close(hollow.part.module(inputs), copy.deepcopy(before).eval()(inputs))
         change()
-        assert bool(sum(map(torch.numel, hollow.part.module.parameters()))) == hollow.is_allocated
+        if hollow.is_allocated:
+            hollow.part.module.train().load_state_dict(before.state_dict())
+            hollow.part.module.eval()
+        assert bool(hollow.part.module[0].weight.numel()) == hollow.is_allocated
     assert hollow.part.module[3].weight is hollow.part.module[0].extra
     torch.testing.assert_close(model.state_dict(), before.state_dict(), rtol=0, atol=0)

@@ -84,6 +84,9 @@ def the_host_serves_like_a_copy(folder: Path, *, is_sharded: bool, is_spread: bo
     held, copied = (Site(folder, is_sharded=is_sharded, strategies=each) for each in ([], [Strategy()]))
     assert torch.equal(numbers(held.train(4).model), numbers(copied.train(4).model))
     assert sum(isinstance(each, WeightsAveraged) for each in held.events) >= 2
+    if is_sharded:  # also the last rank, whose shards are padded
+        own, theirs = (ModelPart.of(model).state()["0.weight"] for model in (held.model, held.teacher.module))
+        assert own.data_ptr() == theirs.data_ptr()
     assert not held.teacher.is_allocated and copied.teacher.held is None
     assert any(each.is_meta for each in held.teacher.held.tensors.values()) == is_spread
     assert torch.equal(numbers(held.finish().model), numbers(copied.finish().model))

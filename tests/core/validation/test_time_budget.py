@@ -90,6 +90,22 @@ def test_batches_cost_what_their_size_says_whatever_the_clock_does() -> None:
     assert num_fits(Run(0.0)) == num_fits(Run(1000.0)) == 10
 
 
+def test_batches_are_timed_if_no_training_batch_has_shown_what_an_update_costs() -> None:
+    run = Run(0.0).train(10)
+    with run.budget.spending("mean"):
+        run.budget.note_batches(size=10**6, num_models=2)
+    assert run.budget.allows("mean")
+
+
+def test_mixing_predictions_is_no_pass() -> None:
+    run = Run(1.0).train(110)
+    with run.budget.spending("fit"):
+        run.now_s += 1
+        with run.budget.mixing():
+            run.now_s += 100
+    assert run.budget.allows("fit") and run.stopwatch.seconds("validation") == 101
+
+
 def test_a_resumed_run_has_no_new_extra_passes() -> None:
     resumed = Run(10.0)
     resumed.budget.load_state_dict(Run(10.0).train(100, "fit", extra_share=1.0).budget.state_dict())

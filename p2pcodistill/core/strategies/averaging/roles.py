@@ -26,7 +26,7 @@ class Roles:
         """After each round. Once training is over, nobody begins to teach."""
         reasons: dict[str, str] = {}
         for name in self._bank.versions:
-            teacher, why = self._bank.teachers[name], self._why_idle(name)
+            teacher, why = self._bank.teachers[name], self._why_idle(name, step)
             if not (why or teacher.teaches) and is_training and not self._bank.bring_to_device(name):
                 why = "memory"
                 self._too_large.add(name)
@@ -40,7 +40,7 @@ class Roles:
             self._told = reasons
             self._context.report(TeachersIdle(step, reasons))
 
-    def _why_idle(self, name: str) -> str:
+    def _why_idle(self, name: str, step: int) -> str:
         """See `TeachersIdle`; empty if the loaded teacher is to teach."""
         is_averaged, is_wanted = (
             self._bank.teachers[name].is_averaged,
@@ -48,6 +48,6 @@ class Roles:
         )
         if is_averaged and not is_wanted:
             return "averaged"
-        if not is_wanted and self._trials.may_soon_share_start(name):
+        if not is_wanted and self._trials.may_soon_share_start(name, step):
             return "adoption"
         return "memory" if name in self._too_large else ""

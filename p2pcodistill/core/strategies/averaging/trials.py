@@ -180,10 +180,22 @@ class MeanTrials:
         """Whether the student could come to share the start of this teacher."""
         return not self._why_never(name)
 
-    def may_soon_share_start(self, name: str) -> bool:
-        """Whether this loaded teacher has another start, which one of the two sites may yet give up."""
+    def may_soon_share_start(self, name: str, step: int) -> bool:
+        """Whether this loaded teacher has another start, which one of the two sites may yet give up. Its next checkpoint
+        usually tells, but it may send none."""
+        teacher = self._bank.teachers[name]
+        if name in self._told or not self.may_adopt(name) or teacher.version is None:
+            return False
         is_on_trial = self._trial is not None and self._trial.teacher == name
-        return self.may_adopt(name) and (is_on_trial or name not in self._told)
+        if is_on_trial or self.origins.is_new(name, teacher.version):
+            return True
+        waited_steps = step - self._unlike.setdefault(name, step)
+        return not tells_last(teacher.start) and waited_steps < 2 * self._patience_steps(name, step)
+
+    def _patience_steps(self, name: str, step: int) -> float:
+        """So long, a teacher with another start may take to adopt this site's."""
+        clock = self._clock
+        return 3 * max(clock.usual_interval(step), clock.interval_with(name, step)) * clock.length(step)
 
     def after_training(self, step: int) -> None:
         """Call this once. Weights that were given up in time for the planned run may have been given up late in the real
@@ -278,10 +290,8 @@ class MeanTrials:
                 )
                 self._propose(_Proposal(name, version, told, action, move, step))
         if not (is_like or self.is_like(name)):
-            interval = max(clock.usual_interval(step), clock.interval_with(name, step))
-            patience_steps = 3 * interval * clock.length(step)  # it may adopt this site's
             is_over = tells_last(told) and self._trial is None
-            if step - self._unlike.setdefault(name, step) >= patience_steps or is_over:
+            if step - self._unlike.setdefault(name, step) >= self._patience_steps(name, step) or is_over:
                 why = f"it {_OTHER_START}, and neither site has taken over the other's{_ADVICE[_OTHER_START]}"
                 self._tell_once(name, version, step, why)
 
@@ -326,7 +336,8 @@ class MeanTrials:
         if proposal.action is Action.AVERAGE:
             self._take(proposal, step)
             return
-        purpose: Purpose | None = None if proposal.action in _ADOPTIONS else "mean"
+        # Once the sites have failed to agree on a start, further attempts count as late means.
+        purpose: Purpose | None = None if proposal.action in _ADOPTIONS and name not in self._told else "mean"
         if self.is_auto and purpose and self._judge.is_available:
             # It leaves time for the teachers whose means have waited for longer.
             num_before = sum(at < self._judged_steps.get(name, -1) for at in self._judged_steps.values())
