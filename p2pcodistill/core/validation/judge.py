@@ -356,9 +356,8 @@ class Judge:
         """The function's figure for the student. None if it fails, or only shows batches."""
         self.wants_batches = self.shown.step != self._step
         try:
-            start_s = self.stopwatch.seconds("validation")
-            loss = self._call(may_fail=not self.is_scripts)
-            self.time.note_call(self.stopwatch.seconds("validation") - start_s)
+            with self.time.one_pass():
+                loss = self._call(may_fail=not self.is_scripts)
             self._only_shows = loss is None
             self._agree_on_batches()
             if loss is None and not (self._has_batches and self.shown_step == self._step):
@@ -427,7 +426,8 @@ class Judge:
         call = functools.partial(self._call, may_fail=True)  # it has worked without a mixture
         ensemble = Ensemble(self.bank, self.gate.outputs, num_classes, call, self.ranks, self.time.mixing)
         with self._falling_back():
-            own = ensemble.student_loss(expected)
+            with self.time.one_pass():
+                own = ensemble.student_loss(expected)
             if self._changes_outputs:
                 self.warn(
                     "forward= changes the teachers' outputs, but validate= weighs them by what their models return: move "

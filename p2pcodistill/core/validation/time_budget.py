@@ -40,8 +40,8 @@ class _Account:
     credit: float = 0.0
     minor_credit: float = 0.0
     extra_passes: float = EXTRA_PASSES
-    pass_cost: float = 0.0
-    last_costs: dict[str, float] = field(default_factory=dict)
+    last_costs: dict[str, tuple[float, float]] = field(default_factory=dict)
+    """Of each purpose, with that of one pass at that time."""
 
 
 class TimeBudget:
@@ -72,16 +72,18 @@ class TimeBudget:
         """Whether `purpose` could be paid for so many `times`. Its first time, which shows the cost, is always allowed.
         All fits up to this one may take an `extra_share` of their passes."""
         account = self._settled()
-        if (cost := account.last_costs.get(purpose)) is None:
+        if purpose not in account.last_costs:
             return True
+        cost, pass_cost = account.last_costs[purpose]
         credit = min(account.credit, account.minor_credit) if purpose in _MINOR else account.credit
         num_passes = account.extra_passes - (1 - extra_share) * EXTRA_PASSES if purpose in _OF_FITS else 0.0
-        return times * cost <= max(0.0, credit) + num_passes * account.pass_cost
+        return times * cost <= max(0.0, credit) + num_passes * pass_cost
 
     @contextlib.contextmanager
     def spending(self, purpose: Purpose | None) -> Iterator[None]:
         """The time in this context is that of the validation. The `purpose`, if any, pays for it."""
-        before_s, self._of_batches, self._mixing_s = self._stopwatch.seconds("validation"), 0.0, 0.0
+        before_s = self._stopwatch.seconds("validation")
+        self._of_batches, self._mixing_s, self._pass_s = 0.0, 0.0, math.inf
         with self._stopwatch.doing("validation", waits_for_device=True):
             yield
         if purpose is not None and self._of_batches and self._update_size:
@@ -99,9 +101,12 @@ class TimeBudget:
         yield
         self._mixing_s += self._stopwatch.seconds("validation") - before_s
 
-    def note_call(self, duration_s: float) -> None:
-        """The site's function has taken this long for the student alone. Its first call may also have compiled."""
-        self._pass_s = min(self._pass_s, duration_s)
+    @contextlib.contextmanager
+    def one_pass(self) -> Iterator[None]:
+        """Within `spending`: the site's function runs the student alone."""
+        before_s = self._stopwatch.seconds("validation")
+        yield
+        self._pass_s = self._stopwatch.seconds("validation") - before_s
 
     def note_batches(self, size: int, num_models: int) -> None:
         """Within `spending`, if there is no function: so many models have run on batches with outputs of this `size`."""
@@ -118,7 +123,7 @@ class TimeBudget:
 
     @staticmethod
     def _charge(account: _Account, purpose: Purpose, cost: float, pass_cost: float) -> None:
-        account.last_costs[purpose], account.pass_cost = cost, pass_cost
+        account.last_costs[purpose] = cost, pass_cost
         if purpose in _OF_FITS and pass_cost:
             num_passes = min(account.extra_passes, cost / pass_cost)
             account.extra_passes -= num_passes

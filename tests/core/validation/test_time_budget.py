@@ -39,8 +39,9 @@ class Run:
 
     def spend(self, purpose: Purpose | None, num_passes: int) -> None:
         with self.budget.spending(purpose):
-            self.now_s += num_passes * self.pass_s
-            self.budget.note_call(self.pass_s)
+            for _ in range(num_passes):
+                with self.budget.one_pass():
+                    self.now_s += self.pass_s
         self.counts[str(purpose)] += 1
 
 
