@@ -167,9 +167,9 @@ class TeacherFit:
     def _extra_share(self, step: int, *, is_outdated: bool) -> float:
         """Of the budget's extra passes, what may be gone by now. A teacher often only helps once the student overfits, so
         they have to last. More go to the start, where the models change fastest."""
-        if self._clock.knows_length(step):
-            return min(1.0, math.sqrt(self._clock.progress(step)))
-        return float(is_outdated or step > GROWTH * self._schedule.fit_step)
+        if not (is_outdated or step > GROWTH * self._schedule.fit_step):
+            return 0.0
+        return min(1.0, math.sqrt(self._clock.progress(step))) if self._clock.knows_length(step) else 1.0
 
     def _look_for_stall(self, step: int) -> None:
         """While teachers wait, their weights are of no use, so only the student's own loss is measured."""

@@ -4,7 +4,7 @@
 
 Costs are counted in updates. A function is timed by the clock of rank 0, against the time that an update takes without
 teachers, exchanges and waiting. What batches cost follows from their size, so that such a training does not depend on the
-clock. The first loss, adoptions and the final choice have no purpose here, and are never cut.
+clock. The first loss, the first fit, adoptions and the final choice are neither paid for nor cut.
 """
 
 from __future__ import annotations
@@ -123,7 +123,10 @@ class TimeBudget:
 
     @staticmethod
     def _charge(account: _Account, purpose: Purpose, cost: float, pass_cost: float) -> None:
+        is_first_fit = purpose == "fit" and purpose not in account.last_costs
         account.last_costs[purpose] = cost, pass_cost
+        if is_first_fit:  # no teacher teaches without it
+            return
         if purpose in _OF_FITS and pass_cost:
             num_passes = min(account.extra_passes, cost / pass_cost)
             account.extra_passes -= num_passes

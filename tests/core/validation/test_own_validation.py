@@ -104,7 +104,7 @@ def test_all_mixtures_draw_the_same_numbers_and_training_keeps_its_own() -> None
     assert torch.equal(after, taught(None).draw(1)[0])
 
 
-@pytest.mark.parametrize(("call_s", "num_fits"), [(0.01, 10), (1.0, 4), (30.0, 3)])
+@pytest.mark.parametrize(("call_s", "num_fits"), [(0.01, 10), (1.0, 5), (30.0, 4)])
 def test_fits_keep_to_the_budget_and_their_extra_passes(call_s: float, num_fits: int) -> None:
     seconds = {"training": 0.0, "validation": 0.0}
 
@@ -117,7 +117,9 @@ def test_fits_keep_to_the_budget_and_their_extra_passes(call_s: float, num_fits:
         seconds["training"] += 1
         site.train(1, validates=False)
     assert len(site.all(TeachersWeighed)) == num_fits
-    once_s = 6 * call_s  # the trial of a mixture, and whether it gives a loss, and the same one twice
+    once_s = (
+        11 * call_s
+    )  # the trial of a mixture, the first fit, and whether it gives a loss, and the same one twice
     assert seconds["validation"] - once_s <= 0.03 * seconds["training"] + 15 * call_s
 
 
@@ -367,5 +369,5 @@ def test_the_extra_passes_last_until_late_in_a_run_whose_length_is_known() -> No
     for _ in range(300):
         seconds[0] += 1
         site.train(1, validates=False)
-    first, second, last = (each.step for each in site.all(TeachersWeighed))
-    assert first < 5 < 50 < second < 150 < last
+    steps = [each.step for each in site.all(TeachersWeighed)]
+    assert len(steps) == 4 and steps[1] < 50 < steps[2] < 150 < steps[3]

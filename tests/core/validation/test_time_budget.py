@@ -67,7 +67,7 @@ def test_only_training_earns_time(besides: Activity) -> None:
 
 def test_fits_have_fifteen_passes_more_which_cost_the_others_nothing() -> None:
     run = Run(10.0).train(50, "fit", extra_share=0.5)
-    assert run.counts["fit"] == 2 and run.train(50, "fit", extra_share=1.0).counts["fit"] == 5
+    assert run.counts["fit"] == 1 + 2 and run.train(50, "fit", extra_share=1.0).counts["fit"] == 1 + 5
     assert run.train(3000, "mean").counts["mean"] == Run(10.0).train(3100, "mean").counts["mean"]
 
 
@@ -88,7 +88,7 @@ def test_batches_cost_what_their_size_says_whatever_the_clock_does() -> None:
                 run.counts["fit"] += 1
         return run.counts["fit"]
 
-    assert num_fits(Run(0.0)) == num_fits(Run(1000.0)) == 10
+    assert num_fits(Run(0.0)) == num_fits(Run(1000.0)) == 1 + 10
 
 
 def test_batches_are_timed_if_no_training_batch_has_shown_what_an_update_costs() -> None:
@@ -100,6 +100,7 @@ def test_batches_are_timed_if_no_training_batch_has_shown_what_an_update_costs()
 
 def test_mixing_predictions_is_no_pass() -> None:
     run = Run(1.0).train(110)
+    run.spend("fit", 0)
     with run.budget.spending("fit"):
         run.now_s += 1
         with run.budget.mixing():
