@@ -13,7 +13,16 @@ from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.cli.new_run import advising_new_run
 from p2pcodistill.cli.node_ranks import GROUP_KEYS, add_ranks, ranks_in_words, use_device, with_group_flags
-from p2pcodistill.cli.parsing import AVERAGE, Commands, add_set, command_with, require_file_first, seconds
+from p2pcodistill.cli.parsing import (
+    Commands,
+    add_set,
+    add_ways,
+    command_with,
+    global_model_flag,
+    require_file_first,
+    seconds,
+    with_way,
+)
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
@@ -30,6 +39,7 @@ _KEYS_OF_FLAGS: dict[str, tuple[str, ...]] = {
     "baseline": ("trains_baseline",),
     "cross_site": ("cross_site",),
     "average": ("codistillation", "averaging_share"),
+    "outer_optimizer": ("global_model", "outer_optimizer"),
     **{name: ("group", key) for name, key in GROUP_KEYS.items() if name != "arguments"},
 }
 _COULD_AVERAGE = (
@@ -105,12 +115,7 @@ def add_node(commands: Commands) -> None:
         help="who teaches whom (default: pair); see 'p2pcodistill topology --help'",
     )
     exchange = node.add_argument_group("how the sites learn from each other")
-    exchange.add_argument(
-        "--average",
-        action="store_true",
-        default=None,
-        help="also average with the neighbours' weights",
-    )
+    add_ways(exchange, "also average with the neighbours' weights")
     exchange.add_argument(
         "--wait",
         metavar="SECONDS",
@@ -449,8 +454,7 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
             task["name"] = options.task
         if options.data is not None:
             task["data"] = [str(entry_in(Path(), Path(entry))) for entry in options.data]
-    table = with_group_flags(table, options, base_folder)
-    table = override(table, [AVERAGE, *options.set] if options.average else options.set)
+    table = with_way(with_group_flags(table, options, base_folder), options)
     if not any(key.lower() == "name" for key in table):  # `Name` is named as a misspelling below
         if "membership" in table:
             raise ConfigError(
@@ -460,6 +464,8 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
     source = str(options.file) if options.file else "the command line"
     both = f"{source} with --set" if options.file and options.set else source
     table = with_run_file(table, base_folder, source=both)
+    if (flag := global_model_flag(options)) and "global_model" not in table:
+        raise ConfigError(f"the lead has signed this run without a global model: leave out {flag}")
     group = table.get("group")
     if options.arguments and isinstance(group, dict) and not group.keys() & {"script", "module"}:
         raise ConfigError(

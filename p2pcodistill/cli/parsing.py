@@ -14,10 +14,8 @@ from p2pcodistill.errors import ConfigError
 Commands: TypeAlias = "argparse._SubParsersAction[CommandParser]"
 """What `add_subparsers` returns. Its type has no public name."""
 
-AVERAGE = "codistillation.averaging_share=auto"
-"""What `--average` stands for."""
 SUGGESTED_WAIT_S = 600
-"""The `codistillation.wait_s` of the runs with averaging that `new` and `simulate` set up."""
+"""The `codistillation.wait_s` of the runs that `new` and `simulate` set up."""
 
 
 class CommandParser(argparse.ArgumentParser):
@@ -67,6 +65,40 @@ def add_set(
         default=[],
         help=f"{purpose}; may be repeated",
     )
+
+
+def add_ways(parser: argparse._ActionsContainer, average_help: str) -> None:
+    """Add the flags that choose a way of training, which `with_way` reads. Without them, sites codistil."""
+    parser.add_argument("--average", action="store_true", default=None, help=average_help)
+    parser.add_argument(
+        "--global-model", action="store_true", default=None, help="let all sites train one model"
+    )
+    parser.add_argument(
+        "--outer-optimizer",
+        choices=("orthogonal", "nesterov"),
+        help="train one model with this outer optimizer: orthogonal suits training from scratch, and nesterov is DiLoCo",
+    )
+
+
+def global_model_flag(options: argparse.Namespace) -> str | None:
+    """The flag that asks for a global model, if any does."""
+    return "--outer-optimizer" if options.outer_optimizer else options.global_model and "--global-model"
+
+
+def with_way(table: dict[str, Any], options: argparse.Namespace) -> dict[str, Any]:
+    """`table` with the keys for which the flags of `add_ways` stand, and then those of `--set`. Raises ConfigError."""
+    from p2pcodistill.core.config.strict import override
+
+    keys = ["codistillation.averaging_share=auto"] if options.average else []
+    if flag := global_model_flag(options):
+        if options.average:
+            raise ConfigError(
+                f"with --average, each site keeps a model of its own, and with {flag}, all have the same: leave one out"
+            )
+        table = {"global_model": {}} | table
+        if options.outer_optimizer:
+            keys.append(f"global_model.outer_optimizer={options.outer_optimizer}")
+    return override(table, [*keys, *options.set])
 
 
 def positive(text: str) -> int:

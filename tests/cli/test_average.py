@@ -1,4 +1,4 @@
-"""`--average` and `--wait` are all that a user sets."""
+"""The flag of a way and `--wait` are all that a user sets."""
 
 from __future__ import annotations
 
@@ -31,6 +31,59 @@ def test_the_flag_sets_the_share_and_a_site_that_was_told_nothing_hears_of_it() 
 def test_it_is_not_passed_over_beside_a_global_model() -> None:
     with pytest.raises(ConfigError, match=r"--average.*\[global_model\]"):
         config_of("--average", "--set", "global_model={}")
+
+
+@pytest.mark.parametrize(
+    ("flags", "keys"),
+    [
+        ("--global-model", "--set global_model={}"),
+        ("--outer-optimizer nesterov", "--set global_model.outer_optimizer=nesterov"),
+        ("--global-model --outer-optimizer orthogonal", "--set global_model.outer_optimizer=orthogonal"),
+    ],
+)
+def test_the_flags_of_a_global_model_spell_its_keys(flags: str, keys: str) -> None:
+    one, other = (config_of(*words.split(), "--wait", "90") for words in (flags, keys))
+    assert (one.global_model, one.codistillation) == (other.global_model, other.codistillation)
+    assert one.global_model.wait_s == 90
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"), [("--global-model", "nesterov"), ("--outer-optimizer orthogonal", "orthogonal")]
+)
+def test_they_keep_the_other_keys_of_a_file(flags: str, expected: str, tmp_path: Path) -> None:
+    (file := tmp_path / "berlin.toml").write_text('[global_model]\nouter_optimizer = "nesterov"\nwait_s = 5')
+    config = config_of(str(file), *flags.split())
+    assert (config.global_model.outer_optimizer, config.global_model.wait_s) == (expected, 5)
+    assert not config.codistillation.min_exchanges, "only --wait is consent to more exchanges"
+
+
+@pytest.mark.parametrize("flags", ["--global-model", "--outer-optimizer nesterov"])
+def test_two_ways_are_refused(flags: str, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=f"--average.*{flags.split()[0]}"):
+        config_of("--average", *flags.split())
+    (file := tmp_path / "berlin.toml").write_text('codistillation.averaging_share = "auto"')
+    with pytest.raises(ConfigError, match=r"averaging_share.*remove one"):
+        config_of(str(file), *flags.split())
+
+
+def test_only_the_lead_chooses_a_global_model(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (script := tmp_path / "train.py").touch()
+
+    def new(run: str, *flags: str) -> int:
+        return cli.main(["new", str(tmp_path / run), "--lead", "berlin", "--script", str(script), *flags])
+
+    def node(run: str, *flags: str) -> NodeConfig:
+        return _node_config(_parser().parse_args(["node", str(tmp_path / run / "berlin.toml"), *flags]))[0]
+
+    assert new("one", "--outer-optimizer", "orthogonal") == new("each") == 0
+    assert node("one").global_model == node("one", "--global-model").global_model
+    assert node("one").global_model.outer_optimizer == "orthogonal"
+    with pytest.raises(ConfigError, match=r"global_model\.outer_optimizer"):
+        node("one", "--outer-optimizer", "nesterov")
+    with pytest.raises(ConfigError, match="leave out --global-model"):
+        node("each", "--global-model")
+    assert new("both", "--global-model", "--no-global-model") == 2
+    assert "exclude each other" in capsys.readouterr().err
 
 
 def test_wait_sets_the_key_of_the_sites_way() -> None:

@@ -8,7 +8,7 @@ import importlib
 from collections.abc import Callable
 from pathlib import Path
 
-from p2pcodistill.cli.parsing import Commands, add_set
+from p2pcodistill.cli.parsing import Commands, add_set, add_ways
 
 _NEW_EPILOG = """\
 examples:
@@ -220,10 +220,9 @@ def _add_new(commands: Commands) -> None:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     new.add_argument("folder", metavar="FOLDER", type=Path, help="folder for the files, such as trial")
-    new.add_argument(
-        "--average",
-        action="store_true",
-        help="in place of a global model: each site codistils a separate model, and also averages weights and keeps "
+    add_ways(
+        new,
+        "in place of a global model: each site codistils a separate model, and also averages weights and keeps "
         "pace with its neighbours",
     )
     run = new.add_argument_group("the run, with --lead")

@@ -27,7 +27,7 @@ from p2pcodistill.cli.consortium.accept import (
 )
 from p2pcodistill.cli.consortium.signed_commit import commit_to_sign
 from p2pcodistill.cli.output import tell
-from p2pcodistill.cli.parsing import AVERAGE, SUGGESTED_WAIT_S
+from p2pcodistill.cli.parsing import SUGGESTED_WAIT_S, global_model_flag, with_way
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.members import MemberList, fingerprint, short_digest
 from p2pcodistill.consortium.run_file import SUFFIX, RunFile
@@ -130,6 +130,8 @@ _WITH_A_LEAD = (
     "steps",
     "topology",
     "last_day",
+    "global_model",
+    "outer_optimizer",
     "no_global_model",
     "address",
     "parameter",
@@ -252,8 +254,11 @@ def _whole_table(options: argparse.Namespace, run: str) -> dict[str, Any]:
         table["last_day"] = options.last_day
     if options.parameter or options.max_runs is not None:
         table["study"] = _study_of(options.parameter, options.max_runs)
-    averaging = [AVERAGE, f"codistillation.wait_s={SUGGESTED_WAIT_S}"] if options.average else []
-    table = override(table, [*averaging, *options.set])
+    if options.no_global_model and (flag := global_model_flag(options)):
+        raise ConfigError(f"{flag} and --no-global-model exclude each other: leave one out")
+    if options.average:
+        table = override(table, [f"codistillation.wait_s={SUGGESTED_WAIT_S}"])
+    table = with_way(table, options)
     has_code = any(
         isinstance(table.get(name), dict) and key in table[name]
         for name, key in (("group", "script"), ("group", "module"), ("job", "listen"))
