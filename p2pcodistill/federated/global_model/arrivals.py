@@ -215,9 +215,8 @@ class Arrivals:
     def _require_start(self, start: Tensor | None, metadata: Metadata) -> None:
         if not self._start.is_same(start):
             raise OtherStartError(
-                "it began with other weights than this site: give all sites the same training.seed or, in a script, call "
-                "torch.manual_seed with the same number before the model is built, and build local layers last. Frozen "
-                "weights have to be the same, too. If that does not help, as with unlike numbers of ranks, "
-                "let one site give its weights to all with global_model.initial_weights_from",
+                "it began with other weights than this site: give all sites the same training.seed (in a script, "
+                "torch.manual_seed before the model is built) and frozen weights, and build local layers last. If that "
+                "does not help, set global_model.initial_weights_from",
                 metadata,
             )

@@ -549,7 +549,7 @@ class Member:
         # The last word of a member whose budget was spent says nothing about the larger budget that it has now.
         is_outdated = 0 < told.spent_tokens < self.origin.empty.metadata.work.budget_tokens
         if theirs != ours and not is_outdated and name not in self.roster.retired:
-            warning = f"{name} has {theirs}, but this site has {ours}: give all sites the same [global_model]"
+            warning = f"{name} has {theirs}, but this site has {ours}: give all sites the same [global_model] and flags"
             self.warn(warning, topic=f"settings of {name}")
 
     # --- waiting -----------------------------------------------------------------------------------------------------

@@ -47,8 +47,8 @@ def budget_of(config: GlobalModelConfig, num_tokens: object) -> int:
     budget_tokens = config.num_tokens or tokens_of(num_tokens)
     if budget_tokens and not config.has_outer_optimizer:
         raise ConfigError(
-            'num_tokens= needs an outer optimizer: set outer_optimizer = "orthogonal" under [global_model] at all sites, or '
-            "pass num_steps= instead"
+            "num_tokens= needs an outer optimizer: give all sites --outer-optimizer orthogonal "
+            "(global_model.outer_optimizer), or pass num_steps= instead"
         )
     return budget_tokens
 
