@@ -3,7 +3,8 @@
     python examples/minimal.py                               trains alone
     p2pcodistill simulate examples/minimal.py --sites 3      shows what three sites gain
 
-Start a node with `--script examples/minimal.py`. With `--average --wait 600`, it averages weights, too.
+Start a node with `--script examples/minimal.py`. With `--average --wait 600`, it averages weights, too, and with
+`--outer-optimizer orthogonal --wait 600`, all sites train one model.
 """
 
 import torch
@@ -25,7 +26,7 @@ def validate(model):
 
 model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.2)
-codistiller = p2pcodistill.join(model, validate=validate, num_steps=1000)  # 1
+codistiller = p2pcodistill.join(model, validate=validate, num_steps=1000, weight=len(train))  # 1
 
 for _ in range(1000):
     inputs, targets = images[train] + 0.3 * torch.randn(len(train), 64), labels[train]

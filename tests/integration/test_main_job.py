@@ -119,6 +119,32 @@ async def test_a_site_that_was_stopped_ends_as_if_it_had_not_been(sites) -> None
     torch.testing.assert_close(result_of(stopped).state_dict(), result_of(steady).state_dict())
 
 
+@pytest.mark.parametrize(
+    ("way", "script"),
+    [("--outer-optimizer orthogonal", "ddp"), ("--global-model", "ddp"), ("--global-model", "minimal")],
+)
+async def test_unequal_sites_on_a_ring_train_one_model_by_flags(sites, way: str, script: str) -> None:
+    made = make(sites, "run", "berlin", "lagos", "lima")
+    for site, num_steps, num_ranks in zip(made, (120, 240, 180), (2, 1, 1), strict=True):
+        command = (
+            f"p2pcodistill node --name berlin --listen tcp://0.0.0.0:5600 --ranks 1 {way} --wait 600 --topology ring "
+            "--peers lagos=tcp://lagos.example:5600#IDENTITY lima=tcp://lima.example:5600#IDENTITY --script "
+        )
+        if script == "ddp":
+            command += f"examples/ddp.py -- --steps {num_steps}"
+        else:  # the README's loop has one rank, and its length in the code
+            Path(f"{num_steps}.py").write_text(
+                Path("examples/minimal.py").read_text().replace("1000", str(num_steps))
+            )
+            command, num_ranks = f"{command}{num_steps}.py", 1
+        await site.start(command=typed_at(site, made, command, num_ranks=num_ranks))
+    await end_without_a_warning(made)
+
+    ends = [read_state(site.run_folder / "events.jsonl").global_model.finished for site in made]
+    assert len({end.digest for end in ends}) == 1
+    assert ends[0].steps == {"berlin": 120, "lagos": 240, "lima": 180}
+
+
 async def test_sharded_sites_that_average_end_without_a_warning(sites) -> None:
     script = sites.folder / "examples/fsdp.py"
     script.write_text(script.read_text().replace("1000", "100").replace("250", "50"))
