@@ -101,11 +101,13 @@ class Simulation(StrictModel):
     """The budget of the global model that this run is compared with, unless only the script knows it."""
     num_shares: int = 1
     """The number of sites that share that budget."""
+    num_budgets: int = 1
+    """The number of sites whose budgets this run pools, if the script's budget is that of one site."""
 
     def budget(self, of_script: int | None) -> int | None:
         """The tokens for this run, if the script has passed these to `join`."""
         of_all = self.num_tokens or of_script
-        return max(1, of_all // self.num_shares) if of_all else None
+        return max(1, of_all * self.num_budgets // self.num_shares) if of_all else None
 
 
 def read_simulation() -> Simulation | None:
